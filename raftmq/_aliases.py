@@ -23,7 +23,7 @@ _MOVED_INTO_CLIENT = {
     "_consume": "commits consumed fetcher membership",
     "_net": "connection convert event_loop functions link login router",
     "_produce": "accumulator deliveries produce_stream records sender transaction_user",
-    "_queue": "handling key_runs leases settling",
+    "_queue": "demand handling key_runs leases settling",
 }
 ALIASES = {
     **{f"raftmq.{name}": f"{package}.{name}" for package, names in _MOVED_INTO.items() for name in names.split()},
@@ -36,6 +36,8 @@ ALIASES = {
     "raftmq.client.blocking_parts": "raftmq.client._blocking.parts",
     "raftmq.client.blocking_table": "raftmq.client._blocking.table",
     "raftmq.client.blocking_transactions": "raftmq.client._blocking.transactions",
+    "raftmq.client.receiving": "raftmq.client.queue",
+    "raftmq.client.receiving_once": "raftmq.client.queue_admin",
     "raftmq.measure": "raftmq.common.histogram",
     "raftmq.pace": "raftmq.common.timers",
     "raftmq.ports": "raftmq.node.interfaces",

@@ -1,7 +1,7 @@
-"""Every error that raftmq reports.
+"""Defines every error that raftmq reports.
 
-An error carries an *outcome* of the request: NOT_APPLIED (surely nothing happened), UNKNOWN (the request may have been
-applied, or may yet be) or APPLIED. A status that arrives without raftmq's trailers means UNKNOWN.
+Each error has an *outcome* for its request: NOT_APPLIED (it certainly had no effect), UNKNOWN (it may have been
+applied, or may still be) or APPLIED. A gRPC status without raftmq's trailers means UNKNOWN.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import ClassVar, Self
 
 
 class Outcome(Enum):
-    """What became of the request that this error answers."""
+    """Says whether a failed request took effect."""
 
     NOT_APPLIED = "NOT_APPLIED"
     UNKNOWN = "UNKNOWN"
@@ -20,12 +20,12 @@ class Outcome(Enum):
 
 
 class RaftmqError(Exception):
-    """Base of all errors. Class attributes hold for all errors of a class, instance attributes for one error.
+    """The base class of all errors. These class attributes describe every error of a class:
 
-    reason: stable, upper case, what programs compare.
-    code: name of the gRPC status code.
-    retriable: the same request may succeed later, unchanged.
-    refresh_metadata: the caller's metadata of the cluster is probably stale.
+    - reason: a stable upper-case identifier that applications can compare.
+    - code: the name of the gRPC status code.
+    - retriable: whether the same request may succeed later.
+    - refresh_metadata: whether the caller's cluster metadata is probably stale.
     """
 
     reason: ClassVar[str] = "UNKNOWN"
@@ -65,59 +65,72 @@ class RaftmqError(Exception):
     def copy(self) -> Self:
         """Return a copy. Each waiting caller gets its own, because code that passes an error on may change it."""
         return type(self)(
-            self.message, outcome=self.outcome, field=self.field,
-            retry_after_ms=self.retry_after_ms, metadata=self.metadata,
-        )  # fmt: skip
+            self.message,
+            outcome=self.outcome,
+            field=self.field,
+            retry_after_ms=self.retry_after_ms,
+            metadata=self.metadata,
+        )
 
 
-class _Refused(RaftmqError):
-    """Base of errors of requests that surely had no effect, unless an error has another outcome."""
+class _NotAppliedError(RaftmqError):
+    """The base class of errors whose default outcome is NOT_APPLIED."""
 
     default_outcome = Outcome.NOT_APPLIED
 
 
-class InvalidArgument(_Refused):
-    """The request is wrong whatever the state of the cluster; ``field`` is its path in the request."""
+class InvalidArgument(_NotAppliedError):
+    """The request is invalid, regardless of the cluster's state. ``field`` is the path of the offending field."""
 
     reason = code = "INVALID_ARGUMENT"
 
 
 class CorruptBatch(InvalidArgument):
-    """A record batch whose checksum, count or size is not what its header says."""
+    """The checksum, count or size of a record batch does not match its header."""
 
     reason = "CORRUPT_BATCH"
 
 
 class KeyRequired(InvalidArgument):
-    """A record without a key, for a topic that keeps the newest record of each key. ``field`` has its position."""
+    """A record for a compacted topic has no key. ``field`` gives the record's position."""
 
     reason = "KEY_REQUIRED"
 
 
-class NotFound(_Refused):
+class NotFound(_NotAppliedError):
+    """The requested object does not exist."""
+
     reason = code = "NOT_FOUND"
 
 
 class UnknownTopic(NotFound):
+    """The topic does not exist."""
+
     reason = "UNKNOWN_TOPIC"
     refresh_metadata = True
 
 
 class UnknownPartition(NotFound):
+    """The topic has no such partition, or this consumer does not read it."""
+
     reason = "UNKNOWN_PARTITION"
     refresh_metadata = True
 
 
 class UnknownNode(NotFound):
+    """The cluster has no node with this id."""
+
     reason = "UNKNOWN_NODE"
 
 
 class UnknownOperation(NotFound):
+    """The cluster has no operation with this id."""
+
     reason = "UNKNOWN_OPERATION"
 
 
 class UnknownPlan(NotFound):
-    """No plan of the caller has this id: it has expired, or the node that made it has started again."""
+    """The caller has no plan with this id. It has expired, or the node that created it has restarted."""
 
     reason = "UNKNOWN_PLAN"
 
@@ -129,62 +142,71 @@ class UnknownQueueGroup(NotFound):
 
 
 class UnknownExchange(NotFound):
+    """The exchange does not exist."""
+
     reason = "UNKNOWN_EXCHANGE"
 
 
 class UnknownBinding(NotFound):
+    """The exchange has no such binding."""
+
     reason = "UNKNOWN_BINDING"
 
 
 class UnknownGroup(NotFound):
-    """There is no such consumer group."""
+    """The consumer group does not exist."""
 
     reason = "UNKNOWN_GROUP"
 
 
 class UnknownTransaction(NotFound):
-    """The transactional id is not known (any more). Begin makes it."""
+    """The transactional id is unknown or has expired. BeginTransaction creates it."""
 
     reason = "UNKNOWN_TRANSACTION"
 
 
-class AlreadyExists(_Refused):
+class AlreadyExists(_NotAppliedError):
+    """An object with this name or id already exists."""
+
     reason = code = "ALREADY_EXISTS"
 
 
-class Unavailable(_Refused):
-    """The request is refused for now."""
+class Unavailable(_NotAppliedError):
+    """The request cannot be served right now, and can be retried."""
 
     reason = code = "UNAVAILABLE"
     retriable = True
 
 
 class NoLeader(Unavailable):
-    """No leader is known for the partition. The message tells an election, which takes a second, from a lost quorum."""
+    """The partition has no known leader. The message distinguishes an election, which takes a second, from a lost
+    quorum."""
 
     reason = "NO_LEADER"
     refresh_metadata = True
 
 
 class NotEnoughReplicas(Unavailable):
-    """Fewer replicas are in sync than ``min_in_sync_replicas`` asks for."""
+    """Fewer replicas are in sync than ``min_in_sync_replicas`` requires."""
 
     reason = "NOT_ENOUGH_REPLICAS"
 
 
 class NotReady(Unavailable):
-    """This node cannot answer yet: it starts, waits to be admitted, or is behind."""
+    """The node cannot serve the request yet: it is starting, waiting to join the cluster, or catching up."""
 
     reason = "NOT_READY"
 
 
 class ShuttingDown(Unavailable):
+    """The node is shutting down. Another node can take the request."""
+
     reason = "SHUTTING_DOWN"
     refresh_metadata = True
 
 
 class StorageFailed(Unavailable):
-    """A write or sync failed; the node stops. Writes that were under way may or may not survive."""
+    """A write or sync failed, and the node is stopping. Writes in flight may or may not survive."""
 
     reason = "STORAGE_FAILED"
     default_outcome = Outcome.UNKNOWN
@@ -192,7 +214,7 @@ class StorageFailed(Unavailable):
 
 
 class LeadershipLost(Unavailable):
-    """The batch was appended on a node that then ceased to lead: the next leader may have kept it or not."""
+    """The node lost its leadership after appending the batch. The next leader may or may not have kept it."""
 
     reason = "LEADERSHIP_LOST"
     default_outcome = Outcome.UNKNOWN
@@ -200,20 +222,22 @@ class LeadershipLost(Unavailable):
 
 
 class TlsFailed(Unavailable):
-    """Client and node do not agree on TLS or on a certificate. Raised only by clients; the message has the reason."""
+    """The TLS handshake or a certificate was rejected. Only clients raise this error, and the message gives the
+    reason."""
 
     reason = "TLS_FAILED"
 
 
 class WrongPort(Unavailable):
-    """Something else than gRPC answers at the address: another port of a node, or another program. Raised only by
-    clients."""
+    """The address does not serve gRPC. It is another port of a node, or another program. Only clients raise this
+    error."""
 
     reason = "WRONG_PORT"
 
 
-class NotLeader(_Refused):
-    """Returned only to clients that asked not to be forwarded; metadata has ``leader_node`` and ``leader_epoch``."""
+class NotLeader(_NotAppliedError):
+    """The node is not the leader, and the client disabled forwarding. Metadata has ``leader_node`` and
+    ``leader_epoch``."""
 
     reason = "NOT_LEADER"
     code = "FAILED_PRECONDITION"
@@ -221,8 +245,8 @@ class NotLeader(_Refused):
     refresh_metadata = True
 
 
-class PreconditionFailed(_Refused):
-    """The state of the cluster forbids the call; the message says what would have to change."""
+class PreconditionFailed(_NotAppliedError):
+    """The cluster's current state does not allow the request. The message says what would have to change."""
 
     reason = "PRECONDITION_FAILED"
     code = "FAILED_PRECONDITION"
@@ -235,178 +259,209 @@ class FencedProducer(PreconditionFailed):
 
 
 class OutOfOrderSequence(PreconditionFailed):
-    """The batch does not follow the last one of its producer: a batch in between is missing."""
+    """The batch's sequence number does not follow the producer's previous batch, so a batch is missing."""
 
     reason = "OUT_OF_ORDER_SEQUENCE"
 
 
 class UnknownProducer(PreconditionFailed):
-    """A sequence above zero from a producer of which the partition has no state (it has expired, or never existed)."""
+    """The sequence number is above zero, but the partition has no state for the producer: it expired or never
+    existed."""
 
     reason = "UNKNOWN_PRODUCER"
 
 
 class TransactionAborted(PreconditionFailed):
-    """The transaction was aborted before it could be committed: it took too long, or somebody aborted it. Nothing of it
-    counts."""
+    """The transaction timed out or was aborted before it could commit. None of its changes took effect."""
 
     reason = "TRANSACTION_ABORTED"
 
 
 class LeaseExpired(PreconditionFailed):
-    """The lease of a message has expired, or the message was settled under it. Another worker may have it."""
+    """The message's lease has expired, or the message was already settled under it. Another worker may have it."""
 
     reason = "LEASE_EXPIRED"
 
 
 class QueuePaused(PreconditionFailed):
-    """The queue group is paused: it delivers no messages, but leased messages can still be settled. (Messages that a
-    breaker keeps back are no error.)"""
+    """The queue group is paused. It delivers no messages, but leased messages can still be settled.
+
+    An open circuit breaker does not cause this error.
+    """
 
     reason = "QUEUE_PAUSED"
     retriable = True
 
 
 class UnknownMember(PreconditionFailed):
-    """The consumer is no member of the group (any more): other members read its partitions. Stop, then join anew."""
+    """The consumer is not, or no longer, a member of the group. Others read its partitions, so it must stop and
+    rejoin."""
 
     reason = "UNKNOWN_MEMBER"
 
 
 class FencedMember(PreconditionFailed):
-    """The member's instance id belongs to another member now."""
+    """Another member has taken over this member's instance id."""
 
     reason = "FENCED_MEMBER"
 
 
 class StaleMember(PreconditionFailed):
+    """The member's epoch or assignment is out of date, so the partition may belong to another member."""
+
     reason = "STALE_MEMBER"
 
 
 class GroupNotEmpty(PreconditionFailed):
+    """The request needs a consumer group without members, but the group has some."""
+
     reason = "GROUP_NOT_EMPTY"
 
 
 class ClusterTooOld(PreconditionFailed):
+    """The request needs a newer cluster version, or a node does not support the requested version."""
+
     reason = "CLUSTER_TOO_OLD"
 
 
 class Unroutable(PreconditionFailed):
-    """A mandatory record that reaches no topic: no binding of its exchange fits, and none of an alternate exchange."""
+    """A mandatory record was not routed to any topic. No binding matches, in its exchange or in an alternate
+    exchange."""
 
     reason = "UNROUTABLE"
 
 
-class UnexpectedOffset(_Refused):
-    """The partition does not end where the caller expected; metadata has ``log_end_offset``. Read on, decide anew."""
+class UnexpectedOffset(_NotAppliedError):
+    """The partition does not end at the expected offset. Metadata has ``log_end_offset``.
+
+    Read the new records before you try again.
+    """
 
     reason = "UNEXPECTED_OFFSET"
     code = "ABORTED"
 
 
-class UnexpectedVersion(_Refused):
-    """The topic or queue group was changed since the caller read it; metadata has the present ``version``."""
+class UnexpectedVersion(_NotAppliedError):
+    """The topic or queue group has changed since the caller read it. Metadata has the current ``version``."""
 
     reason = "UNEXPECTED_VERSION"
     code = "ABORTED"
 
 
-class PlanOutdated(_Refused):
-    """What a plan says does not hold any more. Nothing was changed."""
+class PlanOutdated(_NotAppliedError):
+    """The state has changed since the plan was made. Nothing was applied."""
 
     reason = "PLAN_OUTDATED"
     code = "ABORTED"
 
 
-class OffsetOutOfRange(_Refused):
-    """Metadata has ``log_start_offset`` and ``high_watermark``."""
+class OffsetOutOfRange(_NotAppliedError):
+    """The offset is outside the partition's log. Metadata has ``log_start_offset`` and ``high_watermark``."""
 
     reason = "OFFSET_OUT_OF_RANGE"
     code = "OUT_OF_RANGE"
 
 
-class Exhausted(_Refused):
-    """Base of errors for requests for which there is no room now, and may be later. The error says how long to wait."""
+class Exhausted(_NotAppliedError):
+    """The base class of errors for a temporary lack of capacity. ``retry_after_ms`` says how long to wait."""
 
     code = "RESOURCE_EXHAUSTED"
     retriable = True
 
 
 class Overloaded(Exhausted):
+    """The node, or the client's own buffer, has no capacity for the request right now."""
+
     reason = "OVERLOADED"
 
 
 class QueueFull(Exhausted):
-    """The partition is as deep as its topic or a queue group allows. Metadata has the ``queue_group`` if its limit is
-    reached, ``measure`` (records, bytes or age_ms), ``depth``, ``limit``, and the policy as ``overflow``."""
+    """The partition has reached the depth limit of its topic or of a queue group.
+
+    Metadata has ``measure`` (records, bytes or age_ms), ``depth``, ``limit``, the ``overflow`` policy, and the
+    ``queue_group`` if the limit is a group's.
+    """
 
     reason = "QUEUE_FULL"
 
 
-class OverflowDropped(_Refused):
-    """The partition is full, and its topic's policy drops this batch, because the batch is not in the sample or its
-    priority is too low. Metadata as of QueueFull. To send it again would only be another draw."""
+class OverflowDropped(_NotAppliedError):
+    """The partition is full, and the topic's overflow policy dropped the batch: it was not sampled, or its priority is
+    too low.
+
+    Metadata is the same as for QueueFull. Do not retry, because that would only give the batch another draw.
+    """
 
     reason = "OVERFLOW_DROPPED"
     code = "RESOURCE_EXHAUSTED"
 
 
 class QuotaExceeded(Exhausted):
-    """The client asks for more than its quota allows. Metadata has the ``client``, and the name of the ``quota``."""
+    """The client has exceeded its quota. Metadata has the ``client`` and the name of the ``quota``."""
 
     reason = "QUOTA_EXCEEDED"
 
 
 class MemoryPressure(Exhausted):
-    """The node has no memory for the call. Metadata has the bytes that calls have ``used``, are ``allowed``, and the
-    ``limit``."""
+    """The node has no memory for the request.
+
+    Metadata has the bytes that requests have ``used``, the bytes that they are ``allowed``, and the ``limit``.
+    """
 
     reason = "MEMORY_PRESSURE"
 
 
 class StorageFull(Exhausted):
-    """The disk of the partition's leader is almost full; metadata has the leader's ``node``. It takes records again
-    once there is room; reading and deleting go on. Leadership moves to an in-sync replica with more room, if any."""
+    """The partition leader's disk is almost full. Metadata has the leader's ``node``.
+
+    Reads and deletions still work, and writes resume once there is space. Leadership moves to an in-sync replica with
+    more space, if there is one.
+    """
 
     reason = "STORAGE_FULL"
     refresh_metadata = True
 
 
-class MessageTooLarge(_Refused):
+class MessageTooLarge(_NotAppliedError):
+    """A record or batch exceeds a size limit."""
+
     reason = "MESSAGE_TOO_LARGE"
     code = "RESOURCE_EXHAUSTED"
 
 
 class DeadlineExceeded(RaftmqError):
-    """The time ran out. With APPLIED, metadata has the receipt's ``base_offset``."""
+    """The request timed out. If the outcome is APPLIED, metadata has the receipt's ``base_offset``."""
 
     reason = code = "DEADLINE_EXCEEDED"
     retriable = True
 
 
-class Unauthenticated(_Refused):
-    """The caller is not identified."""
+class Unauthenticated(_NotAppliedError):
+    """The caller has no valid credentials."""
 
     reason = code = "UNAUTHENTICATED"
 
 
-class PermissionDenied(_Refused):
-    """The caller is identified, and may not do this."""
+class PermissionDenied(_NotAppliedError):
+    """The caller is authenticated, but not authorized for this operation."""
 
     reason = code = "PERMISSION_DENIED"
 
 
 class DataLoss(RaftmqError):
-    """Stored bytes fail their checksum, or are no records: then metadata has the ``next_offset`` behind them."""
+    """Stored data fails its checksum, or cannot be decoded. In the second case, metadata has the ``next_offset`` after
+    it."""
 
     reason = code = "DATA_LOSS"
 
 
-class Unimplemented(_Refused):
+class Unimplemented(_NotAppliedError):
+    """The node does not support this request, for example because it runs an older release."""
+
     reason = code = "UNIMPLEMENTED"
 
 
 class InternalError(RaftmqError):
-    """A bug in raftmq. The message has an id, under which the node's log has the details."""
+    """The request hit a bug in raftmq. The message has an id under which the node's log has the details."""
 
     reason = code = "INTERNAL"

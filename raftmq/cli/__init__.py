@@ -1,2 +1,5 @@
-"""The ``raftmq`` command: mostly a module for each verb; ``main.py`` puts them together, ``runtime.py`` has what all of
-them share. Results go to stdout, everything about them to stderr."""
+"""The ``raftmq`` command line.
+
+``commands`` has a module for each command, ``main.py`` assembles them, and ``runtime.py`` has the code that they share.
+Results go to stdout. Progress, hints and errors go to stderr.
+"""

@@ -1,4 +1,4 @@
-"""How commands show queues that RabbitMQ's clients have declared, and the messages that they have published."""
+"""Formats the queues that AMQP clients declared, and the messages that they published."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _NUMBERS = ("delivery_mode", "priority", "timestamp")
 
 
 def topic_of(name: str, group: str) -> str:
-    """A queue of AMQP may be named as it was declared, too."""
+    """Return the topic behind `name`. An AMQP queue can also be given by the name that it was declared with."""
     return own_name(name) if group == GROUP else name
 
 
 async def declared_as(client: Client, topic: str, group: str) -> Declared | None:
-    """None: it is no queue of AMQP. Raises RaftmqError."""
+    """Return the AMQP declaration of a queue, or None if it is not an AMQP queue. Raises RaftmqError."""
     return from_label((await client.admin.describe_topic(topic)).amqp_settings) if group == GROUP else None
 
 
@@ -35,12 +35,12 @@ def in_words(declared: Declared) -> str:
 
 
 def declaration_field(declared: Declared | None) -> dict[str, object]:
-    """For a JSON document."""
+    """Return the declaration as a field of a JSON document."""
     return {} if declared is None else {"amqp": {"name": declared.name, "arguments": declared.arguments}}
 
 
 def envelope_in(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
-    """None: the record has come by another protocol."""
+    """Return the AMQP envelope of a record, or None if the record was sent over another protocol."""
     if not headers or headers[0][0] != ENVELOPE:
         return None
     try:
@@ -50,7 +50,7 @@ def envelope_in(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
 
 
 def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
-    """For a JSON document: what the binary header says."""
+    """Return the decoded AMQP envelope as a field of a JSON document."""
     if (envelope := envelope_in(headers)) is None:
         return {}
     properties: dict[str, object] = {
@@ -63,7 +63,8 @@ def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
 
 
 def compared_value(value: bytes) -> str:
-    """A header of a binding. The port marks those that are no text by a zero, and an empty text by that alone."""
+    """Format the value of a binding's header. The AMQP listener prefixes non-text values with a zero byte, and stores
+    an empty string as a single zero byte."""
     if value == b"\0":
         return '""'
     if value.startswith(b"\0"):

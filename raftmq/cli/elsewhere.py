@@ -1,4 +1,4 @@
-"""What people type who know other brokers' tools, and how that is said here."""
+"""Suggests the raftmq equivalents of commands and options that users know from other brokers' tools."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _COMMANDS = {
     "nodes": "'raftmq cluster status' shows the nodes",
     "start": "'raftmq up' starts the nodes on this machine, 'raftmq serve' a single one",
     "stop": "'raftmq down' stops the nodes that 'raftmq up' started",
-    "subscribe": "'raftmq consume NAME --follow' prints what comes",
+    "subscribe": "'raftmq consume NAME --follow' prints new records as they arrive",
     "send": "'raftmq produce NAME' sends each line of standard input",
 }
 _OPTIONS = {
@@ -18,15 +18,15 @@ _OPTIONS = {
     "--bootstrap-server": "'--bootstrap HOST:PORT' names a node",
     "--bootstrap-servers": "'--bootstrap HOST:PORT[,...]' names nodes",
     "--broker-list": "'--bootstrap HOST:PORT[,...]' names nodes",
-    "--topic": "the name of the topic stands alone: raftmq {verb} NAME",
-    "-t": "the name of the topic stands alone: raftmq {verb} NAME",
-    "--max-messages": "'--max N' ends after so many records",
+    "--topic": "the topic is a positional argument: raftmq {verb} NAME",
+    "-t": "the topic is a positional argument: raftmq {verb} NAME",
+    "--max-messages": "'--max N' stops after N records",
     "-m": "records come from files or standard input: echo hello | raftmq {verb} NAME",
     "--message": "records come from files or standard input: echo hello | raftmq {verb} NAME",
 }
 
 
-def said_here(arguments: Sequence[str]) -> str:
+def suggestion_for(arguments: Sequence[str]) -> str:
     """Return how a command line that was refused is written here, if it has a word of other tools; else ""."""
     if not arguments:
         return ""

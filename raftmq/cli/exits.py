@@ -1,4 +1,4 @@
-"""Exit codes of commands, and messages for errors."""
+"""Defines the exit codes of commands, and turns errors into messages and hints."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ DEBUG_VARIABLE = "RAFTMQ_DEBUG"
 
 
 class ExitCode(IntEnum):
+    """The exit codes that all commands share."""
+
     OK = 0
     FAILED = 1
     USAGE = 2
@@ -25,17 +27,17 @@ class ExitCode(IntEnum):
 
 EXIT_CODES_HELP = """\b
 Exit codes:
-  0  done
-  1  a check failed, or raftmq itself did
-  2  wrong usage or configuration
-  3  the cluster cannot be reached, or cannot do it now
-  4  the cluster refuses it (not found, exists already, ...)
-  130  Ctrl-C or SIGTERM ended it
+  0  success
+  1  a check failed, or raftmq had an internal error
+  2  invalid usage or configuration
+  3  the cluster is unreachable or temporarily unavailable
+  4  the cluster rejected the request (not found, already exists, ...)
+  130  interrupted by Ctrl-C or SIGTERM
 """
 
 
 class CommandError(Exception):
-    """A command cannot go on. ``hint`` says what to do next."""
+    """A command has failed. ``hint`` tells the user what to do next."""
 
     def __init__(self, message: str, *, hint: str = "", code: ExitCode = ExitCode.FAILED) -> None:
         super().__init__(message)
@@ -44,33 +46,39 @@ class CommandError(Exception):
         self.code = code
 
 
-_AWAY = (
-    "'raftmq cluster status' shows which nodes are away: it works again when enough of them are back. If their disks "
-    "are lost for good, 'raftmq cluster recover' shows how the others go on without them"
+_NODES_DOWN = (
+    "'raftmq cluster status' shows which nodes are down. The cluster recovers when enough of them are back. If their "
+    "disks are permanently lost, 'raftmq cluster recover' shows how to continue without them"
 )
 
 _NO_FILE = "'raftmq init' writes a cluster.yml for a new cluster"
 
 _HINTS: tuple[tuple[type[RaftmqError], str], ...] = (
-    (errors.UnknownTopic, "'raftmq topic list' shows the topics; 'raftmq topic create NAME' makes one"),
+    (errors.UnknownTopic, "'raftmq topic list' shows the topics; 'raftmq topic create NAME' creates one"),
     (errors.UnknownPartition, "'raftmq topic describe NAME' shows the partitions"),
-    (errors.AlreadyExists, "'raftmq topic describe NAME' and 'raftmq cluster status' show what there is"),
-    (errors.UnknownGroup, "'raftmq group list' shows those that have members or committed offsets"),
+    (errors.AlreadyExists, "'raftmq topic describe NAME' and 'raftmq cluster status' show what exists"),
+    (errors.UnknownGroup, "'raftmq group list' shows the groups that have members or committed offsets"),
     (errors.UnknownTransaction, "'raftmq transaction list' shows the transactional ids"),
     (errors.GroupNotEmpty, "stop its members first; 'raftmq group describe GROUP' shows them"),
-    (errors.UnknownQueueGroup, "'raftmq queue list TOPIC' shows them; the first 'raftmq queue receive' makes one"),
-    (errors.UnknownExchange, "'raftmq exchange list' shows them; 'raftmq exchange declare NAME --kind KIND' makes one"),
-    (errors.UnknownBinding, "'raftmq exchange list' shows the bindings: name one as it stands there"),
+    (
+        errors.UnknownQueueGroup,
+        "'raftmq queue list TOPIC' shows the queue groups; the first 'raftmq queue receive' creates one",
+    ),
+    (
+        errors.UnknownExchange,
+        "'raftmq exchange list' shows the exchanges; 'raftmq exchange declare NAME --kind KIND' creates one",
+    ),
+    (errors.UnknownBinding, "'raftmq exchange list' shows the bindings: specify one exactly as it is listed"),
     (errors.Unroutable, "'raftmq exchange trace EXCHANGE --routing-key KEY' shows why"),
-    (errors.UnknownOperation, "'raftmq cluster operations' shows them"),
-    (errors.UnknownPlan, "make another one: the same command with --dry-run"),
-    (errors.PlanOutdated, "make another one: the same command with --dry-run"),
+    (errors.UnknownOperation, "'raftmq cluster operations' lists the operations"),
+    (errors.UnknownPlan, "create a new plan by running the same command with --dry-run"),
+    (errors.PlanOutdated, "create a new plan by running the same command with --dry-run"),
     (errors.UnknownNode, "'raftmq cluster status' shows the nodes"),
-    (errors.NotEnoughReplicas, _AWAY),
+    (errors.NotEnoughReplicas, _NODES_DOWN),
     (errors.MessageTooLarge, "send smaller batches, or raise limits.max_batch_bytes or the topic's max_batch_bytes"),
     (
         errors.KeyRequired,
-        "--key or --key-separator says what the key is; 'raftmq topic settings NAME' shows the policy",
+        "--key or --key-separator sets the key; 'raftmq topic settings NAME' shows the policy",
     ),
     (
         errors.StorageFull,
@@ -78,17 +86,18 @@ _HINTS: tuple[tuple[type[RaftmqError], str], ...] = (
     ),
     (
         errors.QueueFull,
-        "consumers make room; 'raftmq topic alter NAME --max-depth-records N' allows more, --overflow other ways; for "
-        "one queue group 'raftmq queue set TOPIC GROUP max_depth_records=N overflow=WAY'",
+        "wait for consumers to catch up, or raise the limit with 'raftmq topic alter NAME --max-depth-records N'; "
+        "--overflow selects another policy; for one queue group, use 'raftmq queue set TOPIC GROUP max_depth_records=N "
+        "overflow=WAY'",
     ),
     (errors.Overloaded, "send more slowly, or try again in a moment"),
-    (errors.DeadlineExceeded, f"it may be that no quorum is there. {_AWAY}"),
-    (errors.DataLoss, "the node's log names the damaged entry; a copy on another node may be whole"),
+    (errors.DeadlineExceeded, f"the cluster may have no quorum. {_NODES_DOWN}"),
+    (errors.DataLoss, "the node's log names the damaged entry; a copy on another node may be intact"),
     (errors.InternalError, "this is a bug: please report it with the id and the node's log"),
-    (errors.NoLeader, _AWAY),
+    (errors.NoLeader, _NODES_DOWN),
     (
         errors.TlsFailed,
-        "'raftmq certs list' shows what there is; RAFTMQ_TLS=FILE names a client's certificate, as "
+        "'raftmq certs list' shows the certificates; RAFTMQ_TLS=FILE names a client's certificate, as "
         "'raftmq certs client' writes it",
     ),
     (
@@ -97,13 +106,17 @@ _HINTS: tuple[tuple[type[RaftmqError], str], ...] = (
     ),
     (
         errors.PermissionDenied,
-        "'raftmq acl list USER' shows what a user may do; 'raftmq acl allow', by an administrator, allows more",
+        "'raftmq acl list USER' shows what a user may do; an administrator can grant more with 'raftmq acl allow'",
     ),
     (
         errors.Unauthenticated,
-        "RAFTMQ_USER and RAFTMQ_PASSWORD_FILE, or RAFTMQ_TOKEN, or the certificate in RAFTMQ_TLS, say who calls",
+        "authenticate with RAFTMQ_USER and RAFTMQ_PASSWORD_FILE, with RAFTMQ_TOKEN, or with a certificate in "
+        "RAFTMQ_TLS",
     ),
-    (errors.Unavailable, "is it running? 'raftmq up' starts the nodes; --bootstrap HOST:PORT asks others"),
+    (
+        errors.Unavailable,
+        "is the cluster running? 'raftmq up' starts the nodes; --bootstrap HOST:PORT connects to other nodes",
+    ),
 )
 
 
@@ -123,7 +136,9 @@ def explain(error: Exception) -> CommandError:
     if isinstance(error, OSError) and error.strerror:
         return CommandError(f"{error.filename}: {error.strerror}" if error.filename else error.strerror)
     if isinstance(error, UnicodeEncodeError):
-        return CommandError(f"{error.object[error.start : error.end]!r} is no text that UTF-8 has", code=ExitCode.USAGE)
+        return CommandError(
+            f"{error.object[error.start : error.end]!r} cannot be encoded as UTF-8", code=ExitCode.USAGE
+        )
     return CommandError(
         f"{type(error).__name__}: {error}",
         hint=f"this is a bug in raftmq: {DEBUG_VARIABLE}=1 shows where",
@@ -155,8 +170,8 @@ def explain_unknown_name(error: Exception) -> CommandError | None:
     explained = explain(error)
     return CommandError(
         f"{explained.message}: the name '{host}' cannot be resolved ({why})",
-        hint="check how it is spelled, in --bootstrap or the configuration file. If the nodes call themselves so, this "
-        "machine has to know the name, too",
+        hint="check its spelling in --bootstrap or the configuration file. If the nodes advertise this name, "
+        "this machine must be able to resolve it",
         code=explained.code,
     )
 

@@ -1,4 +1,4 @@
-"""Asks the system which process listens on a port, what command line a process has, and whether it has ended."""
+"""Finds the process that listens on a port, reads a process's command line, and checks whether it has exited."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""The ``raftmq`` command.
+"""Provides the entry point of the ``raftmq`` command.
 
-The module of a verb is imported only when that verb is run: a node that restarts must not spend time on importing the
-simulator. Everything that takes time to import is imported inside ``main``, where Ctrl-C already ends the process with
-the right exit code.
+A command's module is imported only when that command runs, so that a restarting node does not spend time importing the
+simulator. All slow imports happen inside ``main``, where Ctrl-C already produces the right exit code.
 """
 
 from __future__ import annotations
@@ -18,40 +17,40 @@ if TYPE_CHECKING:
     import typer
 
 VERBS = {
-    "init": "Write a cluster.yml with a comment for every key: three nodes on this machine, unless told otherwise.",
-    "up": "Start all nodes of the configuration on this machine and show how they are, until Ctrl-C stops them.",
-    "down": "Stop the nodes that 'raftmq up' started, one after the other.",
-    "serve": "Run one node in the foreground. SIGTERM hands its leaderships over before it ends.",
-    "topic": "Topics: create, alter, list, describe, delete; who produces to them.",
-    "exchange": "Exchanges: declare, delete, bind, unbind, list, trace.",
-    "produce": "Send each line as a record, and end when all are acknowledged.",
-    "publish": "Send each line to every topic that the exchange leads to, under one routing key.",
+    "init": "Write a commented cluster.yml, by default for three nodes on this machine.",
+    "up": "Start all configured nodes on this machine, and show their status until Ctrl-C stops them.",
+    "down": "Stop the nodes that 'raftmq up' started, one at a time.",
+    "serve": "Run one node in the foreground. On SIGTERM, it transfers its leaderships before it exits.",
+    "topic": "Manage topics, search their records, and list their producers.",
+    "exchange": "Manage exchanges and bindings, and trace routes.",
+    "produce": "Send each input line as a record, and wait until all are acknowledged.",
+    "publish": "Publish each input line to an exchange, which routes it to topics.",
     "request": "Send a request, and print the first reply to it.",
-    "consume": "Print records: those that are there when it starts, or with --follow also all that come.",
-    "group": "Consumer groups: list, describe, commit, reset, delete.",
-    "queue": "Topics as queues: receive, look at, redrive, settings.",
-    "transaction": "Transactions: list, describe, abort.",
-    "apply": "Carry out just what a command with --dry-run has said, or nothing if things have changed since.",
-    "quota": "Quotas of clients: set, list, delete.",
-    "acl": "What users may do: allow, deny, revoke, grant, list, check.",
-    "user": "Users, with passwords or access keys: add, delete, list.",
-    "whoami": "Show as whom the cluster knows this command.",
-    "cluster": "The cluster: its state, who leads, and who holds what.",
-    "explain": "Why something is as it is: the cluster, a partition, a group, a node, a record.",
-    "config": "The configuration file: check it for mistakes.",
-    "certs": "Certificates for TLS: make, renew and look at them.",
-    "backup": "Back up a running cluster: topics, records, offsets of consumers, queues, exchanges, quotas.",
-    "restore": "Make the data directories of a new cluster out of a backup. No node needs to run, and none is asked.",
-    "verify": "Check the data directory of a node that does not run, or a backup: reads everything, changes nothing.",
-    "rabbitmq": "From RabbitMQ: import its definitions, move the messages of a queue.",
-    "completion": "Print what makes a shell complete commands and options.",
-    "demo": "Show that no acknowledged record is lost: produce real data, kill a node half way, read everything back, "
-    "check.",
-    "sim": "Simulate clusters under faults, and check that nothing acknowledged is lost. Exit code 1 if a seed fails.",
-    "chaos": "Experiments on real processes that end in a verdict.",
-    "bench": "How fast it is, beside how fast bare gRPC and the bare disk are on the same machine in the same run.",
+    "consume": "Print the records of a topic. With --follow, keep printing new ones.",
+    "group": "Manage consumer groups and their offsets.",
+    "queue": "Use topics as queues: receive messages, and manage queue groups and dead letters.",
+    "transaction": "List, describe and abort transactions.",
+    "apply": "Run exactly the plan that --dry-run printed. Nothing is changed if the plan is out of date.",
+    "quota": "Manage client quotas.",
+    "acl": "Manage access control lists (ACLs).",
+    "user": "Manage users, passwords and access keys.",
+    "whoami": "Show the user that this command is authenticated as.",
+    "cluster": "Show the cluster's status, and manage nodes, replicas and leaders.",
+    "explain": "Diagnose the cluster, a partition, a group, a node or a record.",
+    "config": "Validate a configuration file.",
+    "certs": "Create, renew and list TLS certificates.",
+    "backup": "Back up a running cluster: topics, records, consumer offsets, queues, exchanges and quotas.",
+    "restore": "Create the data directories of a new cluster from a backup. No node needs to be running.",
+    "verify": "Check a stopped node's data directory, or a backup, for lost or damaged data.",
+    "rabbitmq": "Migrate from RabbitMQ: import definitions and move messages.",
+    "completion": "Print a shell completion script.",
+    "demo": "Show that no acknowledged record is lost when a node is killed.",
+    "sim": "Simulate clusters under faults, and check that no acknowledged data is lost.",
+    "chaos": "Run chaos experiments on real processes, and check the results.",
+    "bench": "Run benchmarks, and compare the results with raw gRPC and disk performance on the same machine.",
 }
-"""Each with the beginning of its own help, for whoever asks for all of them: to import them takes seconds."""
+"""The summary of each command, equal to the first paragraph of its own help. The overview uses these copies, because
+importing all commands takes seconds."""
 
 _MODULES = {
     "up": "nodes", "down": "nodes", "request": "publish", "demo": "demo.command", "bench": "bench.command",
@@ -99,7 +98,7 @@ def _serve_if_plainly_asked() -> None:
     if sys.argv[1:2] == ["serve"] and COMPLETING not in os.environ:
         from raftmq.cli import serving
 
-        if wanted := serving.plainly(sys.argv[2:]):
+        if wanted := serving.parse_simple_arguments(sys.argv[2:]):
             gc.disable()
             serving.load_node()
             gc.freeze()
@@ -133,9 +132,9 @@ def main() -> None:
         command(prog_name="raftmq")
     except SystemExit as end:
         if end.code == 2 and COMPLETING not in os.environ:  # exits.ExitCode.USAGE
-            from raftmq.cli.elsewhere import said_here
+            from raftmq.cli.elsewhere import suggestion_for
 
-            if hint := said_here(sys.argv[1:]):
+            if hint := suggestion_for(sys.argv[1:]):
                 print(hint, file=sys.stderr)
         raise
     except KeyboardInterrupt:

@@ -1,4 +1,4 @@
-"""Printing: results to stdout, everything about them (progress, errors, hints) to stderr."""
+"""Prints results to stdout, and progress, errors and hints to stderr."""
 
 from __future__ import annotations
 
@@ -93,9 +93,14 @@ def show_result(document: object, readable: RenderableType, *, as_json: bool) ->
 
 
 def show_list(
-    found: Sequence[T], columns: Sequence[str], row: Callable[[T], Sequence[object]], *, as_json: bool, nothing: str,
+    found: Sequence[T],
+    columns: Sequence[str],
+    row: Callable[[T], Sequence[object]],
+    *,
+    as_json: bool,
+    nothing: str,
     document: Callable[[Any], object] = asdict,
-) -> None:  # fmt: skip
+) -> None:
     """Print a table of what was found, or all of it as JSON; or `nothing`, as a notice, where that is none."""
     if as_json:
         show_json([document(one) for one in found])
@@ -124,10 +129,10 @@ def table(
     """A table whose columns are aligned right where their heading begins with ``#``. `markup`: cells may have colours,
     and the caller has escaped all text in them that is not its own."""
     cells = [[str(cell) if markup else escape(printable(str(cell))) for cell in row] for row in rows]
-    return _Fitting(title, columns, cells)
+    return _FittedTable(title, columns, cells)
 
 
-class _Fitting:
+class _FittedTable:
     """A table that fits the width of the terminal.
 
     If the table is too wide even with all words below each other, the columns move together. If it is still too wide,

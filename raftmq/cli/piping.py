@@ -1,5 +1,7 @@
-"""Writes to a standard output whose reader may be slow, or end early: what a member of a group prints counts as
-processed only once the reader has taken it."""
+"""Writes to a standard output whose reader may be slow or exit early.
+
+A record that a group member prints counts as processed only once the reader has consumed it.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +20,12 @@ WAIT_MIN_S, WAIT_MAX_S = 0.001, 0.05
 
 
 async def write_taken(lines: bytes) -> None:
-    """Write `lines`, and return once their reader has taken all but `AT_ONCE_BYTES`; raise BrokenPipeError if it ends.
-    The event loop goes on meanwhile: a member whose heartbeats waited for a slow reader would lose its
-    partitions, and print the same records for ever."""
+    """Write `lines`, and return once the reader has consumed all but `AT_ONCE_BYTES`. Raises BrokenPipeError if the
+    reader exits.
+
+    The event loop keeps running. A member whose heartbeats waited for a slow reader would lose its partitions, and
+    print the same records forever.
+    """
     sys.stdout.buffer.flush()
     end = sys.stdout.fileno()
     polled = select.poll()

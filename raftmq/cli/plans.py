@@ -1,5 +1,4 @@
-"""What an operation on the cluster would do, for people: which replicas move, how much that is, how long it takes, and
-how to undo it."""
+"""Formats the plan of a cluster operation: the replicas that move, their size, the duration, and how to undo it."""
 
 from __future__ import annotations
 
@@ -53,11 +52,11 @@ def afterwards(operation: OperationDescription) -> str:
     if plan is None or not plan.moves or operation.kind == "repair_node":
         return ""
     if operation.kind == "drain_node":
-        return f"the way back: 'raftmq cluster add-node {node}', then 'raftmq cluster balance'"
+        return f"to undo it: 'raftmq cluster add-node {node}', then 'raftmq cluster balance'"
     move = plan.moves[0]
     where = f"{move.topic} {move.partition} --from {move.to_node_id} --to {move.from_node_id}"
     each = "" if len(plan.moves) == 1 else ", and so on for each of them"
-    return f"the way back: 'raftmq cluster move-replica {where}'{each}"
+    return f"to undo it: 'raftmq cluster move-replica {where}'{each}"
 
 
 def _change(before: str, after: str) -> str:

@@ -1,4 +1,4 @@
-"""Offsets and times that users give to commands, and the offsets of scheduled records."""
+"""Parses the offsets and times that users pass to commands, and tracks the offsets of scheduled records."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def explain_out_of_range(error: OffsetOutOfRange, begin: Position, topics: Seque
     go_on = f"'raftmq group reset {quote(group)} --topic {topic} --to earliest'" if group else "--from earliest"
     return CommandError(
         f"{explained.message}: the records before {start} are gone, removed by the topic's retention or its limits",
-        hint=f"{go_on} goes on with the oldest that are left",
+        hint=f"{go_on} continues with the oldest remaining record",
         code=explained.code,
     )
 
@@ -87,8 +87,8 @@ def _beyond(offset: int, end: int, topic: str, option: str) -> CommandError:
 RUNS_SHOWN = 10
 
 
-class Places:
-    """Offsets of records, by topic and partition, as runs: thousands take little room, in memory and on a screen."""
+class OffsetRanges:
+    """Collects record offsets by topic and partition as ranges, which keeps them compact in memory and on screen."""
 
     def __init__(self) -> None:
         self._runs: defaultdict[tuple[str, int], list[tuple[int, int]]] = defaultdict(list)
@@ -116,7 +116,7 @@ class Places:
         shown = ", ".join(str(first) if first == last else f"{first} to {last}" for first, last in runs[:RUNS_SHOWN])
         left = sum(last - first + 1 for first, last in runs[RUNS_SHOWN:])
         is_one = len(runs) == 1 and runs[0][0] == runs[0][1]
-        return f" at offset{'' if is_one else 's'} {shown}{f' and {left:,} more, which --json tells' if left else ''}"
+        return f" at offset{'' if is_one else 's'} {shown}{f' and {left:,} more, which --json lists' if left else ''}"
 
     def document(self) -> list[dict[str, object]]:
         """List every run, for ``--json``."""

@@ -1,4 +1,4 @@
-"""``raftmq`` before any verb: its help, and ``--version``."""
+"""Defines the top-level ``raftmq`` command, with its help and ``--version``."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def _print_version(wanted: bool) -> None:
 
 def _root(
     version: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and end.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
     """A Raft-replicated clustered message broker.
 
-    To begin, the last three in another terminal:
+    To get started, run the first command, and then the other three in a second terminal:
 
     \b
     raftmq up                          starts three nodes on this machine

@@ -1,4 +1,4 @@
-"""What all commands share: common options, the connection to a cluster, the event loop, and errors as messages."""
+"""Provides what all commands share: common options, the cluster connection, the event loop and error reporting."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ TLS_VARIABLE = "RAFTMQ_TLS"
 CONNECT_TIMEOUT_MS = 5_000
 LOOK_UP_S = 10
 """Time limit of requests that only read. A node waits 5 s for a leader before it answers that there is none."""
-WAIT_TOLD_AFTER_MS = 1_000
+RETRY_NOTICE_AFTER_MS = 1_000
 """Shorter waits, such as for an election, are not reported to the user."""
-WAIT_TOLD_EVERY_S = 30
-LOOK_AT_READER_EVERY_S = 0.5
+RETRY_NOTICE_INTERVAL_S = 30
+READER_POLL_INTERVAL_S = 0.5
 
 ConfigOption = Annotated[
     Path, typer.Option("--config", envvar=CONFIG_VARIABLE, metavar="FILE", help="The cluster's configuration file.")
@@ -54,7 +54,7 @@ BootstrapOption = Annotated[
         "--bootstrap",
         envvar=BOOTSTRAP_VARIABLE,
         metavar="HOST:PORT[,...]",
-        help="Nodes to ask first, instead of those in the configuration file.",
+        help="Comma-separated node addresses to connect to, instead of those in the configuration file.",
     ),
 ]
 Work = Coroutine[Any, Any, None]
@@ -62,9 +62,10 @@ Work = Coroutine[Any, Any, None]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
 TopicArgument = Annotated[str, typer.Argument(metavar="NAME", help="The topic's name.", show_default=False)]
 PartitionsOption = Annotated[
-    list[int] | None, typer.Option("--partition", "-p", min=0, help="Only this one; may be repeated.")
+    list[int] | None,
+    typer.Option("--partition", "-p", min=0, help="Limit the command to this partition. Can be repeated."),
 ]
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
+YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The queue group's name.", show_default=False)]
 
 
@@ -78,16 +79,16 @@ def confirm(question: str) -> None:
             raise  # Ctrl-C, or Ctrl-D
         print()  # the question stays on a line of its own
         raise CommandError(
-            "nothing was done: without a terminal nobody can be asked",
-            hint="--yes does it without a question",
+            "nothing was done: confirmation needs a terminal",
+            hint="--yes skips the confirmation",
             code=ExitCode.USAGE,
         ) from None
     if not agreed:
         raise typer.Abort
 
 
-class Waits:
-    """Prints why `name` gives or takes no records while the client retries: after 1 s, then every 30 s at most."""
+class RetryNotifier:
+    """Prints why `name` is unavailable while the client retries: first after 1 s, then at most every 30 s."""
 
     def __init__(self, name: str, *, reads: bool = False, clock: Callable[[], float] = time.monotonic) -> None:
         self._name = name
@@ -97,11 +98,11 @@ class Waits:
 
     def __call__(self, error: RaftmqError, waited_ms: int) -> None:
         now = self._clock()
-        if waited_ms < WAIT_TOLD_AFTER_MS or now < self._quiet_until:
+        if waited_ms < RETRY_NOTICE_AFTER_MS or now < self._quiet_until:
             return
-        self._quiet_until = now + WAIT_TOLD_EVERY_S
+        self._quiet_until = now + RETRY_NOTICE_INTERVAL_S
         if isinstance(error, QueueFull):
-            output.notice(f"{self._name} is full: waiting for room ({error.message})")
+            output.notice(f"{self._name} is full: waiting for capacity ({error.message})")
         else:
             output.notice(f"{self._name} {self._verb} nothing now: trying again ({error.reason}: {error.message})")
 
@@ -119,7 +120,7 @@ def certificates(cluster: ClusterConfig) -> Path | raftmq.Tls | None:
 
 @dataclass(frozen=True)
 class Target:
-    """Where a command's client connects: addresses if given, else those of a configuration file."""
+    """The cluster that a command connects to: the given addresses, or else those in a configuration file."""
 
     bootstrap: BootstrapOption = None
     config: ConfigOption = DEFAULT_CONFIG
@@ -187,7 +188,7 @@ async def while_read() -> AsyncIterator[None]:
 
     async def watch(limit: asyncio.Timeout) -> None:
         while not any(event & select.POLLERR for _, event in output_end.poll(0)):  # noqa: ASYNC110  no event for this
-            await asyncio.sleep(LOOK_AT_READER_EVERY_S)
+            await asyncio.sleep(READER_POLL_INTERVAL_S)
         limit.reschedule(asyncio.get_running_loop().time())
 
     try:
@@ -201,7 +202,7 @@ async def while_read() -> AsyncIterator[None]:
         raise BrokenPipeError from None
 
 
-async def _until_told_to_end(command: Callable[[], Work]) -> None:
+async def _until_sigterm(command: Callable[[], Work]) -> None:
     """Run a command, which SIGTERM ends as Ctrl-C does: a consumer leaves its group, a worker releases its messages.
     The second SIGTERM ends the process at once."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
@@ -249,7 +250,7 @@ def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
 def run(command: Callable[[], Work]) -> None:
     """Run a command to its end, and end the process as its errors ask for (typer.Exit)."""
     with edge(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_until_told_to_end(command))
+        runner.run(_until_sigterm(command))
 
 
 @contextmanager

@@ -1,5 +1,7 @@
-"""What ``raftmq serve`` does, without the libraries that read command lines and print for people: a node would keep
-them in memory for all its life. ``serve.py`` has the command, for all that is not `plainly` said."""
+"""Runs a node without importing the argument parser or the terminal libraries, which it would keep in memory.
+
+``serve.py`` has the full command, for arguments that `parse_simple_arguments` does not recognize.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ if TYPE_CHECKING:
     from raftmq.config import NodeEntry
 
 
-def plainly(arguments: Sequence[str]) -> tuple[int, Path] | None:
+def parse_simple_arguments(arguments: Sequence[str]) -> tuple[int, Path] | None:
     """The node and the file of ``--node ID [--config FILE]``, in either order. None: anything else, for typer to read,
     and to refuse where it is wrong."""
     options = dict(zip(arguments[::2], arguments[1::2], strict=False))
@@ -48,7 +50,7 @@ def load_node() -> None:
 
 
 def run(node: int, config: Path) -> int:
-    """Run a node until it is told to stop, and return the exit status."""
+    """Run a node until it receives a stop signal, and return the exit status."""
     load_node()
     from raftmq.config import load
     from raftmq.server import main as server

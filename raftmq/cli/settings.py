@@ -1,4 +1,4 @@
-"""Settings on the command line: arguments ``NAME=VALUE``, options, and lists, all made from the settings' schema."""
+"""Derives ``NAME=VALUE`` arguments, options and listings from the schemas of the settings."""
 
 from __future__ import annotations
 
@@ -18,12 +18,20 @@ TOPIC_OPTIONS = {setting.name: setting.name for setting in TOPIC_SETTINGS} | {"m
 
 SettingsArgument = Annotated[
     list[str] | None,
-    typer.Argument(metavar="SETTING=VALUE", help="Such as retention=7d; 'settings' lists them.", show_default=False),
+    typer.Argument(
+        metavar="SETTING=VALUE",
+        help="Settings to apply, such as retention=7d. The 'settings' command lists them.",
+        show_default=False,
+    ),
 ]
 
 CompactOption = Annotated[
     bool,
-    typer.Option("--compact", help="Keep the newest record of each key, for ever; the same as cleanup_policy=compact."),
+    typer.Option(
+        "--compact",
+        help="Enable log compaction, which keeps the latest record of each key forever. Same as "
+        "cleanup_policy=compact.",
+    ),
 ]
 
 
@@ -36,7 +44,7 @@ def changes_of(schema: Schema[Any], words: Iterable[str]) -> dict[str, Value]:
 
 
 def _number(name: str, text: str) -> int:
-    """Raises typer.BadParameter."""
+    """Parse a positive integer. Raises typer.BadParameter."""
     if not (text.isascii() and text.isdecimal() and int(text)):
         raise typer.BadParameter(f"{name} is a number from 1 on, not '{text}'")
     return int(text)

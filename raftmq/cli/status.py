@@ -98,8 +98,8 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
         return f"{line}; {held_back(version.hold)}"
     if version.newest > version.version:
         waits_for = f"version {version.newest} waits for {', '.join(waits) or 'the controller'}"
-        return f"{line}; {waits_for}; until it is used, nodes can be put back to the raftmq that they ran before"
-    line += f"; no node can be put back to a raftmq that does not understand {version.version}"
+        return f"{line}; {waits_for}; until it is used, nodes can be rolled back to their previous release"
+    line += f"; no node can be rolled back to a release that does not support {version.version}"
     return f"{line}; the next one would wait for {', '.join(waits)}" if waits else line
 
 

@@ -73,7 +73,7 @@ _Settled = Callable[[_View], str]
 
 
 class SupervisorError(CommandError):
-    """A node cannot be started, ended too early, or does not answer. The text says what to do."""
+    """A node failed to start, exited early, or does not respond. The message says what to do."""
 
 
 class LocalCluster:
@@ -170,15 +170,15 @@ class LocalCluster:
     async def start_all(self) -> tuple[NodeId, ...]:
         """Start every node that does not run, and return these. Where one fails, those started here are killed."""
         running = self.running
-        away = tuple(node for node in self.nodes if node not in running)
+        stopped = tuple(node for node in self.nodes if node not in running)
         try:
-            for node in away:
+            for node in stopped:
                 await self.start(node)
         except BaseException:
-            for node in self._children.keys() & set(away):
+            for node in self._children.keys() & set(stopped):
                 await self.kill(node)
             raise
-        return away
+        return stopped
 
     async def stop(self, node: NodeId) -> bool:
         """Send SIGTERM to a node and wait for its end: the node hands its leaderships over first. Returns False if it
@@ -187,10 +187,10 @@ class LocalCluster:
         if pid is None:
             self._forget(node)
             return True
-        patience_ms = self.config.timeouts.shutdown_timeout_ms + STOP_MARGIN_MS
+        timeout_ms = self.config.timeouts.shutdown_timeout_ms + STOP_MARGIN_MS
         _signal(pid, signal.SIGTERM)
         _signal(pid, signal.SIGCONT)  # a paused process handles its SIGTERM only now
-        if await self._ended(node, pid, patience_ms / 1000):
+        if await self._ended(node, pid, timeout_ms / 1000):
             self._forget(node)
             return True
         await self.kill(node)
@@ -249,8 +249,8 @@ class LocalCluster:
 
     async def has_controller(self) -> bool:
         """Whether a running node knows a controller: then the cluster works, even if some of its nodes do not."""
-        answers = await asyncio.gather(*(self._ask(node) for node in self.running))
-        return any(not isinstance(answer, str) and answer.controller for answer in answers)
+        responses = await asyncio.gather(*(self._ask(node) for node in self.running))
+        return any(not isinstance(response, str) and response.controller for response in responses)
 
     # -- inside ------------------------------------------------------------------------------------------------
 
@@ -264,7 +264,7 @@ class LocalCluster:
                 reason = await self._why_it_waits(node) or reason
             for awaited in nodes:
                 if self.pid(awaited) is None:
-                    raise SupervisorError(self._obituary(awaited))
+                    raise SupervisorError(self._exit_report(awaited))
             help_asked = help_asked if any(words in reason for words in FOR_A_PERSON) else now
             if now > began + timeout or now > help_asked + HELP_ASKED_SECONDS:
                 raise SupervisorError(
@@ -277,10 +277,10 @@ class LocalCluster:
         answer comes before the others, which may be waiting for it."""
         waiting = None
         for node in nodes:
-            answer = await self._ask(node)
-            if isinstance(answer, str):
-                return node, answer, True
-            if waiting is None and (reason := settled(answer)):
+            response = await self._ask(node)
+            if isinstance(response, str):
+                return node, response, True
+            if waiting is None and (reason := settled(response)):
                 waiting = node, reason, False
         return waiting
 
@@ -296,21 +296,21 @@ class LocalCluster:
             stub = broker_pb2_grpc.BrokerStub(channel)
             try:
                 try:
-                    answer = await stub.GetMetadata(_ALL, timeout=_CALL_SECONDS, metadata=self._session)
+                    response = await stub.GetMetadata(_ALL, timeout=_CALL_SECONDS, metadata=self._session)
                 except grpc.aio.AioRpcError as error:
                     if error.code() is not _WHO:
                         raise
                     self._session = await self._sign_in(node, channel)
-                    answer = await stub.GetMetadata(_ALL, timeout=_CALL_SECONDS, metadata=self._session)
+                    response = await stub.GetMetadata(_ALL, timeout=_CALL_SECONDS, metadata=self._session)
             except grpc.aio.AioRpcError as error:
-                reason, is_stranger = error.details() or error.code().name, error.code() is _WHO
+                reason, is_unauthenticated = error.details() or error.code().name, error.code() is _WHO
             except (RaftmqError, CertificateError) as error:
-                reason, is_stranger = str(error), isinstance(error, Unauthenticated)
+                reason, is_unauthenticated = str(error), isinstance(error, Unauthenticated)
             else:
-                live = frozenset(info.node_id for info in answer.nodes if not info.fenced)
-                return _View(answer.controller_node_id, live)
+                live = frozenset(info.node_id for info in response.nodes if not info.fenced)
+                return _View(response.controller_node_id, live)
         # A node's certificate need not have a common name, by which a cluster with permissions would know who asks.
-        if is_stranger and " 200 " in (await self._readyz(node)).partition("\n")[0]:
+        if is_unauthenticated and " 200 " in (await self._readyz(node)).partition("\n")[0]:
             return _View(node, frozenset(self.nodes))
         return reason
 
@@ -397,7 +397,7 @@ class LocalCluster:
             raise SupervisorError(f"node {node} does not run")
         _signal(pid, number)
 
-    def _obituary(self, node: NodeId) -> str:
+    def _exit_report(self, node: NodeId) -> str:
         child = self._children.get(node)
         status = f" with status {child.returncode}" if child is not None else ""
         last_lines = self.log_tail(node)
@@ -407,7 +407,7 @@ class LocalCluster:
 
 
 def _signal(pid: int, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError):  # the process has ended by itself, and needs no signal
+    with suppress(ProcessLookupError):  # the process has already exited, and needs no signal
         os.kill(pid, number)
 
 

@@ -1,5 +1,8 @@
-"""Times as users type them: 2026-01-31, 2026-01-31T08:00 (local unless it ends with Z or +01:00), or 90s, 15m, 2h, 7d
-from now."""
+"""Parses and formats times.
+
+Users can write 2026-01-31, 2026-01-31T08:00 (local time unless it ends with Z or +01:00), or a duration relative to
+now, such as 90s, 15m, 2h or 7d.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ _YEARS = range(2001, 2100)
 
 
 class When(NamedTuple):
-    """A future time: `milliseconds` after the Unix epoch or, if `from_now` is set, after the present time."""
+    """A time in the future: `milliseconds` after the Unix epoch or, if `from_now` is set, after the current time."""
 
     milliseconds: int
     from_now: bool

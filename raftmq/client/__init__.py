@@ -1,4 +1,4 @@
-"""The Python client. Every other language has a full client too: the generated stubs.
+"""The Python client. Other languages use the generated gRPC stubs, which cover the same API.
 
     connect ─> Client ─> admin, cluster, exchanges
                   │
@@ -9,8 +9,8 @@
                   │                                                                         v
                   └────> MetadataCache (nodes, topics, leaders) <── learns ──────────── Router ──> NodeChannel
 
-Each module documents the guarantees of its part; README.md in this directory has an example for every use. The client
-depends on the protocol, the record format and the errors, and on no code of the broker.
+Each module documents its own guarantees, and README.md in this directory has an example for every use. The client
+depends on the protocol, the record format and the errors, but not on broker code.
 """
 
 from importlib import import_module
@@ -40,9 +40,9 @@ from raftmq.client.queue_admin import (
     QueueCounts,
     QueueGroupDescription,
     QueueSettings,
+    ReceivedMessage,
     Redriven,
 )
-from raftmq.client.receiving_once import ReceivedMessage
 from raftmq.client.retry import RetryPolicy
 from raftmq.client.table import Table
 from raftmq.client.transaction_admin import TransactionDescription, TransactionSummary

@@ -1,4 +1,4 @@
-"""Users with their passwords and access keys, and rules for what they may do."""
+"""Manages users, their passwords and access keys, and access control lists (ACLs)."""
 
 from __future__ import annotations
 
@@ -34,31 +34,33 @@ OPERATIONS = tuple(names(sum(Operation)))
 
 @dataclass(frozen=True, slots=True)
 class AccessRule:
-    """What a user may do, and may not do, with what a name stands for."""
+    """An ACL entry: the operations that a user is allowed and denied on a resource."""
 
     user: str
-    """"*": all users."""
+    """The user's name, or "*" for all users."""
     resource: str
-    """topic, group (consumer groups and queue groups), exchange, or cluster."""
+    """The resource type: topic, group (consumer groups and queue groups), exchange or cluster."""
     name: str = "*"
-    """A name, a prefix ("orders.*"), or all names ("*"). The cluster has none: "*"."""
+    """A resource name, a prefix such as "orders.*", or "*" for all names. For the cluster, it is always "*"."""
     allow: Sequence[str] = ()
-    """Of read, write, create, alter, delete and describe."""
+    """The allowed operations, out of read, write, create, alter, delete and describe."""
     deny: Sequence[str] = ()
-    """Denied whatever other rules allow."""
+    """The denied operations. A denial overrides anything that other rules allow."""
 
 
 @dataclass(frozen=True, slots=True)
 class AccessRules:
+    """A list of ACLs, with the settings that determine whether they apply."""
+
     rules: tuple[AccessRule, ...]
-    """Sorted by user, resource and name."""
+    """The rules, sorted by user, resource and name."""
     are_enforced: bool
-    """False: every client that can connect may do everything, as `cluster.yml` has no section ``permissions``."""
+    """Whether ACLs are enforced. If `cluster.yml` has no ``permissions`` section, every client may do everything."""
     administrators: tuple[str, ...]
-    """Users that may do everything, by ``cluster.yml`` of the node that answered."""
+    """The users who may do everything, according to the ``cluster.yml`` of the node that responded."""
 
     def allows(self, user: str, operation: str, resource: str, name: str = "*") -> bool:
-        """Whether these rules let `user` do it. They must be all that are about this user."""
+        """Return whether these rules allow `user` to perform `operation`. They must include all rules for that user."""
         if not self.are_enforced or user in self.administrators:
             return True
         asked = _to_rule(AccessRule(user, resource, name, [operation]))
@@ -69,38 +71,41 @@ class AccessRules:
 
 @dataclass(frozen=True, slots=True)
 class AccessKey:
-    """By which clients of SQS and SNS sign as `user`."""
+    """An access key with which SQS and SNS clients sign requests as `user`."""
 
     key_id: str
     user: str
     created_ms: int
-    """Since 1970."""
+    """The creation time, in milliseconds since the Unix epoch."""
     seed: int
-    """Where its seed stands in the file of the node that answered, from 1. 0: that node cannot check the key."""
+    """The 1-based position of the key's seed in the responding node's seed file, or 0 if that node cannot verify the
+    key."""
     secret: str = field(default="", repr=False)
-    """Only of a key that was just made."""
+    """The secret. It is set only on a key that `Users.add_key` has just returned."""
 
 
 class RuleAdmin(ClientPart):
-    """The part of ``client.admin`` that is about rules."""
+    """The ACL methods of ``client.admin``."""
 
     async def add_rules(
         self, rules: Iterable[AccessRule], *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> tuple[AccessRule, ...]:
-        """Allow and deny more than before. Returns the rules of the same users and names, as they are now.
+        """Add permissions and denials, and return the resulting rules for the same users and resource names.
 
-        The rules hold when this returns, or a moment later on nodes whose metadata is behind. More than 1,000 take
-        several requests: after an error, the first of them may hold.
+        The rules apply when this returns, or shortly afterwards on nodes whose metadata lags. More than 1,000 rules
+        take several requests, so after an error the first ones may have been added.
 
-        Raises InvalidArgument naming the field, PreconditionFailed where there are too many.
+        Raises InvalidArgument, naming the field, and PreconditionFailed if there are too many rules.
         """
         return await self._change(lambda node: node.access.AddRules, rules_pb2.AddRulesRequest, rules, timeout_ms)
 
     async def remove_rules(
         self, rules: Iterable[AccessRule], *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> tuple[AccessRule, ...]:
-        """Take back what `rules` allow and deny, if a rule with the same user and name says so. Returns what is left of
-        such rules. Calls that wait for records, and streams, end where they are not allowed any more."""
+        """Remove the operations that `rules` allow and deny from the rules with the same user and resource name.
+
+        Returns what remains of those rules. Long polls and streams that are no longer allowed are ended.
+        """
         return await self._change(lambda node: node.access.RemoveRules, rules_pb2.RemoveRulesRequest, rules, timeout_ms)
 
     async def _change(
@@ -114,11 +119,11 @@ class RuleAdmin(ClientPart):
         return tuple(found)
 
     async def list_rules(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessRules:
-        """All rules, or those that are about `user`. Everybody may list their own."""
-        answer = await self._read(
+        """Return all rules, or those that apply to `user`. Every user may list their own."""
+        response = await self._read(
             lambda node: node.access.ListRules, checked(rules_pb2.ListRulesRequest)(user=user), timeout_ms
         )
-        return AccessRules(_from_proto(answer.rules), answer.are_enforced, tuple(answer.administrators))
+        return AccessRules(_from_proto(response.rules), response.are_enforced, tuple(response.administrators))
 
     async def grant_role(
         self,
@@ -130,8 +135,11 @@ class RuleAdmin(ClientPart):
         exchanges: Sequence[str] = (),
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[AccessRule, ...]:
-        """Add the rules that make `user` an administrator, operator, producer, consumer, or one for monitoring.
-        Producers need `topics` or `exchanges`, consumers `topics` or `groups`; the others take no names."""
+        """Add the rules for a role: administrator, operator, producer, consumer or monitoring.
+
+        A producer needs `topics` or `exchanges`, and a consumer needs `topics` or `groups`. The other roles take no
+        names.
+        """
         try:
             rules = roles.rules_of(Role(role), user, topics, groups, exchanges)
         except ValueError as error:
@@ -145,7 +153,7 @@ def from_rule(rule: Rule) -> AccessRule:
 
 
 def _to_rule(rule: AccessRule) -> Rule:
-    """Raises InvalidArgument."""
+    """Convert a rule to its internal form. Raises InvalidArgument."""
     if rule.resource not in RESOURCES:
         raise InvalidArgument(f"{rule.resource!r} is none of {', '.join(RESOURCES)}", field="resource")
     for operation in (*rule.allow, *rule.deny):
@@ -164,14 +172,21 @@ def _key(key: access_pb2.AccessKey, secret: str = "") -> AccessKey:
 
 
 class Users(ClientPart):
-    """Passwords do not leave this process: the cluster gets verifiers, which check a password, and do not tell it."""
+    """Manages users and access keys, as ``client.users``.
+
+    Passwords never leave this process. The cluster stores only verifiers, which check a password without revealing it.
+    """
 
     async def add(
         self, name: str, password: str, *, exist_ok: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> None:
-        """Add a user. `name`: 1 to 128 of a-z, A-Z, 0-9 and ``._@+-``; `password`: at least 8 characters. `exist_ok`: a
-        user who is there stays, with the password that it has; otherwise AlreadyExists is raised. Raises
-        InvalidArgument naming the field."""
+        """Add a user.
+
+        `name` has 1 to 128 characters from a-z, A-Z, 0-9 and ``._@+-``. `password` has at least 8 characters. With
+        `exist_ok`, an existing user is left unchanged, including the password.
+
+        Raises AlreadyExists, and InvalidArgument naming the field.
+        """
         try:
             await self._set(name, password, replace=False, timeout_ms=timeout_ms)
         except AlreadyExists:
@@ -179,7 +194,8 @@ class Users(ClientPart):
                 raise
 
     async def set_password(self, name: str, password: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """Give a user another password. Its sessions end, a moment later on nodes that are behind. Raises NotFound."""
+        """Change a user's password and end the user's sessions, with a short delay on lagging nodes. Raises
+        NotFound."""
         await self._set(name, password, replace=True, timeout_ms=timeout_ms)
 
     async def _set(self, name: str, password: str, *, replace: bool, timeout_ms: int) -> None:
@@ -188,40 +204,45 @@ class Users(ClientPart):
         request = checked(access_pb2.SetUserRequest)(name=name, replace=replace)
         for one in await asyncio.to_thread(make_verifiers, password):  # takes some milliseconds, by design
             request.verifiers.add(
-                mechanism=one.mechanism, salt=one.salt, iterations=one.iterations,
-                stored_key=one.stored_key, server_key=one.server_key,
-            )  # fmt: skip
+                mechanism=one.mechanism,
+                salt=one.salt,
+                iterations=one.iterations,
+                stored_key=one.stored_key,
+                server_key=one.server_key,
+            )
         await self._write(lambda node: node.access.SetUser, request, timeout_ms)
 
     async def delete(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """Delete a user, whose sessions and access keys end. Raises NotFound."""
+        """Delete a user, and invalidate the user's sessions and access keys. Raises NotFound."""
         request = checked(access_pb2.DeleteUserRequest)(name=name)
         await self._write(lambda node: node.access.DeleteUser, request, timeout_ms)
 
     async def add_key(self, user: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessKey:
-        """Make an access key for `user`, who needs no password. Nothing tells its secret a second time. Raises
-        PreconditionFailed if the user has ten, or the nodes have no seed."""
+        """Create an access key for `user`, who needs no password. The secret is returned only this once.
+
+        Raises PreconditionFailed if the user already has ten keys, or the nodes have no seed.
+        """
         request = checked(access_pb2.CreateAccessKeyRequest)(user=user)
-        answer = await self._write(lambda node: node.access.CreateAccessKey, request, timeout_ms)
-        return _key(answer.key, answer.secret)
+        response = await self._write(lambda node: node.access.CreateAccessKey, request, timeout_ms)
+        return _key(response.key, response.secret)
 
     async def withdraw_key(self, key_id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """End an access key, a moment later on nodes that are behind. Raises NotFound."""
+        """Revoke an access key, with a short delay on lagging nodes. Raises NotFound."""
         request = checked(access_pb2.DeleteAccessKeyRequest)(key_id=key_id)
         await self._write(lambda node: node.access.DeleteAccessKey, request, timeout_ms)
 
     async def list_keys(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[AccessKey, ...]:
-        """The access keys of `user`, or of all users, without secrets. Everybody may list their own."""
+        """Return the access keys of `user`, or of all users, without secrets. Every user may list their own."""
         request = checked(access_pb2.ListAccessKeysRequest)(user=user)
-        answer = await self._read(lambda node: node.access.ListAccessKeys, request, timeout_ms)
-        return tuple(map(_key, answer.keys))
+        response = await self._read(lambda node: node.access.ListAccessKeys, request, timeout_ms)
+        return tuple(map(_key, response.keys))
 
     async def list(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[str, ...]:
-        """The names of all users who have a password or an access key, sorted."""
-        answer = await self._read(lambda node: node.access.ListUsers, access_pb2.ListUsersRequest(), timeout_ms)
-        return tuple(user.name for user in answer.users)
+        """Return the sorted names of all users who have a password or an access key."""
+        response = await self._read(lambda node: node.access.ListUsers, access_pb2.ListUsersRequest(), timeout_ms)
+        return tuple(user.name for user in response.users)
 
     async def who_am_i(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> str:
-        """As whom the cluster knows this client: the name of a user, or that in its certificate; "": as nobody."""
-        answer = await self._read(lambda node: node.access.WhoAmI, access_pb2.WhoAmIRequest(), timeout_ms)
-        return answer.user
+        """Return the user name or certificate name that this client is authenticated as, or "" if it is anonymous."""
+        response = await self._read(lambda node: node.access.WhoAmI, access_pb2.WhoAmIRequest(), timeout_ms)
+        return response.user

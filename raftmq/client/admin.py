@@ -1,4 +1,4 @@
-"""``client.admin``: topics, quotas and rules."""
+"""Provides ``client.admin``, which manages topics, quotas and ACLs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PAGE = 1_000
 """Most producers that are requested in a call."""
 TOPICS_AT_ONCE = 200
 LEADERS_TIMEOUT_MS = 10_000
-_ELSEWHERE = {
+_OPTION_SYNONYMS = {
     "if_not_exists": "exist_ok",
     "num_partitions": "partitions",
     "replicas": "replication_factor",
@@ -35,14 +35,14 @@ _ELSEWHERE = {
 
 
 class NoSettings(TypedDict):
-    """Every setting of a topic has a parameter of its own: type checkers find misspelt ones."""
+    """An empty set of keyword arguments. Each topic setting has its own parameter, so type checkers catch typos."""
 
 
 def _refuse(settings: NoSettings, method: Callable[..., object]) -> None:
-    """Raises InvalidArgument for a name that is no parameter of `method`."""
+    """Reject keyword arguments that are not parameters of `method`, by raising InvalidArgument."""
     for name in settings:
         known = [known for known in inspect.signature(method).parameters if known != "settings"]
-        raise unknown_option(name, method.__name__, known, _ELSEWHERE)
+        raise unknown_option(name, method.__name__, known, _OPTION_SYNONYMS)
 
 
 def _chosen(parameters: Mapping[str, Any]) -> dict[str, Value]:
@@ -58,18 +58,18 @@ def _chosen(parameters: Mapping[str, Any]) -> dict[str, Value]:
 
 @dataclass(frozen=True, slots=True)
 class NewTopic:
-    """One of the topics of `Admin.create_topics`, with what `Admin.create_topic` takes."""
+    """Describes a topic for `Admin.create_topics`. The fields mean the same as in `Admin.create_topic`."""
 
     name: str
     partitions: int = 0
     replication_factor: int = 0
     settings: Mapping[str, Value] = field(default_factory=dict)
-    """By their names: ``{"retention_ms": 60_000}``."""
+    """The topic's settings by name, such as ``{"retention_ms": 60_000}``."""
     queue_groups: Mapping[str, QueueSettings] = field(default_factory=dict)
 
 
 def _creation(topic: NewTopic, validate_only: bool, timeout_ms: int) -> admin_pb2.CreateTopicRequest:
-    """Raises InvalidArgument."""
+    """Build the request that creates `topic`. Raises InvalidArgument."""
     request = checked(admin_pb2.CreateTopicRequest)(
         name=topic.name,
         partitions=topic.partitions,
@@ -86,7 +86,10 @@ def _creation(topic: NewTopic, validate_only: bool, timeout_ms: int) -> admin_pb
 
 
 class Admin(RuleAdmin):
-    """``client.admin``. Reads are retried while their error allows it; changes only if they were surely not applied."""
+    """Manages topics, quotas and ACLs, as ``client.admin``.
+
+    Reads are retried after any retriable error. Changes are retried only if they certainly were not applied.
+    """
 
     async def create_topic(
         self,
@@ -120,36 +123,37 @@ class Admin(RuleAdmin):
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
         **settings: Unpack[NoSettings],
     ) -> TopicDescription:
-        """Create a topic and wait until every partition has a leader. 0: the cluster's default. `raftmq topic settings`
-        and the manual explain the settings.
+        """Create a topic, and wait until every partition has a leader.
 
-        queue_groups: created with the topic, all or nothing: ``{"work": QueueSettings(lease_ms=5_000)}``.
+        A value of 0 selects the cluster's default. `raftmq topic settings` and the manual describe the settings.
 
-        exist_ok: if there is a topic of this name, return it as it is, whatever its settings: a program that creates
-        its topics may then run again. Otherwise AlreadyExists is raised.
+        queue_groups: queue groups to create atomically with the topic, as in ``{"work":
+        QueueSettings(lease_ms=5_000)}``.
+        exist_ok: if the topic exists, return it unchanged, whatever its settings, instead of raising AlreadyExists.
+        This lets an application create its topics on every start.
 
-        Raises InvalidArgument naming the field, and Unavailable or DeadlineExceeded with the outcome.
+        Raises InvalidArgument, naming the field, and Unavailable or DeadlineExceeded, with the outcome.
         """
         parameters = locals()  # with every setting under its name
         _refuse(settings, self.create_topic)
         topic = NewTopic(name, partitions, replication_factor, _chosen(parameters), queue_groups or {})
         request = _creation(topic, validate_only, timeout_ms)
         try:
-            answer = await self._write(lambda node: node.admin.CreateTopic, request, timeout_ms)
+            response = await self._write(lambda node: node.admin.CreateTopic, request, timeout_ms)
         except AlreadyExists:
             if not exist_ok:
                 raise
             await self._router.refresh_quietly()
             return await self._router.metadata.topic(name)
-        if not answer.metadata_version and (queue_groups or unused_ms or amqp_settings):
+        if not response.metadata_version and (queue_groups or unused_ms or amqp_settings):
             raise ClusterTooOld(
                 f"a node of an earlier release has answered, which creates topic {name} without queue_groups, "
                 "unused_ms and amqp_settings: upgrade the cluster first",
                 outcome=Outcome.NOT_APPLIED if validate_only else Outcome.APPLIED,
             )
-        if not validate_only and not self._router.metadata.learn(name, answer.topic, answer.metadata_version):
+        if not validate_only and not self._router.metadata.learn(name, response.topic, response.metadata_version):
             await self._router.refresh_quietly()
-        return convert.topic(answer.topic)
+        return convert.topic(response.topic)
 
     async def create_topics(
         self,
@@ -159,11 +163,12 @@ class Admin(RuleAdmin):
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[TopicDescription, ...]:
-        """Create several topics, in much less time than one after the other, and return them in the order given. A name
-        stands for a topic with the cluster's defaults. `timeout_ms` applies to each 200 of them.
+        """Create several topics, and return them in the given order. This is much faster than one call per topic.
 
-        Not all or nothing: all are tried, and then the error of the first that has failed is raised, as by
-        `create_topic`, with the topic's name in ``error.metadata["topic"]``. With `exist_ok` the call may be repeated.
+        A plain name creates a topic with the cluster's defaults. `timeout_ms` applies to every 200 topics.
+
+        The call is not atomic. All topics are attempted, and then the first error is raised as by `create_topic`, with
+        the topic's name in ``error.metadata["topic"]``. With `exist_ok`, the call is safe to repeat.
         """
         if isinstance(topics, str):
             raise InvalidArgument("is a list of names or of NewTopic; create_topic takes one name", field="topics")
@@ -214,24 +219,24 @@ class Admin(RuleAdmin):
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
         **settings: Unpack[NoSettings],
     ) -> TopicDescription:
-        """Change settings of a topic, or give it more partitions, and return the topic as it is then. None: the setting
-        stays as it is; 0: as in `create_topic`.
+        """Change a topic's settings or add partitions, and return the updated topic.
 
-        The settings apply when this returns, or a moment later on nodes whose metadata is behind; nothing is restarted.
-        An open producer learns of another `max_batch_bytes` with its next metadata, or when a batch is too large.
+        None leaves a setting unchanged, and 0 means the same as in `create_topic`. Settings apply without a restart
+        when this returns, or shortly afterwards on nodes whose metadata lags. An open producer learns of a new
+        `max_batch_bytes` at its next metadata refresh, or when a batch is rejected as too large.
 
-        partitions: how many the topic is to have; refused if it has more. Records stay where they are, and keys are
-        spread over all partitions from then on: most keys' new records go to another partition than those before, and
-        are in order only among themselves. Open producers, consumers, groups and queue workers use the new partitions
-        within a moment, without a restart; consumers read them from their first record on. For hundreds of partitions
-        give the call more time: it returns when all have a leader.
+        partitions: the new number of partitions, which cannot decrease. Existing records stay where they are, but keys
+        are spread over all partitions from then on. So most keys move to another partition, and their new records are
+        not ordered relative to their old ones. Open producers, consumers, groups and queue workers pick up the new
+        partitions within moments, and consumers read them from the first record. The call returns when all partitions
+        have a leader, so allow more time for hundreds of them.
 
-        replication_factor: cannot be altered; refused unless it equals the topic's present value.
+        replication_factor: cannot be changed. Any value other than the current one is rejected.
 
-        expected_version: change the settings only at this `version` of the topic; 0: at any. Then the call may be
-        repeated.
+        expected_version: apply the change only if the topic has this `version`, which makes the call safe to repeat. 0
+        accepts any version.
 
-        Raises UnknownTopic, InvalidArgument naming the field, UnexpectedVersion; and the errors of `create_topic`.
+        Raises UnknownTopic, InvalidArgument naming the field, UnexpectedVersion, and the errors of `create_topic`.
         """
         parameters = locals()  # with every setting under its name
         _refuse(settings, self.alter_topic)
@@ -244,51 +249,55 @@ class Admin(RuleAdmin):
         )
         changes = {setting.name: parameters[setting.name] for setting in TOPIC_SETTINGS}
         TOPIC_SETTINGS.write({name: value for name, value in changes.items() if value is not None}, request)
-        answer = await self._write(lambda node: node.admin.AlterTopic, request, timeout_ms)
+        response = await self._write(lambda node: node.admin.AlterTopic, request, timeout_ms)
         if not validate_only:
             await self._router.refresh_quietly()
-        return convert.topic(answer.topic)
+        return convert.topic(response.topic)
 
     async def delete_topic(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a topic with all its records. Raises UnknownTopic, and the errors of `create_topic`."""
         request = checked(admin_pb2.DeleteTopicRequest)(name=name)
-        answer = await self._write(lambda node: node.admin.DeleteTopic, request, timeout_ms)
-        if not self._router.metadata.learn(name, None, answer.metadata_version):
+        response = await self._write(lambda node: node.admin.DeleteTopic, request, timeout_ms)
+        if not self._router.metadata.learn(name, None, response.metadata_version):
             await self._router.refresh_quietly()
 
     async def delete_records(
         self, topic: str, before: Mapping[int, int], *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> dict[int, int]:
-        """Delete the oldest records of partitions, and return the first offset that each of them has then. `before`: by
-        partition, the first offset that is to stay; `list_offsets` returns the bounds.
+        """Delete the oldest records of partitions, and return the new log start offset of each.
 
-        Consumers and queue groups go on as after a topic's retention. Raises OffsetOutOfRange for an offset above a
-        partition's high watermark, PreconditionFailed where a queue group keeps the records until they are
-        acknowledged, UnknownTopic, UnknownPartition. If a partition fails, those before it are done. May be repeated.
+        `before` maps each partition to the first offset to keep; `list_offsets` returns the current bounds. Consumers
+        and queue groups continue as they do after retention. The call is safe to repeat. If one partition fails, the
+        lower-numbered ones have already been trimmed.
+
+        Raises OffsetOutOfRange for an offset above the high watermark, PreconditionFailed if a queue group retains the
+        records until they are acknowledged, UnknownTopic and UnknownPartition.
         """
         starts: dict[int, int] = {}
         for partition, offset in sorted(before.items()):
             request = checked(admin_pb2.DeleteRecordsRequest)(topic=topic, partition=partition, before_offset=offset)
             request.timeout.CopyFrom(to_duration(min(timeout_ms, LEADERS_TIMEOUT_MS)))
-            answer = await self._router.to_any(
+            response = await self._router.to_any(
                 lambda node: node.admin.DeleteRecords, request, timeout_ms=timeout_ms, judge=may_retry_read
             )
-            starts[partition] = answer.log_start_offset
+            starts[partition] = response.log_start_offset
         return starts
 
     async def list_topics(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[TopicDescription, ...]:
-        """All topics, by name."""
-        answer = await self._read(lambda node: node.admin.ListTopics, admin_pb2.ListTopicsRequest(), timeout_ms)
-        return tuple(convert.topic(t) for t in sorted(answer.topics, key=lambda t: t.name))
+        """Return all topics, sorted by name."""
+        response = await self._read(lambda node: node.admin.ListTopics, admin_pb2.ListTopicsRequest(), timeout_ms)
+        return tuple(convert.topic(t) for t in sorted(response.topics, key=lambda t: t.name))
 
     async def describe_topic(
         self, name: str, *, touch: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> TopicDescription:
-        """`touch`: this counts as reading the topic, so that the time of its `unused_ms` begins anew. Raises
-        UnknownTopic."""
+        """Return a topic's settings and partitions. Raises UnknownTopic.
+
+        With `touch`, the call counts as reading the topic, which restarts its `unused_ms` timer.
+        """
         request = checked(admin_pb2.DescribeTopicRequest)(name=name, touch=touch)
-        answer = await self._read(lambda node: node.admin.DescribeTopic, request, timeout_ms)
-        return convert.topic(answer.topic)
+        response = await self._read(lambda node: node.admin.DescribeTopic, request, timeout_ms)
+        return convert.topic(response.topic)
 
     async def describe_producers(
         self,
@@ -299,11 +308,13 @@ class Admin(RuleAdmin):
         limit: int | None = None,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[ProducerDescription, ...]:
-        """What the partitions (empty: all) store about idempotent producers, sorted by partition and producer id.
+        """Return the state that partitions keep about idempotent producers, sorted by partition and producer id.
 
-        The partitions' leaders answer: every batch acknowledged before the call is covered. producer_id: only this
-        producer; 0: all. limit: at most this many producers; None: all. `timeout_ms` applies to each 1,000 of them.
-        Raises UnknownTopic, UnknownPartition, InvalidArgument.
+        The leaders respond, so the result covers every batch acknowledged before the call. An empty `partitions`
+        selects all partitions, a `producer_id` of 0 selects all producers, and a `limit` of None returns all results.
+        `timeout_ms` applies to every 1,000 results.
+
+        Raises UnknownTopic, UnknownPartition and InvalidArgument.
         """
         found: list[ProducerDescription] = []
         request = checked(broker_pb2.DescribeProducersRequest)(
@@ -311,15 +322,15 @@ class Admin(RuleAdmin):
         )
         while limit is None or len(found) < limit:
             request.page_size = PAGE if limit is None else min(PAGE, limit - len(found))
-            answer = await self._read(lambda node: node.broker.DescribeProducers, request, timeout_ms)
+            response = await self._read(lambda node: node.broker.DescribeProducers, request, timeout_ms)
             found += [
                 convert.producer(partition.partition, info)
-                for partition in answer.partitions
+                for partition in response.partitions
                 for info in partition.producers
             ]
-            if not answer.HasField("next"):
+            if not response.HasField("next"):
                 break
-            request.after.CopyFrom(answer.next)
+            request.after.CopyFrom(response.next)
         return tuple(found)
 
     # -- quotas
@@ -333,15 +344,16 @@ class Admin(RuleAdmin):
         requests_per_s: int = 0,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> None:
-        """Limit what a client may do in a second, over all nodes; each node allows its share. 0: no limit.
+        """Set a client's cluster-wide rate limits, of which each node enforces its share. 0 means no limit.
 
-        client_id: as in `connect`; "": each client that has no quota of its own; "@ipv4:10.0.0.7": clients at that
-        address that set no client id, whatever protocol they speak.
+        client_id: the id that the client passes to `connect`. "" sets the default for clients without their own quota.
+        "@ipv4:10.0.0.7" applies to clients at that address that set no client id, over any protocol.
 
-        The quota applies when this returns, or a moment later on nodes whose metadata is behind. A request beyond the
-        quota fails with QuotaExceeded, which says when to try again; this client's producers and consumers wait.
+        The quota applies when this returns, or shortly afterwards on nodes whose metadata lags. A request over the
+        quota fails with QuotaExceeded, which says when to retry. This library's producers and consumers wait
+        automatically.
 
-        Raises InvalidArgument naming the field.
+        Raises InvalidArgument, naming the field.
         """
         quota = checked(admin_pb2.Quota)(
             client_id=client_id,
@@ -352,14 +364,14 @@ class Admin(RuleAdmin):
         await self._write(lambda node: node.admin.SetQuota, checked(admin_pb2.SetQuotaRequest)(quota=quota), timeout_ms)
 
     async def delete_quota(self, client_id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """Delete a client's quota: then the default quota ("") applies to it, if there is one. Raises NotFound."""
+        """Delete a client's quota, so that the default quota ("") applies, if there is one. Raises NotFound."""
         request = checked(admin_pb2.DeleteQuotaRequest)(client_id=client_id)
         await self._write(lambda node: node.admin.DeleteQuota, request, timeout_ms)
 
     async def list_quotas(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[QuotaDescription, ...]:
-        """All quotas, sorted by client id; the default quota, if there is one, comes first."""
-        answer = await self._read(lambda node: node.admin.ListQuotas, admin_pb2.ListQuotasRequest(), timeout_ms)
+        """Return all quotas, sorted by client id. The default quota, if there is one, comes first."""
+        response = await self._read(lambda node: node.admin.ListQuotas, admin_pb2.ListQuotasRequest(), timeout_ms)
         return tuple(
             QuotaDescription(quota.client_id, quota.produce_bytes_per_s, quota.fetch_bytes_per_s, quota.requests_per_s)
-            for quota in answer.quotas
+            for quota in response.quotas
         )

@@ -1,4 +1,4 @@
-"""The client for programs without an event loop: it runs the asynchronous client on a thread of its own.
+"""The client for applications without an event loop. It runs the asynchronous client on a background thread.
 
     with raftmq.blocking.connect("127.0.0.1:9401") as client:
         client.sync.admin.create_topic("orders", partitions=3)
@@ -8,8 +8,8 @@
             for record in consumer:
                 print(record.value)
 
-Every method runs a coroutine of the asynchronous client on that thread, and waits. So parameters, errors and guarantees
-are those of the asynchronous method of the same name. Several threads may use the same client.
+Every method runs a coroutine of the asynchronous client on that thread and waits for it. So the parameters, errors and
+guarantees are those of the asynchronous method with the same name. A client can be shared between threads.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ RECORD_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES = 32, 16
 """What a posted record and each of its headers count for in addition to their bytes."""
 
 
-class _Posted(NamedTuple):
+class _PostedRecord(NamedTuple):
     value: bytes | None
     key: bytes | None
     partition: int | None
@@ -96,7 +96,7 @@ class _Posted(NamedTuple):
 
 
 class BlockingProducer(Facade[Producer]):
-    """See `Producer`. ``post`` never waits."""
+    """The blocking version of `Producer`. It adds `post`, which never blocks."""
 
     _what = "producer"
     send = waited(Producer.send)
@@ -108,13 +108,13 @@ class BlockingProducer(Facade[Producer]):
 
     @property
     def buffered_bytes(self) -> int:
-        """See `Producer.buffered_bytes`; includes posted records that are neither acknowledged nor failed yet."""
+        """The bytes of records that are not yet acknowledged or failed, including posted records."""
         with self._lock:
             return max(self._posted_bytes, self._inner.buffered_bytes)
 
     def __init__(self, thread: LoopThread, inner: Producer) -> None:
         super().__init__(thread, inner)
-        self._posts: deque[_Posted] = deque()
+        self._posts: deque[_PostedRecord] = deque()
         self._lock = threading.Lock()
         self._posted_bytes = 0
         """What the records in `_posts` count for, and those passed on from there that have no result yet."""
@@ -130,13 +130,13 @@ class BlockingProducer(Facade[Producer]):
         timestamp_ms: int | None = None,
         on_delivery: DeliveryCallback | None = None,
     ) -> None:
-        """Queue a record and return at once, whether the cluster can be reached or not.
+        """Queue a record and return immediately, even if the cluster is unreachable.
 
-        `on_delivery` is called with the receipt, or with the record's error and its outcome. Without it, errors that
-        are known at once are raised: InvalidArgument, MessageTooLarge, UnknownPartition. Later ones are logged
-        (``raftmq.producer``).
+        `on_delivery` is called with the record's receipt, or with its error and outcome. Without a callback, errors
+        that can be detected locally are raised (InvalidArgument, MessageTooLarge, UnknownPartition), and later errors
+        are logged to ``raftmq.producer``.
 
-        Raises Overloaded where `POSTED_BYTES_MAX` bytes wait: the record is not queued then.
+        Raises Overloaded, without queueing the record, if `POSTED_BYTES_MAX` bytes are already waiting.
         """
         if not self._thread.is_here:
             refuse_after_fork()
@@ -147,7 +147,7 @@ class BlockingProducer(Facade[Producer]):
             self._inner._check(value, key, partition, headers, timestamp_ms)
         size = len(value or b"") + len(key or b"") + RECORD_OVERHEAD_BYTES
         size += sum(len(name) + len(content) + HEADER_OVERHEAD_BYTES for name, content in headers)
-        posted = _Posted(
+        posted = _PostedRecord(
             value, key, partition, headers, timestamp_ms, on_delivery, size, self._inner._present_context()
         )
         with self._lock:
@@ -160,7 +160,7 @@ class BlockingProducer(Facade[Producer]):
             self._thread.soon(self._start_pump)
 
     def flush(self) -> None:
-        """Like `Producer.flush`; returns after every delivery callback has been called."""
+        """Send all queued records, and wait until every delivery callback has been called. See `Producer.flush`."""
         self._client_thread.run(self._flush())
 
     def __exit__(self, *raised: Any) -> None:
@@ -177,10 +177,10 @@ class BlockingProducer(Facade[Producer]):
 
     def _start_pump(self) -> None:
         if self._pump is None or self._pump.done():
-            self._pump = asyncio.create_task(self._hand_in(), name="raftmq-posts")
+            self._pump = asyncio.create_task(self._enqueue_posted(), name="raftmq-posts")
 
-    async def _hand_in(self) -> None:
-        """Pass the posted records to the producer, in order; waits for room in its buffer."""
+    async def _enqueue_posted(self) -> None:
+        """Pass the posted records to the producer in order, waiting for buffer space when necessary."""
         while self._posts:
             posted = self._posts[0]
             try:
@@ -193,12 +193,12 @@ class BlockingProducer(Facade[Producer]):
                 receipt.add_done_callback(partial(self._delivered, posted))
             self._posts.popleft()
 
-    def _delivered(self, posted: _Posted, receipt: asyncio.Future[RecordReceipt]) -> None:
+    def _delivered(self, posted: _PostedRecord, receipt: asyncio.Future[RecordReceipt]) -> None:
         error = receipt.exception()
         assert error is None or isinstance(error, RaftmqError)
         self._settled(posted, receipt.result() if error is None else error)
 
-    def _settled(self, posted: _Posted, end: RecordReceipt | RaftmqError) -> None:
+    def _settled(self, posted: _PostedRecord, end: RecordReceipt | RaftmqError) -> None:
         self._deliveries.tell(posted.on_delivery, end, partial(self._free, posted.size))
 
     def _free(self, size: int) -> None:
@@ -219,7 +219,7 @@ class BlockingProducer(Facade[Producer]):
 
 
 class BlockingConsumer(Facade[Consumer]):
-    """See `Consumer`: an iterator of records."""
+    """The blocking version of `Consumer`. Iterate over it to get records."""
 
     _what = "consumer"
 
@@ -244,16 +244,16 @@ class BlockingConsumer(Facade[Consumer]):
         return self._inner.partitions
 
     def position(self, partition: int) -> int:
-        """Offset of the next record that the iteration returns for `partition`. Raises UnknownPartition."""
+        """Return the offset of the next record that iteration yields for `partition`. Raises UnknownPartition."""
         position = self._inner.position(partition)
         return self._positions.get(partition, position)
 
     def trimmed(self, partition: int) -> int:
-        """See `Consumer.trimmed`."""
+        """Return how many offsets were skipped because their records had been removed. See `Consumer.trimmed`."""
         return self._inner.trimmed(partition)
 
     def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
-        """See `Consumer.processing`."""
+        """Return a context manager that traces the processing of a record or batch. See `Consumer.processing`."""
         return self._inner.processing(work)
 
     def __iter__(self) -> Self:
@@ -270,13 +270,16 @@ class BlockingConsumer(Facade[Consumer]):
         return record
 
     def batches(self) -> Iterator[ConsumedBatch]:
-        """The same records in batches: many times cheaper per record. Do not use both iterations together."""
+        """Iterate over batches instead of records, which is much cheaper per record. Do not mix the two iterations."""
         return self._batches
 
 
 class BlockingGroupConsumer(Facade[GroupConsumer]):
-    """See `GroupConsumer`: an iterator of records, which ends when another thread closes it. A record is done once the
-    program asks for the next. Callbacks run on threads of their own, and may use consumer and client."""
+    """The blocking version of `GroupConsumer`. Iteration ends when another thread closes the consumer.
+
+    A record counts as processed once the application asks for the next one. Callbacks run on their own threads, and may
+    use the consumer and the client.
+    """
 
     _what = "consumer"
     commit = waited(GroupConsumer.commit)
@@ -295,8 +298,11 @@ class BlockingGroupConsumer(Facade[GroupConsumer]):
         super().__exit__(*raised)
 
     def close(self) -> None:
-        """Like `GroupConsumer.close`, from any thread. A record that the program still works on is not done, and is
-        delivered again. The last record is done only if the program leaves the block without an exception."""
+        """Close the consumer from any thread. See `GroupConsumer.close`.
+
+        A record that is still being processed will be redelivered. The last record counts as processed only if the
+        application leaves the ``with`` block without an exception.
+        """
         self._open = False
         if self._client_thread.is_here:
             self._client_thread.run(self._inner.close())
@@ -315,24 +321,27 @@ class BlockingGroupConsumer(Facade[GroupConsumer]):
 
     @property
     def assignment(self) -> tuple[Partition, ...]:
+        """The (topic, partition) pairs that this consumer currently reads."""
         return self._inner.assignment
 
     def position(self, topic: str, partition: int) -> int:
-        """See `GroupConsumer.position`."""
+        """Return the offset after the last processed record. See `GroupConsumer.position`."""
         return self._inner.position(topic, partition)
 
     def trimmed(self, topic: str, partition: int) -> int:
-        """See `GroupConsumer.trimmed`."""
+        """Return how many records were removed before they could be read. See `GroupConsumer.trimmed`."""
         return self._inner.trimmed(topic, partition)
 
     def pause(self, *partitions: Partition) -> None:
+        """Stop returning records from these partitions, or from all. See `GroupConsumer.pause`."""
         self._client_thread.soon(partial(self._inner.pause, *partitions))
 
     def resume(self, *partitions: Partition) -> None:
+        """Resume returning records from these partitions, or from all. See `GroupConsumer.resume`."""
         self._client_thread.soon(partial(self._inner.resume, *partitions))
 
     def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
-        """See `Consumer.processing`."""
+        """Return a context manager that traces the processing of a record or batch. See `Consumer.processing`."""
         return self._inner.processing(work)
 
     def __iter__(self) -> Self:
@@ -342,12 +351,13 @@ class BlockingGroupConsumer(Facade[GroupConsumer]):
         return next(self._records)
 
     def batches(self) -> Iterator[ConsumedBatch]:
-        """The same records in batches: a batch is done as a whole. Do not use both iterations together."""
+        """Iterate over batches instead of records. A batch counts as processed as a whole. Do not mix the two
+        iterations."""
         return self._batches
 
 
 class BlockingWorker(Facade[QueueWorker]):
-    """Takes messages of a queue group; see `QueueWorker`. The iteration returns each message as a `BlockingMessage`."""
+    """The blocking version of `QueueWorker`. Iteration yields each message as a `BlockingMessage`."""
 
     _what = "worker"
 
@@ -364,7 +374,7 @@ class BlockingWorker(Facade[QueueWorker]):
         return self._inner.group
 
     def get(self, timeout_ms: int) -> BlockingMessage | None:
-        """The next message, or None if none arrives within `timeout_ms`."""
+        """Return the next message, or None if none arrives within `timeout_ms`."""
         message = self._thread.run(self._inner.get(timeout_ms))
         return None if message is None else BlockingMessage(self._thread, message)
 
@@ -374,10 +384,12 @@ class BlockingWorker(Facade[QueueWorker]):
         *,
         concurrency: int = 1,
     ) -> None:
-        """Like `QueueWorker.run`: many times as fast as a loop over messages. Returns when `close` is called, which
-        `handle` may do, too. `handle` runs on `concurrency` threads, and may wait for the client.
+        """Pass every message to `handle` until `close` is called. See `QueueWorker.run`.
 
-        An ``async def`` runs in the client's event loop, and gets each message as a `QueueMessage`. It must not block.
+        This is much faster than a loop over messages. `handle` runs on `concurrency` threads, and may call the client,
+        including `close`.
+
+        An ``async def`` handler runs in the client's event loop, receives a `QueueMessage`, and must not block.
         """
         thread, function = self._thread, cast(Callable[[object], object], handle)
         in_range(1, 2**31 - 1, concurrency=concurrency)
@@ -404,7 +416,7 @@ class BlockingWorker(Facade[QueueWorker]):
     else:
 
         def ack_and_publish(self, messages: Sequence[BlockingMessage], *args: Any, **kwargs: Any) -> AckReceipt:
-            """See `QueueWorker.ack_and_publish`."""
+            """Atomically acknowledge messages and publish records. See `QueueWorker.ack_and_publish`."""
             held = [message.inner for message in messages]
             return self._thread.run(self._inner.ack_and_publish(held, *args, **kwargs))
 
@@ -431,7 +443,7 @@ def _aside(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback
 
 
 class BlockingClient(WithTables):
-    """A connection to a cluster, for a ``with`` block. Made by `connect`."""
+    """A blocking connection to a cluster. Create it with `connect`, and use it in a ``with`` block."""
 
     producer = _made(Client.producer, BlockingProducer)
     _reader = _made(Client.topic_consumer, BlockingConsumer)
@@ -448,12 +460,12 @@ class BlockingClient(WithTables):
         self._inner = client
         self._thread = LoopThread()
         self.sync = WaitingParts(client, self._thread)
-        """Topics, nodes, exchanges, groups, queues and users: ``client.sync.admin.create_topic("orders")`` waits for
-        its result, as do all methods of ``sync.cluster``, ``exchanges``, ``groups``, ``monitoring``, ``queues``,
-        ``plans``, ``transactions`` and ``users``."""
+        """The blocking administration APIs: ``admin``, ``cluster``, ``exchanges``, ``groups``, ``monitoring``,
+        ``queues``, ``plans``, ``transactions`` and ``users``. For example, ``client.sync.admin.create_topic("orders")``
+        waits for its result."""
         self.admin = named(client.admin, "admin")
-        """As in the asynchronous client: its methods return coroutines, which do nothing until they are passed to
-        `run`. The same holds for the four attributes below."""
+        """The asynchronous API. Its methods return coroutines, which do nothing until you pass them to `run`. The same
+        applies to the next four attributes."""
         self.cluster = named(client.cluster, "cluster")
         self.exchanges = named(client.exchanges, "exchanges")
         self.groups = named(client.groups, "groups")
@@ -483,14 +495,16 @@ class BlockingClient(WithTables):
 
     @wraps(Client.topic_consumer, assigned=())
     def consumer(self, topic: Any, *, group: str | None = None, **options: Any) -> Any:
-        """Like `Client.consumer`. Without `group`, a consumer that reads a topic alone. With `group`, a member of that
-        group: `group_consumer`."""
+        """Create a standalone consumer or, with `group`, a member of a consumer group. See `Client.consumer`."""
         return self._reader(topic, **options) if group is None else self.group_consumer(topic, group, **options)
 
     def group_consumer(
         self, topics: str | Sequence[str], group: str, **options: Unpack[_GroupOptions]
     ) -> BlockingGroupConsumer:
-        """See `Client.group_consumer`. The callbacks may wait for consumer and client, for example to commit."""
+        """Create a member of a consumer group. See `Client.group_consumer`.
+
+        The callbacks may make blocking calls to the consumer and the client, for example to commit.
+        """
         for name in _CALLBACKS:
             callback = options.get(name)
             if callback is not None:
@@ -505,7 +519,7 @@ class BlockingClient(WithTables):
         timeout_ms: int = 60_000,
         compression: Literal["none", "zstd", "lz4"] = "none",
     ) -> BlockingTransaction:
-        """See `Client.transaction`."""
+        """Create a transaction for a ``with`` block. See `Client.transaction`."""
         inner: Any = getattr(consumer, "_inner", consumer)
         made = self._inner.transaction(id, inner, timeout_ms=timeout_ms, compression=compression)
         reading = () if consumer is None else (consumer._records, consumer._batches)
@@ -524,11 +538,11 @@ class BlockingClient(WithTables):
         return self._inner.cluster_id
 
     def time_ms(self) -> int:
-        """See `Client.time_ms`."""
+        """Return the cluster's time in milliseconds since the Unix epoch. See `Client.time_ms`."""
         return self._inner.time_ms()
 
     def open(self) -> Self:
-        """Connect without a ``with`` block, for a program that has no place for one. Call `close` at its end."""
+        """Connect without a ``with`` block. Call `close` when you are done."""
         return self.__enter__()
 
     def __enter__(self) -> Self:
@@ -543,8 +557,10 @@ class BlockingClient(WithTables):
         self.close()
 
     def close(self) -> None:
-        """Close all connections and end the thread. Close producers and consumers before. After fork(), this does
-        nothing in the child: connections and thread belong to the parent."""
+        """Close all connections and stop the background thread. Close producers and consumers first.
+
+        In a child process after fork(), this does nothing, because the connections and the thread belong to the parent.
+        """
         if not self._thread.is_here:
             return
         try:
@@ -562,7 +578,7 @@ def _connected(method: Callable[P, Client]) -> Callable[P, BlockingClient]:
 
 
 connect = _connected(connect_async)
-"""Like `raftmq.connect`, for a ``with`` block."""
+"""Create a blocking client for a ``with`` block. It takes the same arguments as `raftmq.connect`."""
 
 __all__ = [
     "BlockingClient",

@@ -1,4 +1,4 @@
-"""`connect`, and the `Client` that it makes."""
+"""Provides `connect` and the `Client` that it returns."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
 from raftmq.client._consume.fetcher import FetchSettings
+from raftmq.client._instrumentation import traced
 from raftmq.client._net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
 from raftmq.client._net.convert import in_range
 from raftmq.client._net.functions import is_async
@@ -34,7 +35,6 @@ from raftmq.client.queue_admin import Queues
 from raftmq.client.queue_message import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.client.retry import RetryPolicy, may_retry_read
 from raftmq.client.table import K, Table, TableOptions, V
-from raftmq.client.tracing import traced
 from raftmq.client.transaction_admin import Transactions
 from raftmq.client.transactions import Transaction
 from raftmq.client.types import Acks, Compression, Isolation, PartitionOffsets
@@ -62,28 +62,27 @@ def connect(
     password: Secret | None = None,
     token: Secret | None = None,
 ) -> Client:
-    """A client of the cluster that any of `addresses` belongs to: "host:port,host:port", or a list.
+    """Create a client for the cluster at `addresses`, given as "host:port,host:port" or as a list.
 
-    Entering the client (``async with``) asks any of the addresses for the cluster's nodes. Later calls go to these
-    nodes, so that a single address is enough if it answers on entering.
+    Entering the client with ``async with`` fetches the cluster's node list from any of the addresses. Later requests go
+    to those nodes, so one address is enough if it responds at that time.
 
-    connect_timeout_ms: how long entering may take before it raises the last error.
-    retry: back-off between attempts, and a function to call before each wait.
-    address_map: called with the host and port that a node advertises; returns the host and port to dial instead. Not
-    applied to `addresses`.
-    client_id: the client whose quota the calls use (`Admin.set_quota`), 1 to 128 printable characters; "": the calls
-    use the quota of the address that they come from.
+    - connect_timeout_ms: how long entering may take before the last error is raised.
+    - retry: the back-off between attempts, and an optional function to call before each wait.
+    - address_map: a function from the host and port that a node advertises to the host and port to dial instead. It is
+      not applied to `addresses`.
+    - client_id: the id whose quota applies (see `Admin.set_quota`), 1 to 128 printable characters. With "", the quota
+      of the client's IP address applies.
+    - tls: the file that ``raftmq certs client`` writes, or a `Tls` with separate files. The files are reread for new
+      connections. None means plain text.
+    - user, password: the credentials. The client logs in once for all nodes, and the password never leaves this
+      process. If `password` is a function, it is called for each login, so the password can change at run time.
+    - token: an external token that the cluster accepts, instead of a user and password. If it is a function, it is
+      called again whenever a node rejects the token.
 
-    tls: for clusters with certificates: the file that ``raftmq certs client`` writes, or `Tls` with several files. The
-    files are read again for new connections. None: plain text.
-
-    user, password: who this client is. It signs in once, for all nodes; the password does not leave this process. A
-    function that gets the password is called for each login: so it may change while the program runs.
-    token: instead of both, a token of another system that the cluster accepts, or a function that gets one. When a node
-    refuses the token, the function is called again.
-    With `tls`, the environment counts for what is left out: ``RAFTMQ_USER`` with ``RAFTMQ_PASSWORD_FILE``, or
-    ``RAFTMQ_TOKEN_FILE``, or ``RAFTMQ_TOKEN``. Files are read again for each login. Without all of these, the client is
-    the one that its certificate names.
+    With `tls` and no credentials, they are taken from the environment: ``RAFTMQ_USER`` with ``RAFTMQ_PASSWORD_FILE``,
+    or ``RAFTMQ_TOKEN_FILE``, or ``RAFTMQ_TOKEN``. These files are reread for each login. If none is set, the client
+    authenticates with its certificate.
 
     Raises InvalidArgument, naming the parameter.
     """
@@ -100,7 +99,7 @@ def connect(
 
 
 class Client(PublishingClient):
-    """A connection to a cluster. Made by `connect`, used in an ``async with`` block, by one event loop."""
+    """A connection to a cluster. Create it with `connect`, and use it in an ``async with`` block on one event loop."""
 
     def __init__(
         self,
@@ -118,33 +117,36 @@ class Client(PublishingClient):
         self._metadata = MetadataCache(self._pool, parse_addresses(addresses))
         super().__init__(Router(self._metadata, self._policy))
         self._transaction_users: dict[str, TransactionUser] = {}
-        """By id."""
+        """The state of each transactional id that this client has used."""
         self.admin = Admin(self._router)
-        """Topics."""
+        """Manages topics, quotas and ACLs."""
         self.cluster = Cluster(self._router)
-        """Nodes and replicas."""
+        """Manages nodes and replicas."""
         self.groups = Groups(self._router)
-        """Consumer groups."""
+        """Manages consumer groups and their offsets."""
         self.queues = Queues(self._router)
-        """Queue groups and dead letters; `queue` makes workers."""
+        """Manages queue groups and dead letters. Use `queue` to create a worker."""
         self.transactions = Transactions(self._router)
-        """Which transactions there are; `transaction` makes them."""
+        """Lists, describes and aborts transactions. Use `transaction` to run one."""
         self.users = Users(self._router)
-        """Users and their passwords."""
+        """Manages users, passwords and access keys."""
         self.monitoring = Monitoring(self._router)
-        """Why something is as it is, and what became of a record."""
+        """Diagnoses problems, and traces and searches records."""
         self.plans = Plans(self._router)
-        """Changes that are said first, and carried out by their id."""
+        """Previews changes as plans, and applies them by id."""
         self.backups = Backups(self._router)
-        """Reads of logs and states, for ``raftmq backup``."""
+        """Reads logs and snapshots for ``raftmq backup``."""
 
     @property
     def cluster_id(self) -> str:
+        """The id of the cluster that this client is connected to."""
         return self._metadata.image.cluster_id
 
     def time_ms(self) -> int:
-        """The cluster's time in milliseconds since the Unix epoch. It is exact to within the time that a node's answer
-        took, and may differ from this machine's clock."""
+        """Return the cluster's time in milliseconds since the Unix epoch.
+
+        It is accurate to within one round trip to a node, and may differ from this machine's clock.
+        """
         return self._metadata.clock.time_ms()
 
     async def list_offsets(
@@ -155,9 +157,13 @@ class Client(PublishingClient):
         appended_at: datetime | None = None,
         timeout_ms: int = 15_000,
     ) -> tuple[PartitionOffsets, ...]:
-        """Bounds of a topic's partitions (None: all), sorted by number. A high watermark covers every record
-        acknowledged before the call. `appended_at`, with a time zone, also requests the first offset appended then or
-        later. Raises UnknownTopic, UnknownPartition, InvalidArgument."""
+        """Return the offset bounds of a topic's partitions, sorted by number. None selects all partitions.
+
+        Each high watermark covers every record acknowledged before the call. With `appended_at`, which needs a time
+        zone, the result also has the first offset appended at or after that time.
+
+        Raises UnknownTopic, UnknownPartition and InvalidArgument.
+        """
         description = await self._metadata.topic(topic)
         wanted = [p.partition for p in description.partitions] if partitions is None else sorted(set(partitions))
         bounds = await list_offsets(self._router, topic, wanted, appended_at=appended_at, timeout_ms=timeout_ms)
@@ -179,23 +185,24 @@ class Client(PublishingClient):
         request_timeout_ms: int = 5_000,
         stream: bool = False,
     ) -> Producer:
-        """A producer of one topic; see `Producer`.
+        """Create a producer for one topic. See `Producer`.
 
-        acks: when the leader acknowledges a batch.
-        idempotent: a retry never stores a duplicate. None: True with ALL and QUORUM; impossible with LEADER and NONE.
-        If False, a batch that may have been applied is not retried, and its error is raised.
-        compression: of each batch: "zstd" (smaller), "lz4" (faster) or "none". Sizes below are before compression.
-        linger_ms: how long a batch that is not full waits for more records while other batches are under way.
-        max_batch_bytes, max_batch_records: when a batch is full; the topic's own limit in bytes holds too.
-        max_in_flight: batches of a partition under way at once, 1 to 64; None: 8, or 1 if not idempotent, because
-        then a retried batch may be stored behind its successor.
-        buffer_bytes: how many bytes of records may wait for their acknowledgement.
-        delivery_timeout_ms: time from `Producer.send` until a record that is not acknowledged fails for good.
-        request_timeout_ms: time for an attempt: a silent node delays a batch this long before another node is tried. A
-        large batch on a slow connection gets as much more time as it needs, while the node can be reached.
-        stream: batches travel as messages of a single stream to each node (ProduceStream), not in a call each, which
-        costs client and node less. All producers of a client share the streams, with at most 128 batches or 16 MiB
-        under way on each; a partition that does not answer leaves at least half of that to the others.
+        - acks: when the leader acknowledges a batch.
+        - idempotent: ensures that retries never store duplicates. It defaults to True with ALL and QUORUM, and is not
+          available with LEADER and NONE. If False, a batch that may have been applied is not retried, and its error is
+          raised.
+        - compression: "zstd" (smaller), "lz4" (faster) or "none". The sizes below are before compression.
+        - linger_ms: how long a partial batch waits for more records while other batches are in flight.
+        - max_batch_bytes, max_batch_records: the size of a full batch. The topic's own byte limit also applies.
+        - max_in_flight: the number of batches in flight per partition, 1 to 64. It defaults to 8, or to 1 without
+          idempotence, where a retry could reorder batches.
+        - buffer_bytes: the total size of records that may be waiting for acknowledgement.
+        - delivery_timeout_ms: the time from `Producer.send` until an unacknowledged record fails permanently.
+        - request_timeout_ms: the time for one attempt, after which another node is tried. A large batch on a slow
+          connection gets as much extra time as it needs while the node is reachable.
+        - stream: send batches over one ProduceStream per node instead of one call each, which is cheaper for both
+          sides. All producers of a client share the streams, with at most 128 batches or 16 MiB in flight on each. An
+          unresponsive partition leaves at least half of that to the others.
 
         Raises InvalidArgument, naming the parameter.
         """
@@ -246,12 +253,16 @@ class Client(PublishingClient):
     def consumer(self, topic: str | Sequence[str], *, group: str, **options: Unpack[GroupOptions]) -> GroupConsumer: ...
 
     def consumer(self, topic: Any, *, group: str | None = None, **options: Any) -> Any:
-        """A consumer that reads a topic alone: `topic_consumer`; with `group`, a member of it: `group_consumer`."""
+        """Create a standalone consumer (see `topic_consumer`) or, with `group`, a group member (see
+        `group_consumer`)."""
         return self.topic_consumer(topic, **options) if group is None else self.group_consumer(topic, group, **options)
 
     def group_consumer(self, topics: str | Sequence[str], group: str, **options: Unpack[GroupOptions]) -> GroupConsumer:
-        """A member of a consumer group, which shares `topics` with the other members; see `GroupConsumer`, and
-        `GroupOptions` for the options. Raises InvalidArgument, naming the parameter."""
+        """Create a member of a consumer group, which shares the partitions of `topics` with the other members.
+
+        See `GroupConsumer` for the guarantees and `GroupOptions` for the options. Raises InvalidArgument, naming the
+        parameter.
+        """
         names = (topics,) if isinstance(topics, str) else tuple(topics)
         return group_consumer(self._router, names, group, **options)
 
@@ -270,23 +281,24 @@ class Client(PublishingClient):
         unavailable_timeout_ms: int = 120_000,
         rack: str = "",
     ) -> Consumer:
-        """A consumer of one topic; see `Consumer`.
+        """Create a standalone consumer for one topic. See `Consumer`.
 
-        start: "earliest", "latest", a time (with a time zone: the first record appended then or later), an offset for
-        all partitions, or an offset for each. Required: every guess would skip or repeat records.
-        partitions: the partitions to read; None: all, also those that the topic gets later, from their first record on.
-        until: where the iteration ends. "high_watermark": at the high watermarks of the time when the block is entered;
-        a time: before the first record appended then or later, and not after those high watermarks either; an offset
-        for all partitions, or for each: before this offset. None: the iteration never ends.
-        on_trimmed: what happens when the wanted offset is below the log's start: "error" raises OffsetOutOfRange,
-        "earliest" continues at the start (`Consumer.trimmed` counts the skipped records).
-        max_bytes, max_wait_ms: limits of a fetch, at most 8 MiB and 60 s; over a slow connection a fetch is smaller.
-        Records end its wait at once, and only a partition that has had none for a second is waited for longer.
-        prefetch_bytes: how much is fetched ahead for each partition; a soft limit.
-        unavailable_timeout_ms: how long a partition may fail to answer before its last error is raised.
-        rack: read each partition from a replica in this rack if that replica is in sync, else from its leader. The
-        replica never returns uncommitted records, but may be behind the leader: by a heartbeat, or for an election
-        timeout once it is cut off.
+        - start: "earliest", "latest", an offset for all partitions, an offset per partition, or a datetime with a time
+          zone, which selects the first record appended at or after it. It is required, because any default would skip
+          or repeat records.
+        - partitions: the partitions to read. None reads all, including those added later, from their first record.
+        - until: where iteration ends. "high_watermark" ends at the high watermarks as of entering the block. A datetime
+          ends before the first record appended at or after it, and at those high watermarks at the latest. An offset,
+          for all partitions or per partition, is exclusive. With None, iteration never ends.
+        - on_trimmed: what happens if the next offset is below the log start offset. "error" raises OffsetOutOfRange,
+          and "earliest" skips to the log start (`Consumer.trimmed` counts the skipped records).
+        - max_bytes, max_wait_ms: the limits of one fetch, up to 8 MiB and 60 s. Fetches are smaller on a slow
+          connection. New records end the wait immediately, and long waits are used only once a partition has been idle
+          for a second.
+        - prefetch_bytes: a soft limit on the data prefetched per partition.
+        - unavailable_timeout_ms: how long a partition may be unavailable before its last error is raised.
+        - rack: read from an in-sync replica in this rack if there is one, and otherwise from the leader. A replica
+          never returns uncommitted records, but may lag by a heartbeat, or by an election timeout if it is cut off.
 
         Raises InvalidArgument, naming the parameter.
         """
@@ -324,14 +336,14 @@ class Client(PublishingClient):
         unavailable_timeout_ms: int = 120_000,
         rack: str = "",
     ) -> Any:
-        """The newest value of each key of a topic, as a mapping that stays current; see `Table`. Made for topics that
-        are `compact`, which keep just that; any other topic will do, too.
+        """Create a mapping that stays up to date with the latest value of each key in a topic. See `Table`.
 
-        key, value: what makes out of bytes what the program works with, such as ``json.loads`` or ``float``. ``str``
-            means text in UTF-8.
-        unavailable_timeout_ms: how long a partition may fail to answer before opening the table, and `Table.caught_up`,
-            raise its last error.
-        rack: as for a `consumer`.
+        Tables are meant for compacted topics, but work with any topic.
+
+        - key, value: functions that decode the bytes, such as ``json.loads`` or ``float``. ``str`` decodes UTF-8.
+        - unavailable_timeout_ms: how long a partition may be unavailable before opening the table, or
+          `Table.caught_up`, raises its last error.
+        - rack: the same as for `topic_consumer`.
 
         Raises InvalidArgument, naming the parameter.
         """
@@ -351,18 +363,18 @@ class Client(PublishingClient):
         unavailable_timeout_ms: int = 120_000,
         key_run_max: int = 1,
     ) -> QueueWorker:
-        """A worker of a queue group. A missing group is created with default settings. See `QueueWorker`.
+        """Create a worker for a queue group. A missing group is created with default settings. See `QueueWorker`.
 
-        worker: the worker's name, shown to operators of the queue. Empty: one of its own, of host and process.
-        lease_ms: how long the worker may work on a message, 100 ms to 12 h; None: as long as the work takes. If the
-            worker dies, other workers get its messages after the lease time in the group's settings.
-        prefetch: how many messages the worker holds at most, 1 to 10,000; it fetches ahead up to this number. None:
-            128, and the worker fetches ahead only messages that the program will soon take.
-        max_bytes: soft limit of an answer; at most 4 MiB.
-        partitions: the partitions to take messages from; None: all.
-        unavailable_timeout_ms: how long a partition may fail to answer before its last error is raised.
-        key_run_max: in a group that is ordered by key, how many messages of one key are leased at once, 1 to 1,000. The
-            program gets them one after the other all the same; with `QueueWorker.run`, many times as fast.
+        - worker: the name that operators see. By default, it is generated from the host name and process id.
+        - lease_ms: the time limit for processing a message, 100 ms to 12 h. With None, leases are extended for as long
+          as processing takes, and the messages of a dead worker are redelivered after the group's lease time.
+        - prefetch: the number of messages that the worker fetches ahead and holds, 1 to 10,000. With None, it holds at
+          most 128, and prefetches only what the application will take soon.
+        - max_bytes: a soft limit on the size of one response, up to 4 MiB.
+        - partitions: the partitions to receive from. None selects all.
+        - unavailable_timeout_ms: how long a partition may be unavailable before its last error is raised.
+        - key_run_max: in a group ordered by key, how many messages with one key are leased at once, 1 to 1,000. The
+          application still gets them one at a time, but `QueueWorker.run` processes them much faster.
 
         Raises InvalidArgument, naming the parameter.
         """
@@ -385,15 +397,15 @@ class Client(PublishingClient):
         timeout_ms: int = 60_000,
         compression: Literal["none", "zstd", "lz4"] = "none",
     ) -> Transaction:
-        """A block whose records, offsets and acknowledgements count together, or not at all; see `Transaction`.
+        """Create a transaction, which commits records, offsets and acknowledgements atomically. See `Transaction`.
 
-        id: what this process is known by, and the one that takes its place when it has died: 1 to 249 characters. The
-            first transaction of a client takes the id over: whoever used it before can do no more, and what that one
-            has left open is aborted. One transaction at a time; those that run side by side need an id each.
-        consumer: a member of a group. What it has given since its last record was done, and gives in the block, is
-            committed with the transaction; if that is aborted, the consumer gives it again.
-        timeout_ms: how long a transaction may be open, 1 s to 15 min; then the cluster aborts it.
-        compression: as for a `producer`.
+        - id: the transactional id, 1 to 249 characters, which identifies this process and its successor after a crash.
+          A client's first transaction fences the id's previous user, and aborts what that user left open. An id runs
+          one transaction at a time, so concurrent transactions need different ids.
+        - consumer: a group consumer. The transaction commits the offsets of the records that it returns inside the
+          block, and of those being processed when the block begins. After an abort, it returns them again.
+        - timeout_ms: how long the transaction may stay open before the cluster aborts it, 1 s to 15 min.
+        - compression: the same as for `producer`.
 
         Raises InvalidArgument, naming the parameter.
         """
@@ -424,7 +436,7 @@ class Client(PublishingClient):
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. Close producers and consumers before: their calls under way fail."""
+        """Close all connections. Close producers and consumers first, or their requests in flight will fail."""
         for user in self._transaction_users.values():
             await user.close()
         await self._pool.close()
@@ -432,7 +444,7 @@ class Client(PublishingClient):
 
 
 def to_compression(name: str) -> Compression:
-    """Raises InvalidArgument."""
+    """Parse the name of a compression codec. Raises InvalidArgument."""
     if name not in ("none", "zstd", "lz4"):
         raise InvalidArgument(f'compression is "none", "zstd" or "lz4", not {name!r}', field="compression")
     return Compression[name.upper()]

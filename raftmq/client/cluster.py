@@ -1,4 +1,4 @@
-"""``client.cluster``: surveys, operations that move replicas, recovery of groups without a majority; and backups."""
+"""Provides ``client.cluster``, for health checks, replica moves and disaster recovery, and ``client.backups``."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from raftmq.errors import DataLoss, DeadlineExceeded, Outcome, RaftmqError, Unav
 from raftmq.v1 import backup_pb2, broker_pb2, cluster_pb2
 
 RECOVERY_TIMEOUT_MS = 30_000
-LOOK_EVERY_S = 0.25
-ASK_WITHIN_MS = 3_000
+POLL_INTERVAL_S = 0.25
+SURVEY_TIMEOUT_MS = 3_000
 """Timeout of each question to a node. A node that does not answer directly is asked once more, through another node."""
 
 
-class _Answers:
-    """The answers that have arrived so far."""
+class _SurveyCollector:
+    """Collects the responses of nodes for a `Survey`."""
 
     def __init__(self, metadata: MetadataCache) -> None:
         self._metadata = metadata
@@ -50,8 +50,8 @@ class _Answers:
         "" if the node answered. Raises PreconditionFailed where the node belongs to another cluster."""
         describe, list_replicas = cluster_pb2.DescribeClusterRequest, cluster_pb2.ListReplicasRequest
         described, listed = await asyncio.gather(
-            channel.call(channel.cluster.DescribeCluster, describe(node_id=node), timeout_ms=ASK_WITHIN_MS),
-            channel.call(channel.cluster.ListReplicas, list_replicas(node_id=node), timeout_ms=ASK_WITHIN_MS),
+            channel.call(channel.cluster.DescribeCluster, describe(node_id=node), timeout_ms=SURVEY_TIMEOUT_MS),
+            channel.call(channel.cluster.ListReplicas, list_replicas(node_id=node), timeout_ms=SURVEY_TIMEOUT_MS),
             return_exceptions=True,
         )
         if isinstance(described, RaftmqError):
@@ -93,55 +93,62 @@ class _Answers:
 
 @dataclass(frozen=True, slots=True)
 class GivenUpDisk:
-    """A disk that is lost. The cluster never accepts it again."""
+    """A lost disk that a recovery gives up. The cluster never accepts it again."""
 
     node_id: int
     store_id: int
     replaced: bool
-    """The node runs, with another disk."""
+    """Whether the node is running with a new disk."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupRecovery:
-    """How a partition, or the metadata (`topic` is empty), continues after the recovery."""
+    """Describes how a partition continues after a recovery. An empty `topic` stands for the cluster metadata."""
 
     topic: str
     partition: int
     leader: int
-    """The node whose replica has the most entries. 0: no replica is left, and the partition starts again, empty."""
+    """The node whose replica has the most entries, or 0 if no replica survives and the partition restarts empty."""
     left: tuple[int, ...]
-    """Other nodes that have a replica left: they copy the leader's."""
+    """The other nodes with a surviving replica. They copy the leader's log."""
     lost: tuple[int, ...]
     high_watermark: int
-    """Records below this offset are left, and known to be committed."""
+    """Records below this offset survive, and are known to be committed."""
     log_end_offset: int
-    """Records from the high watermark to this offset are left, and the recovery commits them."""
+    """Records from the high watermark up to this offset survive, and the recovery commits them."""
     newest_entry_ms: int | None
-    """When the newest entry that is left was appended, in milliseconds since the Unix epoch."""
+    """When the newest surviving entry was appended, in milliseconds since the Unix epoch."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPlan:
+    """Describes what a recovery gives up, and how each affected Raft group continues."""
+
     plan_id: str
-    """Empty: every group has a majority, and there is nothing to recover."""
+    """The id to pass to `Cluster.recover`. It is empty if every group has a majority and there is nothing to
+    recover."""
     given_up: tuple[GivenUpDisk, ...]
     groups: tuple[GroupRecovery, ...]
     done: bool
-    """The plan was carried out."""
+    """Whether the plan has been applied."""
 
 
 class Cluster(ClientPart):
-    """``client.cluster``. A method that moves replicas returns once that is checked, recorded and begun; `wait` waits
-    for its end. A refused change has no effect, and its error names the field. `validate_only`: only check it."""
+    """Inspects the cluster and manages its nodes and replicas, as ``client.cluster``.
+
+    A method that moves replicas returns once the operation is validated, recorded and started. Use `wait` to wait for
+    its end. A rejected change has no effect, and its error names the field. With `validate_only`, the change is only
+    checked.
+    """
 
     async def survey(self, named: Iterable[int] = ()) -> Survey:
-        """Ask every node, and join the answers: no single node knows the state of the whole cluster. Takes some seconds
-        where nodes do not answer. `named`: nodes that must be in the cluster, beside those that others know.
+        """Query every node and combine the responses, because no single node knows the health of the whole cluster.
 
-        Raises Unavailable where no node answers.
+        This takes a few seconds if nodes do not respond. `named` lists nodes that are expected in the cluster, in
+        addition to those that other nodes know. Raises Unavailable if no node responds.
         """
         named, metadata = tuple(named), self._router.metadata
-        answers, asked = _Answers(metadata), dict.fromkeys(metadata.channels())
+        answers, asked = _SurveyCollector(metadata), dict.fromkeys(metadata.channels())
         await asyncio.gather(*map(answers.ask, asked))
         if not answers.views:
             raise answers.errors[0] if answers.errors else Unavailable("no node is known")
@@ -153,42 +160,43 @@ class Cluster(ClientPart):
         return answers.survey(named, dict(zip(missing, why, strict=True)))
 
     async def describe(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> ClusterDescription:
-        """Nodes and topics, as the first node that answers knows them; ``survey`` asks the whole cluster."""
+        """Return the nodes and topics as the first responding node knows them. Use `survey` to query all nodes."""
         request = cluster_pb2.DescribeClusterRequest()
-        answer = await self._read(lambda node: node.cluster.DescribeCluster, request, timeout_ms)
-        return convert.cluster(answer)
+        response = await self._read(lambda node: node.cluster.DescribeCluster, request, timeout_ms)
+        return convert.cluster(response)
 
     async def nodes(self) -> tuple[NodeDescription, ...]:
-        """The nodes, as any node knows them, sorted by id. Works without a controller."""
+        """Return the nodes as any one node knows them, sorted by id. This works without a controller."""
         await self._router.metadata.refresh()
         return tuple(node for _, node in sorted(self._router.metadata.image.nodes.items()))
 
     async def server_info(self, node_id: int, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> ServerDescription:
-        """A node's description of itself. Only that node is asked, once. Raises UnknownNode."""
+        """Return a node's description of itself. Only that node is asked, without retries. Raises UnknownNode."""
         channel = await self._channel(node_id)
-        answer = await channel.call(
+        response = await channel.call(
             channel.broker.GetServerInfo, broker_pb2.GetServerInfoRequest(), timeout_ms=timeout_ms
         )
-        return convert.server(answer)
+        return convert.server(response)
 
     async def list_replicas(
         self, node_id: int, topics: Sequence[str] = (), *, at_log_index: int = 0, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> tuple[ReplicaDescription, ...]:
-        """A node's description of the replicas that it holds. Only that node is asked, once. Works without a leader.
+        """Return the replicas that a node holds. Only that node is asked, without retries, and no leader is needed.
 
-        `topics` empty: all. `at_log_index`: where chain hashes are taken; 0: at the commit index. Raises UnknownNode.
+        An empty `topics` selects all topics. Chain hashes are taken at `at_log_index`, or at the commit index if that
+        is 0. Raises UnknownNode.
         """
         channel = await self._channel(node_id)
         request = checked(cluster_pb2.ListReplicasRequest)(topics=topics, at_log_index=at_log_index)
-        answer = await channel.call(channel.cluster.ListReplicas, request, timeout_ms=timeout_ms)
-        return tuple(convert.replica(replica) for replica in answer.replicas)
+        response = await channel.call(channel.cluster.ListReplicas, request, timeout_ms=timeout_ms)
+        return tuple(convert.replica(replica) for replica in response.replicas)
 
     async def transfer_leader(
         self, topic: str, partition: int, to_node: int | None = None, *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> None:
-        """Move leadership to another in-sync replica; `to_node` None: the leader chooses; topic "": of the controller.
+        """Transfer leadership to another in-sync replica. Raises PreconditionFailed if the target cannot lead.
 
-        Raises PreconditionFailed where the target may not lead.
+        If `to_node` is None, the current leader chooses. An empty `topic` transfers the controller's leadership.
         """
         request = checked(cluster_pb2.TransferLeaderRequest)(topic=topic, partition=partition, to_node_id=to_node or 0)
         await self._write(lambda node: node.cluster.TransferLeader, request, timeout_ms)
@@ -197,15 +205,16 @@ class Cluster(ClientPart):
     async def raise_version(
         self, version: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> ClusterVersion:
-        """End an upgrade at once, before the cluster version rises by itself: the cluster uses `version`
-        (``ClusterVersion.hold``) from now on, and no node can be downgraded to a raftmq that does not support it. If
-        the cluster uses `version` already, nothing happens.
+        """Finalize an upgrade now, instead of waiting for the cluster version to rise automatically.
 
-        Raises ClusterTooOld where a node does not support `version`.
+        The cluster uses `version` (see ``ClusterVersion.hold``) from then on, and no node can be downgraded to a
+        release that does not support it. Nothing happens if the cluster already uses `version`.
+
+        Raises ClusterTooOld if a node does not support `version`.
         """
         request = checked(cluster_pb2.RaiseClusterVersionRequest)(version=version, validate_only=validate_only)
-        answer = await self._write(lambda node: node.cluster.RaiseClusterVersion, request, timeout_ms)
-        return convert.cluster_version(answer.version)
+        response = await self._write(lambda node: node.cluster.RaiseClusterVersion, request, timeout_ms)
+        return convert.cluster_version(response.version)
 
     async def _channel(self, node_id: int) -> NodeChannel:
         if node_id not in self._router.metadata.image.nodes:
@@ -223,9 +232,9 @@ class Cluster(ClientPart):
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> OperationDescription:
-        """Admit a running node, which others reach at this address; without one, take a drained node back.
+        """Add a running node, which other nodes reach at the given address.
 
-        Raises AlreadyExists, PreconditionFailed.
+        Without an address, return a drained node to service. Raises AlreadyExists and PreconditionFailed.
         """
         request = checked(cluster_pb2.AddNodeRequest)(
             node_id=node_id, peer_host=peer_host, peer_port=peer_port, validate_only=validate_only
@@ -235,9 +244,9 @@ class Cluster(ClientPart):
     async def drain_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
-        """Move all replicas off a node, and its vote on the metadata.
+        """Move all replicas and the controller vote off a node.
 
-        Raises UnknownNode, AlreadyExists (it is drained), PreconditionFailed, NotEnoughReplicas.
+        Raises UnknownNode, AlreadyExists if the node is already drained, PreconditionFailed and NotEnoughReplicas.
         """
         request = checked(cluster_pb2.DrainNodeRequest)(node_id=node_id, validate_only=validate_only)
         return await self._begin(lambda node: node.cluster.DrainNode, request, timeout_ms)
@@ -245,7 +254,7 @@ class Cluster(ClientPart):
     async def remove_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
-        """Take a drained node out of the cluster, for good. Raises UnknownNode, PreconditionFailed."""
+        """Remove a drained node from the cluster permanently. Raises UnknownNode and PreconditionFailed."""
         request = checked(cluster_pb2.RemoveNodeRequest)(node_id=node_id, validate_only=validate_only)
         return await self._begin(lambda node: node.cluster.RemoveNode, request, timeout_ms)
 
@@ -271,9 +280,9 @@ class Cluster(ClientPart):
     async def repair_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
-        """Replace the disk that a node lost by the node's new, empty disk.
+        """Rebuild the replicas of a node that lost its disk and now runs with an empty one.
 
-        Raises UnknownNode, PreconditionFailed, NotEnoughReplicas.
+        Raises UnknownNode, PreconditionFailed and NotEnoughReplicas.
         """
         request = checked(cluster_pb2.RepairNodeRequest)(node_id=node_id, validate_only=validate_only)
         return await self._begin(lambda node: node.cluster.RepairNode, request, timeout_ms)
@@ -281,34 +290,36 @@ class Cluster(ClientPart):
     async def balance(
         self, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
-        """Move replicas and preferred leaders until all nodes have their share. If nothing is to be moved, the returned
-        operation has no id, and is over.
+        """Move replicas and preferred leaders until every node has its share.
 
-        Raises PreconditionFailed where a balance is under way.
+        If nothing needs to move, the returned operation is already finished and has no id. Raises PreconditionFailed if
+        another balance is in progress.
         """
         request = cluster_pb2.BalanceRequest(validate_only=validate_only)
         return await self._begin(lambda node: node.cluster.Balance, request, timeout_ms)
 
     async def operations(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[OperationDescription, ...]:
-        """All running operations and the newest finished operations, oldest first."""
+        """Return all running operations and the most recently finished ones, oldest first."""
         request = cluster_pb2.ListOperationsRequest()
-        answer = await self._read(lambda node: node.cluster.ListOperations, request, timeout_ms)
-        return tuple(convert.operation(operation) for operation in answer.operations)
+        response = await self._read(lambda node: node.cluster.ListOperations, request, timeout_ms)
+        return tuple(convert.operation(operation) for operation in response.operations)
 
     async def operation(self, operation_id: int, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> OperationDescription:
-        """Raises UnknownOperation."""
+        """Return the current state of an operation. Raises UnknownOperation."""
         request = checked(cluster_pb2.GetOperationRequest)(operation_id=operation_id)
-        answer = await self._read(lambda node: node.cluster.GetOperation, request, timeout_ms)
-        return convert.operation(answer.operation)
+        response = await self._read(lambda node: node.cluster.GetOperation, request, timeout_ms)
+        return convert.operation(response.operation)
 
     async def cancel_operation(
         self, operation_id: int, *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
-        """Begin no further step of an operation, and undo the steps under way where that is possible. Raises
-        UnknownOperation, PreconditionFailed (the operation is over)."""
+        """Cancel an operation. No further step starts, and steps in progress are rolled back where possible.
+
+        Raises UnknownOperation, and PreconditionFailed if the operation has already finished.
+        """
         request = checked(cluster_pb2.CancelOperationRequest)(operation_id=operation_id)
-        answer = await self._write(lambda node: node.cluster.CancelOperation, request, timeout_ms)
-        return convert.operation(answer.operation)
+        response = await self._write(lambda node: node.cluster.CancelOperation, request, timeout_ms)
+        return convert.operation(response.operation)
 
     async def wait(
         self,
@@ -317,10 +328,10 @@ class Cluster(ClientPart):
         timeout_ms: int,
         told: Callable[[OperationDescription], object] = lambda operation: None,
     ) -> OperationDescription:
-        """Wait until an operation is over, and return it: its state says how it ended. `told` is called with the
-        operation after each look, every 0.25 s.
+        """Wait until an operation has finished, and return it. Its state shows how it ended.
 
-        Raises UnknownOperation, and DeadlineExceeded after `timeout_ms`: the operation continues all the same.
+        The operation is polled every 0.25 s, and `told` is called with each result. Raises UnknownOperation, and
+        DeadlineExceeded after `timeout_ms`, in which case the operation keeps running.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_ms / 1000
@@ -331,30 +342,30 @@ class Cluster(ClientPart):
                 return operation
             if loop.time() >= deadline:
                 raise DeadlineExceeded(f"operation {operation_id} goes on: {operation.reason}", outcome=Outcome.APPLIED)
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def recover(self, plan_id: str = "", *, timeout_ms: int = RECOVERY_TIMEOUT_MS) -> RecoveryPlan:
-        """Plan how groups continue that lost the majority of their replicas for good; or carry out the plan `plan_id`,
-        which gives up the data that only the lost disks had.
+        """Plan the recovery of Raft groups that permanently lost a majority of their replicas, or apply plan `plan_id`.
 
-        Raises PreconditionFailed where a lost node is alive, or where planning again would give another plan.
+        Applying a plan gives up the data that existed only on the lost disks. Raises PreconditionFailed if a lost node
+        is alive, or if the plan is out of date.
         """
-        answer = await self._router.to_any(
+        response = await self._router.to_any(
             lambda node: node.cluster.Recover,
             checked(cluster_pb2.RecoverRequest)(plan_id=plan_id),
             timeout_ms=timeout_ms,
             judge=may_retry_write if plan_id else may_retry_read,
         )
         return RecoveryPlan(
-            answer.plan_id,
-            tuple(GivenUpDisk(wire.node_id, wire.store_id, wire.replaced) for wire in answer.given_up),
-            tuple(_group(wire) for wire in answer.groups),
-            answer.done,
+            response.plan_id,
+            tuple(GivenUpDisk(wire.node_id, wire.store_id, wire.replaced) for wire in response.given_up),
+            tuple(_group(wire) for wire in response.groups),
+            response.done,
         )
 
     async def _begin(self, method: Callable[[NodeChannel], Any], request: Any, timeout_ms: int) -> OperationDescription:
-        answer = await self._write(method, request, timeout_ms)
-        return convert.operation(answer.operation)
+        response = await self._write(method, request, timeout_ms)
+        return convert.operation(response.operation)
 
 
 def _group(wire: cluster_pb2.GroupRecovery) -> GroupRecovery:
@@ -381,24 +392,27 @@ STATE_ATTEMPTS = 3
 
 
 class Backups(ClientPart):
-    """Reads of logs by their Raft group's number (``PartitionDescription.group_id``; 0: the controller's).
+    """Reads logs by Raft group id (``PartitionDescription.group_id``, or 0 for the controller), as ``client.backups``.
 
-    Where a node's disk is damaged, other nodes are asked for the data.
+    If a node's disk is damaged, the data is read from other nodes.
     """
 
     async def log_end(self, group_id: int) -> int:
-        """A log index: every entry that was acknowledged before this call is at this index or before it."""
+        """Return a log index at or after every entry that was acknowledged before this call."""
         request = backup_pb2.GetLogEndRequest(group_id=group_id)
-        answer: backup_pb2.GetLogEndResponse = await self._read(lambda node: node.backup.GetLogEnd, request, TIMEOUT_MS)
-        return answer.last_index
+        response: backup_pb2.GetLogEndResponse = await self._read(
+            lambda node: node.backup.GetLogEnd, request, TIMEOUT_MS
+        )
+        return response.last_index
 
     async def read_log(self, group_id: int, first: int, last: int, max_bytes: int = 0) -> tuple[bytes, int]:
-        """(entries from `first` on, index at which the log begins): no entries where that is after `first`."""
+        """Return the entries from index `first` on, and the log's start index. If that is after `first`, there are
+        none."""
         request = backup_pb2.ReadLogRequest(group_id=group_id, first_index=first, last_index=last, max_bytes=max_bytes)
-        answer: backup_pb2.ReadLogResponse = await self._router.to_any(
+        response: backup_pb2.ReadLogResponse = await self._router.to_any(
             lambda node: node.backup.ReadLog, request, timeout_ms=TIMEOUT_MS, judge=_another_may
         )
-        return answer.part, answer.start_index
+        return response.part, response.start_index
 
     async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
         """The parts of the state that one node has, as of entry `min_index` or later. The node is asked once. Raises

@@ -1,4 +1,4 @@
-"""The consumer: records of some partitions of a topic, each partition in order, without gap or repeat."""
+"""Provides the standalone consumer, which reads each partition of a topic in order, without gaps or duplicates."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Literal, Self
 from raftmq.client._consume.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
 from raftmq.client._net import convert
 from raftmq.client._net.convert import checked, partitions_of, to_timestamp
-from raftmq.client._net.event_loop import Batches, Opened
+from raftmq.client._net.event_loop import BatchIterator, LoopAffinity
 from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read
 from raftmq.client.tracing import processing
@@ -21,7 +21,7 @@ from raftmq.v1 import broker_pb2
 
 ATTEMPT_TIMEOUT_MS = 5_000
 RECORDS_AT_ONCE = 1_000
-"""After so many records the consumer lets other tasks run, such as those that fetch: it may never have to wait."""
+"""The consumer yields to other tasks, such as its fetchers, after this many records, because it may never block."""
 
 
 async def list_offsets(
@@ -58,12 +58,12 @@ async def list_offsets(
             *(_ask(router, request, group, min(timeout_ms, ATTEMPT_TIMEOUT_MS)) for group in by_leader.values()),
             return_exceptions=True,
         )
-        for answer in answers:
-            if not isinstance(answer, BaseException):
-                bounds.update(answer)
-        for answer in answers:
-            if isinstance(answer, BaseException):
-                raise answer
+        for response in answers:
+            if not isinstance(response, BaseException):
+                bounds.update(response)
+        for response in answers:
+            if isinstance(response, BaseException):
+                raise response
 
     await router.policy.call(attempt, may_retry_read, timeout_ms=timeout_ms)
     return bounds
@@ -75,10 +75,10 @@ async def _ask(
     asked = checked(broker_pb2.ListOffsetsRequest)(partitions=partitions)
     asked.MergeFrom(request)
     topic = request.topic
-    answer = await router.to_partition(
+    response = await router.to_partition(
         topic, partitions[0], lambda node: node.broker.ListOffsets, asked, timeout_ms=timeout_ms
     )
-    bounds = {p.partition: convert.offsets(p) for p in answer.partitions}
+    bounds = {p.partition: convert.offsets(p) for p in response.partitions}
     missing = sorted(set(partitions) - set(bounds))
     if missing:
         raise InternalError(f"the answer leaves out partitions {missing} of {topic}")
@@ -90,8 +90,10 @@ Until = Literal["high_watermark"] | datetime | int | Mapping[int, int]
 
 
 def check_place(place: object, words: Sequence[str], field: str) -> None:
-    """Raises InvalidArgument, naming `field`, for what is neither one of `words`, nor a time, an offset, or one for
-    each partition."""
+    """Check that `place` is one of `words`, a datetime, an offset, or an offset per partition.
+
+    Raises InvalidArgument, naming `field`.
+    """
     accepted = (
         f"{field} is {', '.join(map(repr, words))}, a datetime with a time zone, an offset, or one for each partition"
     )
@@ -102,15 +104,19 @@ def check_place(place: object, words: Sequence[str], field: str) -> None:
 
 
 class Consumer:
-    """Reads a topic. Made by `Client.consumer`; an ``async with`` block starts and stops it.
+    """Reads a topic without a group. Create it with `Client.consumer`, and use it in an ``async with`` block.
 
-    Without a list of partitions it reads all that the topic has, and those that the topic gets later, from their first
-    record on; with ``until``, those that there were at the beginning.
+    Without a list of partitions, it reads all of them, including those added later, from their first record. With
+    ``until``, it reads only the partitions that existed at the start.
 
-    The consumer keeps its own position, and survives changes of leader and deaths of nodes. The iteration raises errors
-    that the consumer cannot survive, after all records before them: OffsetOutOfRange (the offset was trimmed, or is
-    beyond the end), UnknownTopic (the topic was deleted, even if another topic has its name now), DataLoss (records
-    cannot be read), CorruptBatch (a batch fails its checksum), or the last error after ``unavailable_timeout_ms``.
+    The consumer tracks its own position, and survives leader changes and node failures. Iteration raises fatal errors
+    after returning all earlier records:
+
+    - OffsetOutOfRange: the offset has been trimmed, or is beyond the end.
+    - UnknownTopic: the topic was deleted, even if it has since been recreated.
+    - DataLoss: records cannot be read.
+    - CorruptBatch: a batch fails its checksum.
+    - The last error of a partition that was unavailable for ``unavailable_timeout_ms``.
     """
 
     def __init__(
@@ -141,10 +147,10 @@ class Consumer:
         """The offset after the batch of `_current`."""
         self._returned = 0
         """Records in batches that were taken since other tasks could run."""
-        self._opened = Opened("the consumer")
+        self._affinity = LoopAffinity("the consumer")
 
     def position(self, partition: int) -> int:
-        """Offset of the next record that the iteration returns for `partition`. Raises UnknownPartition."""
+        """Return the offset of the next record that iteration yields for `partition`. Raises UnknownPartition."""
         fetcher = self._fetcher(partition)
         if fetcher is not self._current or self._last is None:
             return fetcher.position
@@ -152,11 +158,15 @@ class Consumer:
         return after if after < self._batch_end else max(after, fetcher.position)
 
     def trimmed(self, partition: int) -> int:
-        """How many offsets were skipped because their records were removed; 0 unless ``on_trimmed="earliest"``."""
+        """Return how many offsets were skipped because their records had been removed.
+
+        This is 0 unless ``on_trimmed="earliest"``.
+        """
         return self._fetcher(partition).trimmed
 
     @property
     def partitions(self) -> tuple[int, ...]:
+        """The numbers of the partitions that this consumer reads."""
         return tuple(sorted(self._fetchers))
 
     def __aiter__(self) -> Self:
@@ -179,12 +189,14 @@ class Consumer:
             self._last = None
 
     def batches(self) -> AsyncIterator[ConsumedBatch]:
-        """The same records in batches: several times cheaper per record. Do not use both iterations together: only the
-        plain iteration returns the rest of a batch that it has begun."""
-        return Batches(self.next_batch)
+        """Iterate over batches instead of records, which is several times cheaper per record.
+
+        Do not mix the two iterations: the rest of a batch that record iteration has started is not returned here.
+        """
+        return BatchIterator(self.next_batch)
 
     async def next_batch(self) -> ConsumedBatch | None:
-        """The next batch, or None at the end. After an error, or if it was cancelled, the next call continues."""
+        """Return the next batch, or None at the end. After an error or cancellation, the next call resumes."""
         self._note_position()
         try:
             fetcher, batch = await self._next_batch()
@@ -195,12 +207,14 @@ class Consumer:
         return ConsumedBatch(self.topic, fetcher.partition, records, batch.next_offset, batch.high_watermark)
 
     def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
-        """A ``with`` block for the program's work on a record or batch: what it sends there belongs to the record's
-        trace. Only programs that use OpenTelemetry need it; for others it does nothing."""
+        """Return a context manager for processing a record or batch. Records sent inside it join the record's trace.
+
+        It does nothing unless the application uses OpenTelemetry.
+        """
         return processing(work)
 
     async def close(self) -> None:
-        """Stop reading. An iteration that is under way ends."""
+        """Stop reading, and end any iteration in progress."""
         self._router.metadata.watchers.discard(self._follow_topic)
         self._turn = []
         self._changed.set()
@@ -223,7 +237,7 @@ class Consumer:
         self._fetchers, self._turn = {}, []
         for partition in partitions_of(topic, self._partitions):
             self._read(partition, starts[partition], ends.get(partition), may_be_newer=True)
-        self._opened.here()
+        self._affinity.here()
         if self._partitions is None and self._until is None:
             self._router.metadata.watchers.add(self._follow_topic)
             self._follow_topic()
@@ -258,7 +272,7 @@ class Consumer:
 
     async def _next_batch(self) -> tuple[PartitionFetcher, FetchedBatch]:
         """The next batch, from the partitions in turn. Raises StopAsyncIteration when all are at their end."""
-        self._opened.check()
+        self._affinity.check()
         if self._returned >= RECORDS_AT_ONCE:
             self._returned = 0
             await asyncio.sleep(0)
@@ -310,9 +324,13 @@ class Consumer:
         self, topic: TopicDescription, partitions: Sequence[int], appended_at: datetime | None
     ) -> Mapping[int, PartitionOffsets]:
         return await list_offsets(
-            self._router, self.topic, partitions,
-            appended_at=appended_at, topic_id=topic.topic_id, timeout_ms=self._settings.unavailable_timeout_ms,
-        )  # fmt: skip
+            self._router,
+            self.topic,
+            partitions,
+            appended_at=appended_at,
+            topic_id=topic.topic_id,
+            timeout_ms=self._settings.unavailable_timeout_ms,
+        )
 
     def _fetcher(self, partition: int) -> PartitionFetcher:
         fetcher = self._fetchers.get(partition)

@@ -1,4 +1,4 @@
-"""Exchanges: declaring, binding, and tracing the route of a record. Publishing is in ``publishing``."""
+"""Provides ``client.exchanges``, which declares and binds exchanges and traces routes. See also ``publishing``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HeaderMatchName = Literal["all", "any"]
 
 @dataclass(frozen=True, slots=True)
 class BindingDescription:
-    """A binding leads either to a topic or to an exchange; the other field is empty."""
+    """A binding of an exchange. Its destination is either `topic` or `exchange`, and the other field is empty."""
 
     topic: str
     exchange: str
@@ -31,29 +31,31 @@ class BindingDescription:
 
 @dataclass(frozen=True, slots=True)
 class ExchangeDescription:
+    """An exchange and its bindings."""
+
     name: str
     kind: ExchangeKindName
     alternate: str
-    """The exchange that gets records which no binding fits; empty: none."""
+    """The alternate exchange, which receives records that match no binding. Empty if there is none."""
     bindings: tuple[BindingDescription, ...]
-    """In the order in which they were added."""
+    """The bindings, in the order in which they were added."""
     label: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class RouteStep:
-    """An exchange that the record passes."""
+    """An exchange on a record's route."""
 
     exchange: str
     bindings: tuple[BindingDescription, ...]
-    """The bindings that fit the record."""
+    """The bindings that match the record."""
     alternate: str
-    """The exchange to which the record goes because no binding fits; empty: one fits, or there is no alternate."""
+    """The alternate exchange that receives the record. Empty if a binding matches or there is no alternate."""
 
 
 @dataclass(frozen=True, slots=True)
 class RouteDescription:
-    """The topics to which a record would go, and the exchanges that it would pass."""
+    """The topics that a record would be routed to, and the exchanges on its way."""
 
     topics: tuple[str, ...]
     steps: tuple[RouteStep, ...]
@@ -61,23 +63,23 @@ class RouteDescription:
 
 @dataclass(frozen=True, slots=True)
 class TopicReceipt:
-    """The result of a publish in a topic."""
+    """The result of a publish for one topic."""
 
     topic: str
     receipts: tuple[BatchReceipt, ...]
     """Receipts of the partitions that appended their records, by partition number."""
     error: RaftmqError | None
-    """Why the topic did not append all records, with the outcome; None: it did."""
+    """The error, with its outcome, if the topic did not append all records. None on success."""
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The result of a publish. Without topics: it was unroutable."""
+    """The result of a publish. If `topics` is empty, the records were unroutable."""
 
     message_id: str
-    """With this id the same publish may be repeated safely, for as long as the topics remember the id."""
+    """The publish is safe to repeat with this id for as long as the topics remember it."""
     topics: tuple[TopicReceipt, ...]
-    """In the order in which the publish reached them."""
+    """The result for each topic, in routing order."""
 
     @property
     def failed(self) -> tuple[TopicReceipt, ...]:
@@ -86,6 +88,7 @@ class Published:
 
     @property
     def routed(self) -> bool:
+        """Whether the exchange routed the records to at least one topic."""
         return bool(self.topics)
 
 
@@ -97,14 +100,14 @@ _MATCHES = {"all": exchanges_pb2.HEADER_MATCH_ALL, "any": exchanges_pb2.HEADER_M
 
 
 class Exchanges(ClientPart):
-    """``client.exchanges``. Every change may be repeated: exchanges and bindings that exist already stay as they are.
+    """Manages exchanges and bindings, as ``client.exchanges``.
 
-    This client's publishes see all exchanges and bindings that it has made, on whichever node: each publish names the
-    metadata `version` that the node must have.
+    All changes are idempotent: existing exchanges and bindings are left unchanged. A client's publishes see every
+    exchange and binding that it created, on any node, because each publish carries the minimum metadata `version`.
     """
 
     version = 0
-    """Newest version of the metadata that nodes have reported to this client."""
+    """The newest metadata version that nodes have reported to this client."""
 
     async def declare(
         self,
@@ -116,27 +119,30 @@ class Exchanges(ClientPart):
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> ExchangeDescription:
-        """Create an exchange under this name, unless an equal exchange exists.
+        """Create an exchange, unless an identical one exists.
 
-        kind: which bindings fit a record. "direct": bindings with the record's routing key; "fanout": every binding;
-        "topic": bindings whose pattern fits the routing key (``orders.*.created``, ``orders.#``); "headers": bindings
-        whose headers the record has.
-        alternate: the exchange that gets records which no binding of this exchange fits.
-        label: any text of up to 4,096 bytes, which is kept and told again. An exchange that exists keeps its own.
+        - kind: how bindings match a record. "direct" matches equal routing keys, "fanout" matches every binding,
+          "topic" matches routing key patterns (``orders.*.created``, ``orders.#``), and "headers" matches headers.
+        - alternate: the exchange that receives records which match no binding.
+        - label: free-form text of up to 4,096 bytes, stored with the exchange. An existing exchange keeps its label.
 
-        Raises InvalidArgument naming the field, UnknownExchange (the alternate), AlreadyExists (another has the name).
+        Raises InvalidArgument naming the field, UnknownExchange if the alternate does not exist, and AlreadyExists if a
+        different exchange has this name.
         """
         if kind not in _KINDS:
             raise InvalidArgument(f"kind is one of {', '.join(_KINDS)}, not {kind!r}", field="kind")
         request = checked(exchanges_pb2.DeclareExchangeRequest)(
             name=name, kind=_KINDS[kind], alternate_exchange=alternate, label=label, validate_only=validate_only
         )
-        answer = await self._change(lambda node: node.exchanges.DeclareExchange, request, timeout_ms)
-        return _exchange(answer.exchange)
+        response = await self._change(lambda node: node.exchanges.DeclareExchange, request, timeout_ms)
+        return _exchange(response.exchange)
 
     async def delete(self, name: str, *, force: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """Delete an exchange with its bindings. `force`: delete also the bindings of other exchanges that lead to it;
-        without `force`, such bindings cause PreconditionFailed. Raises UnknownExchange."""
+        """Delete an exchange and its bindings. Raises UnknownExchange.
+
+        If other exchanges are bound to it, `force` deletes those bindings too. Without `force`, they cause
+        PreconditionFailed.
+        """
         request = checked(exchanges_pb2.DeleteExchangeRequest)(name=name, force=force)
         await self._change(lambda node: node.exchanges.DeleteExchange, request, timeout_ms)
 
@@ -154,15 +160,19 @@ class Exchanges(ClientPart):
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> ExchangeDescription:
-        """Let `exchange` lead to a topic, or to another exchange. The binding ends when its target is deleted.
+        """Route matching records from `exchange` to a topic or another exchange.
 
-        routing_key: for direct exchanges, and for topic exchanges, where it is a pattern.
-        headers, match: for headers exchanges: the headers that a record must have, "all" or "any" of them. An empty
-        value matches any value of the header.
-        label: any text of up to 4,096 bytes. Bindings that differ only in it are two; a topic is still reached once.
-        brief: return the exchange without its bindings, of which there may be thousands.
+        The binding is removed when its destination is deleted.
 
-        Raises InvalidArgument naming the field, UnknownExchange, UnknownTopic, PreconditionFailed (too many bindings).
+        - routing_key: the key for a direct exchange, or the pattern for a topic exchange.
+        - headers, match: for a headers exchange, the headers of which a record must have "all" or "any". An empty value
+          matches any value.
+        - label: free-form text of up to 4,096 bytes. Bindings that differ only in their labels are distinct, but a
+          topic still receives each record once.
+        - brief: return the exchange without its bindings, of which there may be thousands.
+
+        Raises InvalidArgument naming the field, UnknownExchange, UnknownTopic, and PreconditionFailed if there are too
+        many bindings.
         """
         request = checked(exchanges_pb2.BindRequest)(
             exchange=exchange,
@@ -170,8 +180,8 @@ class Exchanges(ClientPart):
             brief=brief,
             validate_only=validate_only,
         )
-        answer = await self._change(lambda node: node.exchanges.Bind, request, timeout_ms)
-        return _exchange(answer.exchange)
+        response = await self._change(lambda node: node.exchanges.Bind, request, timeout_ms)
+        return _exchange(response.exchange)
 
     async def unbind(
         self,
@@ -186,19 +196,22 @@ class Exchanges(ClientPart):
         brief: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> ExchangeDescription:
-        """Remove a binding, which is named as in `bind`. Without a label, where there is no such binding, those go that
-        differ from it only by their labels. Raises UnknownExchange, UnknownBinding."""
+        """Remove a binding, identified by the same arguments as in `bind`. Raises UnknownExchange and UnknownBinding.
+
+        If no label is given and no unlabelled binding matches, the bindings that differ only in their labels are
+        removed.
+        """
         request = checked(exchanges_pb2.UnbindRequest)(
             exchange=exchange, binding=_binding(topic, to_exchange, routing_key, headers, match, label), brief=brief
         )
-        answer = await self._change(lambda node: node.exchanges.Unbind, request, timeout_ms)
-        return _exchange(answer.exchange)
+        response = await self._change(lambda node: node.exchanges.Unbind, request, timeout_ms)
+        return _exchange(response.exchange)
 
     async def list(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[ExchangeDescription, ...]:
-        """All exchanges, by name."""
+        """Return all exchanges, sorted by name."""
         request = exchanges_pb2.ListExchangesRequest()
-        answer = await self._read(lambda node: node.exchanges.ListExchanges, request, timeout_ms)
-        return tuple(_exchange(exchange) for exchange in answer.exchanges)
+        response = await self._read(lambda node: node.exchanges.ListExchanges, request, timeout_ms)
+        return tuple(_exchange(exchange) for exchange in response.exchanges)
 
     async def trace(
         self,
@@ -208,21 +221,21 @@ class Exchanges(ClientPart):
         headers: Headers | Mapping[str, bytes] = (),
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> RouteDescription:
-        """The topics to which a record with this key and these headers would go, and why. Raises UnknownExchange."""
+        """Return where a record with this routing key and these headers would go, and why. Raises UnknownExchange."""
         request = checked(exchanges_pb2.TraceRouteRequest)(
             exchange=exchange, routing_key=routing_key, headers=wire_headers(headers), min_metadata_version=self.version
         )
-        answer = await self._read(lambda node: node.exchanges.TraceRoute, request, timeout_ms)
+        response = await self._read(lambda node: node.exchanges.TraceRoute, request, timeout_ms)
         steps = (
             RouteStep(step.exchange, tuple(_described(binding) for binding in step.bindings), step.alternate_exchange)
-            for step in answer.steps
+            for step in response.steps
         )
-        return RouteDescription(tuple(answer.topics), tuple(steps))
+        return RouteDescription(tuple(response.topics), tuple(steps))
 
     async def _change(self, select: Select[Any, Any], request: Any, timeout_ms: int) -> Any:
-        answer = await self._write(select, request, timeout_ms)
-        self.version = max(self.version, answer.metadata_version)
-        return answer
+        response = await self._write(select, request, timeout_ms)
+        self.version = max(self.version, response.metadata_version)
+        return response
 
 
 def wire_headers(headers: Headers | Mapping[str, bytes]) -> list[types_pb2.Header]:

@@ -1,13 +1,13 @@
-"""The consumer that shares its topics with the other members of its group.
+"""Provides the group consumer, which shares the partitions of its topics with the other members of its group.
 
-                                 Membership (heartbeats)
-    assigned, lost ──────────────────┘        ^ reading, confirm
-        v                                     │
-    _Reconcile: give up (stop, wait for the record in hand, callback, commit) ──> take up (committed offsets, callback)
+    Membership (heartbeats)
+        │ assigned, lost      ^ partitions being read, confirmations
+        v                     │
+    _reconcile: revoke (stop, wait for the current record, callback, commit) ──> assign (fetch offsets, callback)
         v
-    PartitionFetcher each ──> iteration ──> done ──> Commits
+    one PartitionFetcher per partition ──> iteration ──> processed ──> Commits
 
-The program works on a single record at a time ("in hand"): the record that the iteration returned last.
+The application processes one record at a time. The current record (``_hand``) is the one that iteration returned last.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from raftmq.client._consume.commits import (
     starting_offsets,
     topic_ids_of,
 )
-from raftmq.client._consume.consumed import Consumed
+from raftmq.client._consume.consumed import TransactionReads
 from raftmq.client._consume.fetcher import FetchSettings, PartitionFetcher, stop
 from raftmq.client._consume.membership import Assignment, CoordinatorCalls, MemberSettings, Membership, Partition
-from raftmq.client._net.event_loop import Batches, Opened
+from raftmq.client._net.event_loop import BatchIterator, LoopAffinity
 from raftmq.client._net.router import Router
 from raftmq.client.tracing import processing
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
@@ -61,29 +61,28 @@ RETRY_S = 0.2
 
 
 class GroupConsumer:
-    """Reads, in a group, the partitions that it is assigned. Made by `Client.consumer`; an ``async with`` block joins
-    and leaves.
+    """Reads the partitions that a consumer group assigns to it.
 
-    A record that the iteration returned is *done* once the program asks for the next record, or leaves the block
-    without an exception. What the commit modes guarantee, whatever members and nodes do:
+    Create it with `Client.consumer`. An ``async with`` block joins and leaves the group. A record counts as *processed*
+    once the application asks for the next one, or leaves the block without an exception. The commit modes give these
+    guarantees, despite any failure of members or nodes:
 
-    after    (default) commits records that are done: every record is processed at least once. After a crash, records
-             since the last commit are delivered again, perhaps to another member.
-    before   commits a record before it is returned: every record is returned at most once. A crash loses records that
-             were returned and not processed. Each record waits for a commit of its own; `batches` are committed, and
-             lost, as a whole.
-    manual   commits when `commit` is called. The consumer itself commits only the offsets at which the group begins.
-    none     commits nothing; every run begins where `start` says.
+    - "after" (the default) commits processed records, so every record is processed at least once. After a crash, the
+      records since the last commit are redelivered, possibly to another member.
+    - "before" commits a record before returning it, so every record is returned at most once. A crash loses records
+      that were returned but not processed. Each record waits for its own commit; `batches` are committed, and lost, as
+      a whole.
+    - "manual" commits when you call `commit`. The consumer itself commits only the group's starting offsets.
+    - "none" never commits, so every run begins at `start`.
 
-    A consumer that pauses for longer than its session is no longer a member: its partitions belong to other members,
-    and its commits are refused. The consumer calls ``on_lost``, joins anew, and reads the partitions that it then gets.
-    The same happens when the program's work blocks the event loop for that long, because no heartbeat is sent
-    meanwhile. With "after", the records that were done by then are committed once the consumer has the partition again,
-    if no offset of the partition has been committed since.
+    A consumer that stalls for longer than its session timeout loses its membership. Its partitions go to other members,
+    and its commits are rejected. It then calls ``on_lost``, rejoins, and reads its new assignment. Blocking the event
+    loop for that long has the same effect, because no heartbeats are sent. With "after", the records processed by then
+    are committed when the consumer regains the partition, unless another offset was committed meanwhile.
 
-    A partition that cannot be read does not hold up the others. Where records were removed before they were read, the
-    consumer continues with the oldest record left, and logs a warning with the number of records missed;
-    ``on_trimmed="error"`` raises OffsetOutOfRange instead.
+    An unavailable partition does not block the others. If records were removed before they were read, the consumer
+    skips to the oldest remaining record and logs a warning with the number missed. With ``on_trimmed="error"``, it
+    raises OffsetOutOfRange instead.
     """
 
     def __init__(
@@ -113,7 +112,7 @@ class GroupConsumer:
         self._pauses = Pauses()
         self._hand: Owned | None = None
         self._after_hand = 0
-        self._consumed: Consumed | None = None
+        self._transaction_reads: TransactionReads | None = None
         """What an open transaction has of this consumer; None: there is none."""
         self._hand_free = asyncio.Event()
         self._hand_free.set()
@@ -123,27 +122,31 @@ class GroupConsumer:
         self._due = asyncio.Event()
         self._error: BaseException | None = None
         self._is_closed = False
-        self._opened = Opened("the consumer")
+        self._affinity = LoopAffinity("the consumer")
         self._tasks: list[asyncio.Task[None]] = []
 
     # -- assignment and positions ----------------------------------------------------------------------------------
 
     @property
     def assignment(self) -> tuple[Partition, ...]:
-        """(topic, partition) of all partitions that this consumer reads now."""
+        """The (topic, partition) pairs that this consumer currently reads."""
         return tuple(sorted(key for key, owned in self._owned.items() if not owned.is_leaving))
 
     @property
     def member_id(self) -> str:
+        """This consumer's member id, which changes when it rejoins the group."""
         return self._membership.member_id
 
     def position(self, topic: str, partition: int) -> int:
-        """The offset after the last record that is done. Raises UnknownPartition for partitions of other members."""
+        """Return the offset after the last processed record. Raises UnknownPartition if the partition is not
+        assigned."""
         return self._reading(topic, partition).done
 
     def trimmed(self, topic: str, partition: int) -> int:
-        """How many records were removed before this consumer could read them, since the partition was assigned to it.
-        Raises UnknownPartition where this consumer does not read the partition."""
+        """Return how many records were removed before this consumer could read them, since the partition was assigned.
+
+        Raises UnknownPartition if the partition is not assigned to this consumer.
+        """
         return self._reading(topic, partition).fetcher.trimmed
 
     def _reading(self, topic: str, partition: int) -> Owned:
@@ -153,12 +156,14 @@ class GroupConsumer:
         return owned
 
     def pause(self, *partitions: Partition) -> None:
-        """Return no records of these partitions until `resume`. They stay assigned to this member for as long as it
-        keeps them. Without arguments: pause all partitions, also those that are assigned later."""
+        """Stop returning records from these partitions until `resume`. Pausing does not change the assignment.
+
+        Without arguments, pause all partitions, including those assigned later.
+        """
         self._pauses.add(partitions)
 
     def resume(self, *partitions: Partition) -> None:
-        """Return records of these partitions again. Without arguments: of all partitions."""
+        """Resume returning records from these partitions, or from all partitions if none are given."""
         self._pauses.end(partitions, self.assignment)
         self._changed.set()
 
@@ -169,7 +174,7 @@ class GroupConsumer:
 
     async def __anext__(self) -> ConsumedRecord:
         while True:
-            self._free_hand()
+            self._mark_processed()
             await self._membership.catch_up()
             owned = await self._ready(Owned.after_next)
             if self._membership.is_valid and self._may_give(owned):
@@ -178,14 +183,15 @@ class GroupConsumer:
             await self._membership.valid()
 
     def batches(self) -> AsyncIterator[ConsumedBatch]:
-        """The same records in batches: a batch is done as a whole. Do not use both iterations together."""
-        return Batches(self.next_batch)
+        """Iterate over batches instead of records. A batch counts as processed as a whole. Do not mix the two
+        iterations."""
+        return BatchIterator(self.next_batch)
 
     async def next_batch(self) -> ConsumedBatch | None:
-        """The next batch, or None once this consumer is closed. After an error, or a cancelled call, the next call
-        continues where this one stopped."""
+        """Return the next batch, or None once the consumer is closed. After an error or cancellation, the next call
+        resumes."""
         while True:
-            self._free_hand()
+            self._mark_processed()
             await self._membership.catch_up()
             try:
                 owned = await self._ready(lambda owned: owned.pending_end)
@@ -199,34 +205,36 @@ class GroupConsumer:
             await self._membership.valid()
 
     def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
-        """As `Consumer.processing`."""
+        """Return a context manager that traces the processing of a record or batch. See `Consumer.processing`."""
         return processing(work, self.group)
 
     async def commit(
         self, offsets: Mapping[Partition, int] | ConsumedRecord | None = None, *, metadata: CommitMetadata = ""
     ) -> None:
-        """Commit all records that the iteration has returned so far, the last record included. Or, in any commit mode,
-        commit `offsets`: for each (topic, number) that this consumer reads, the next offset to be read; or a record,
-        with all that come before it in its partition. The commit does not change where this consumer reads.
+        """Commit all records returned so far, including the current one, or commit explicit `offsets`.
 
-        `metadata` is stored with the offsets until a later commit replaces it: at most 4,096 bytes in UTF-8, a text for
-        all partitions or for each. Without `offsets`, texts for partitions that this consumer no longer reads are
-        ignored. ``client.groups.committed`` returns the metadata.
+        `offsets` works in any commit mode. It maps each assigned (topic, partition) to the next offset to read. You can
+        also pass a record, which commits it and all earlier records of its partition. A commit does not change the
+        consumer's position.
 
-        Raises StaleMember or UnknownMember where a partition belongs to another member by now, or is not read here;
-        InvalidArgument for a negative offset, or too much metadata; PreconditionFailed for an offset before the
-        committed one, since only ``client.groups.reset`` goes back; the last error after the timeout. Each offset is
-        committed or refused by itself: where some are refused, the error names their partitions in
-        ``metadata["refused"]``, and the others are committed.
+        `metadata` is stored with the offsets until a later commit replaces it, and ``client.groups.committed`` returns
+        it. It is one string for all partitions or one per partition, each up to 4,096 bytes of UTF-8. Without
+        `offsets`, metadata for partitions that are no longer assigned is ignored.
+
+        Raises StaleMember or UnknownMember if a partition is not, or no longer, assigned to this consumer. Raises
+        InvalidArgument for a negative offset or oversized metadata, and PreconditionFailed for an offset below the
+        committed one; use ``client.groups.reset`` to go back. After the timeout, the last error is raised. Offsets
+        succeed or fail independently: the error lists the rejected partitions in ``metadata["refused"]``, and the
+        others are committed.
         """
-        self._opened.check()
-        if self._consumed is not None:
+        self._affinity.check()
+        if self._transaction_reads is not None:
             raise PreconditionFailed("a transaction is open that commits what this consumer has read")
         if offsets is None:
             is_late = self._hand is not None and self._hand.is_lost
             raise_first(await self._commits.commit(self._given(), metadata))
             if is_late:
-                raise StaleMember("what this consumer has in hand may be others' by now, and comes again")
+                raise StaleMember("the current record may belong to another member by now, and will be redelivered")
         else:
             topic_ids, offsets = topic_ids_of(offsets), offsets_of(offsets)
             expect_offsets_of(metadata, offsets)
@@ -234,7 +242,7 @@ class GroupConsumer:
             raise_first(await self._commits.commit(offsets, metadata, only_advances=False))
 
     def _given(self) -> dict[Partition, int]:
-        """For each partition, the offset after the last record that was returned to the program."""
+        """Return the offset after the last record returned to the application, for each partition."""
         offsets = {key: owned.done for key, owned in self._owned.items() if not owned.is_lost}
         if self._hand is not None and not self._hand.is_lost:
             offsets[self._hand.key] = self._after_hand
@@ -248,26 +256,26 @@ class GroupConsumer:
         the other partitions come first."""
         self._hand, self._after_hand = owned, after
         self._hand_free.clear()
-        if self._consumed is not None:
-            self._consumed.add(owned, after)
+        if self._transaction_reads is not None:
+            self._transaction_reads.add(owned, after)
         if after == owned.pending_end:
             self._turn = [other for other in self._turn if other is not owned] + [owned]
 
-    def _free_hand(self) -> None:
-        """The program asks for the next record: the records that it got before are done."""
+    def _mark_processed(self) -> None:
+        """Mark the records returned so far as processed, because the application is asking for the next one."""
         if self._hand is not None:
             self._hand.done = max(self._hand.done, self._after_hand)
             present = self._owned.get(self._hand.key)
             if present is not None and present.former is self._hand:
                 present.go_on_from(self._hand)
             self._hand = None
-            if self._consumed is None:
+            if self._transaction_reads is None:
                 self._hand_free.set()
 
     async def _ready(self, after: Callable[[Owned], int]) -> Owned:
         """The first partition in turn that has a record which may be returned to the program. `after`: the offset after
         the records that will be returned. Raises StopAsyncIteration once this consumer is closed."""
-        self._opened.check()
+        self._affinity.check()
         while True:
             self._changed.clear()
             if self._error is not None:
@@ -286,16 +294,20 @@ class GroupConsumer:
         try:
             return owned.fill()
         except RaftmqError as error:
-            patience_s = self._fetch.unavailable_timeout_ms / 1000
-            since = asyncio.get_running_loop().time() - patience_s
+            timeout_s = self._fetch.unavailable_timeout_ms / 1000
+            since = asyncio.get_running_loop().time() - timeout_s
             others = [other for other in self._owned.values() if other is not owned]
             if not error.retriable or not any(other.pending or other.fetcher.has_answered(since) for other in others):
                 raise
             _log.warning(
                 "group %s: nothing could be read of %s/%d for %.0f s, while other partitions answer; it is tried again "
                 "(%s: %s)",
-                self.group, *owned.key, patience_s, error.reason, error.message,
-            )  # fmt: skip
+                self.group,
+                *owned.key,
+                timeout_s,
+                error.reason,
+                error.message,
+            )
             owned.fetcher.start()
             return False
 
@@ -306,7 +318,7 @@ class GroupConsumer:
                 if await self._commits.commit({owned.key: after}):
                     return False
             except (UnknownMember, StaleMember, FencedMember, NotFound):
-                await asyncio.sleep(RETRY_S)  # the answer to the next heartbeat says what this member may read
+                await asyncio.sleep(RETRY_S)  # the next heartbeat response says what this member may read
                 return False
             owned.begun = after
         return True
@@ -314,7 +326,7 @@ class GroupConsumer:
     # -- the block -------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        with self._opened.opening():
+        with self._affinity.opening():
             for topic in self.topics:
                 await self._router.metadata.topic(topic)
             if self._settings.start == "latest":
@@ -322,18 +334,20 @@ class GroupConsumer:
         self._is_closed = False
         self._tasks = [asyncio.create_task(self._reconcile(), name=f"raftmq-rebalance-{self.group}")]
         if self._settings.commit == "after":
-            self._tasks.append(asyncio.create_task(self._commit_often(), name=f"raftmq-commit-{self.group}"))
+            self._tasks.append(asyncio.create_task(self._auto_commit(), name=f"raftmq-commit-{self.group}"))
         self._membership.start()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
-            self._free_hand()
+            self._mark_processed()
         await self.close()
 
     async def close(self) -> None:
-        """Stop reading, commit the records that are done, and leave the group at once; an iteration under way ends.
-        With an instance id the partitions are kept for a successor while the session lasts."""
+        """Stop reading, commit the processed records, and leave the group immediately. Any iteration in progress ends.
+
+        With an instance id, the partitions stay reserved for a successor until the session expires.
+        """
         has_overslept = self._membership.has_overslept  # read first: the next heartbeat may reset it
         self._is_closed = True
         self._changed.set()
@@ -346,7 +360,7 @@ class GroupConsumer:
         unsettled = self._unsettled(has_overslept or self._membership.has_overslept)
         try:
             if self._owned:
-                await self._give_up(self._owned)
+                await self._revoke(self._owned)
         except RaftmqError:
             pass  # records that are not committed are delivered again
         finally:
@@ -359,8 +373,11 @@ class GroupConsumer:
                 await self._commits.commit_afterwards(unsettled)
 
     def _unsettled(self, has_overslept: bool) -> list[Owned]:
-        """Partitions that may have to be committed after the membership has ended. Otherwise a program that ends after
-        its work has blocked the event loop for a whole session would do the same work again in each run."""
+        """Return the partitions that may need a commit after the membership has ended.
+
+        Without that commit, an application that blocks the event loop for a whole session and then exits would repeat
+        the same work on every run.
+        """
         left, self._left = {**self._left, **self._owned}, {}
         if self._settings.commit != "after" or not has_overslept:
             return []
@@ -401,19 +418,19 @@ class GroupConsumer:
     # -- rebalancing -----------------------------------------------------------------------------------------------
 
     async def _reconcile(self) -> None:
-        """Give up and take up partitions as they are assigned, one change after the other."""
+        """Revoke and assign partitions to match the assignment, one change at a time."""
         while True:
             self._due.clear()
             try:
                 await self._drop_lost()
                 if gone := [key for key, owned in self._owned.items() if not owned.stays(self._wanted.get(key))]:
-                    await self._give_up(gone)
+                    await self._revoke(gone)
                 if new := {key: topic_id for key, topic_id in self._wanted.items() if key not in self._owned}:
-                    await self._take_up(new)
+                    await self._assign(new)
             except UnknownMember:
-                self._due.set()  # all partitions are lost by now; the answer to a heartbeat under way decides
+                self._due.set()  # all partitions are lost by now; the heartbeat in flight decides
             except (StaleMember, NotFound):
-                await asyncio.sleep(RETRY_S)  # the answer to the next heartbeat says what this member may read
+                await asyncio.sleep(RETRY_S)  # the next heartbeat response says what this member may read
                 self._due.set()
             except RaftmqError as error:
                 if not error.retriable:
@@ -441,8 +458,9 @@ class GroupConsumer:
             await self._remove(lost)
             await run_callback(self._settings.on_lost or self._settings.on_revoked, lost)
 
-    async def _give_up(self, gone: Collection[Partition]) -> None:
-        """Give up partitions: return no more records, wait for the record in hand, commit, and tell the coordinator."""
+    async def _revoke(self, gone: Collection[Partition]) -> None:
+        """Revoke partitions: stop returning records, wait for the current record, commit, and notify the
+        coordinator."""
         keys = sorted(gone)
         leaving = [self._owned[key] for key in keys]
         for owned in leaving:
@@ -455,8 +473,10 @@ class GroupConsumer:
                 _log.warning(
                     "group %s: work on a record of %s/%d took longer than %.0f s after the partition was to be given "
                     "up, half of rebalance_timeout_ms: the record comes again, to whoever gets the partition",
-                    self.group, *worked_on[0].key, self._settings.revoke_wait_ms / 1000,
-                )  # fmt: skip
+                    self.group,
+                    *worked_on[0].key,
+                    self._settings.revoke_wait_ms / 1000,
+                )
         await run_callback(self._settings.on_revoked, [owned.key for owned in leaving if not owned.is_revoked])
         for owned in leaving:
             owned.is_revoked = True
@@ -476,7 +496,7 @@ class GroupConsumer:
         self._pauses.forget(keys)
         await stop(owned.fetcher for owned in removed)
 
-    async def _take_up(self, new: Assignment) -> None:
+    async def _assign(self, new: Assignment) -> None:
         """Begin to read newly assigned partitions, each at the group's offset."""
         self._taking, member_id = new, self._membership.member_id
         try:
@@ -492,7 +512,7 @@ class GroupConsumer:
                 self._due.set()
                 return  # some or all of the partitions were taken back meanwhile: look again
             if not self._membership.is_valid:
-                raise StaleMember("the session may be over: it may be others' by now")
+                raise StaleMember("the session may have expired: the partitions may belong to other members by now")
             if self._settings.commit == "none":
                 self._ends = None  # partitions that are assigned later were read by other members until then
             for key in new:
@@ -515,10 +535,10 @@ class GroupConsumer:
         self._due.set()  # partitions without a leader may be left to take up
 
     def _begin(self, key: Partition, topic_id: int, start: int) -> None:
-        """Read a partition from `start` on. If this member lost it with its session, go on after what it had processed.
+        """Start reading a partition at `start`, or after the records that this member processed before it lost it.
 
-        That skips nothing: all records before `start` were processed by then, and the others by this member. If another
-        offset has been committed since, or the offset was reset, only that offset counts.
+        This skips nothing: all records before `start` had been processed by then, and this member processed the rest.
+        If another offset was committed or reset in the meantime, only that offset is used.
         """
         former = self._left.pop(key, None)
         if former is not None and (
@@ -537,7 +557,7 @@ class GroupConsumer:
 
     # -- commits ---------------------------------------------------------------------------------------------------
 
-    async def _commit_often(self) -> None:
+    async def _auto_commit(self) -> None:
         """Commit the records that are done, every ``commit_interval_ms``."""
 
         def done() -> dict[Partition, int]:
@@ -551,37 +571,37 @@ class GroupConsumer:
     # -- for transactions ------------------------------------------------------------------------------------------
 
     def _begin_transaction(self) -> None:
-        """What the program has in hand, and gets from now on, is done when the transaction is committed."""
-        self._opened.check()
+        """Tie the current record and all following ones to a transaction. They count as processed when it commits."""
+        self._affinity.check()
         if self._settings.commit not in ("after", "manual"):
             text = f'commit="{self._settings.commit}" does not go with transactions: leave it out'
             raise InvalidArgument(text, field="consumer")
-        if self._consumed is not None:
+        if self._transaction_reads is not None:
             raise PreconditionFailed("another transaction is open that commits what this consumer has read")
-        self._consumed = Consumed()
+        self._transaction_reads = TransactionReads()
         if self._hand is not None:
-            self._consumed.add(self._hand, self._after_hand)
+            self._transaction_reads.add(self._hand, self._after_hand)
 
     async def _commit_in(self, transaction: types_pb2.Transaction) -> None:
-        """Have the transaction commit what the program has got. Raises StaleMember and the like: abort it then."""
-        assert self._consumed is not None
-        self._consumed.check()
-        if self._consumed.ends:
-            await self._commits.commit_in(transaction, self._consumed.ends)
+        """Add the consumed offsets to the transaction. If this raises, as with StaleMember, the caller must abort."""
+        assert self._transaction_reads is not None
+        self._transaction_reads.check()
+        if self._transaction_reads.ends:
+            await self._commits.commit_in(transaction, self._transaction_reads.ends)
             # Whoever has read the committed offsets meanwhile, this consumer included, begins before these records.
-            # From now on nobody is told them before the transaction ends.
-            self._consumed.check()
+            # From now on, the coordinator withholds them until the transaction ends.
+            self._transaction_reads.check()
 
     def _end_transaction(self, *, is_committed: bool) -> None:
-        """The transaction has ended. If it is not committed, or nobody knows, its records come again unless the group
-        has committed them."""
-        consumed, self._consumed = self._consumed, None
-        assert consumed is not None
+        """End the transaction. If it was aborted or its outcome is unknown, its records are redelivered unless the
+        group has committed them."""
+        reads, self._transaction_reads = self._transaction_reads, None
+        assert reads is not None
         if is_committed:
-            self._commits.committed.update(consumed.ends)
-            self._free_hand()
+            self._commits.committed.update(reads.ends)
+            self._mark_processed()
         else:
             self._hand = None
             self._due.set()
-        consumed.end(is_committed=is_committed)
+        reads.end(is_committed=is_committed)
         self._hand_free.set()

@@ -1,4 +1,4 @@
-"""Administration of consumer groups, and the settings with which a consumer becomes a member of a group."""
+"""Provides ``client.groups``, which manages consumer groups, and the options for joining a group."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from raftmq.client._consume.commits import (
 )
 from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._consume.membership import CoordinatorCalls, MemberSettings, Partition
+from raftmq.client._instrumentation import traced
 from raftmq.client._net.convert import checked, in_range, to_timestamp, unknown_option
 from raftmq.client._net.router import ClientPart, Router, Select
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.retry import OutcomeTracker, may_retry_read, may_retry_write
-from raftmq.client.tracing import traced
 from raftmq.client.types import Isolation
 from raftmq.errors import InvalidArgument, UnknownGroup
 from raftmq.v1 import groups_pb2
@@ -38,61 +38,68 @@ _WITHOUT_GROUP = {
     "until": "a member reads until it is closed",
 }
 """Options that only a consumer without a group has, with the reason. None as their value is accepted."""
-_ELSEWHERE = {"enable_auto_commit": 'commit="manual"', "auto_offset_reset": "start", "group_instance_id": "instance_id"}
+_OPTION_SYNONYMS = {
+    "enable_auto_commit": 'commit="manual"',
+    "auto_offset_reset": "start",
+    "group_instance_id": "instance_id",
+}
 """Options of Kafka's clients, and what they are called here."""
 TIMEOUT_MS = 30_000
 _HOUR_MS = 3_600_000
 
 
 class GroupOptions(TypedDict, total=False):
-    """How a member of a group reads. Every option may be left out."""
+    """The options of a group consumer. All of them are optional."""
 
     start: GroupStart
-    """Where to begin in partitions for which the group has committed nothing: "earliest" (the default: nothing is
-    skipped), "latest" (records that are sent after the block was entered), or "error". The offset is committed at once,
-    so that the next run continues from there, even if this run processes nothing."""
+    """Where to start in partitions without a committed offset: "earliest" (the default, which skips nothing), "latest"
+    (only records sent after the block was entered), or "error". The starting offset is committed immediately, so the
+    next run continues from there even if this one processes nothing."""
     commit: CommitMode
-    """"after" (the default), "before", "manual" or "none": see `GroupConsumer` for what each guarantees."""
+    """The commit mode: "after" (the default), "before", "manual" or "none". `GroupConsumer` lists their guarantees."""
     commit_interval_ms: int
-    """With commit "after": milliseconds between two commits. Default: 1,000."""
+    """The milliseconds between automatic commits in mode "after". Default: 1,000."""
     assignor: AssignorName
     """How partitions are assigned to members; the last member that names an assignor decides. Default: "sticky"."""
     instance_id: str
-    """A name that outlives this process. The next member that joins under this name gets the same partitions at once.
-    They are kept for it for as long as a session lasts."""
+    """A static member name that outlives the process. The next member that joins with this name immediately gets the
+    same partitions, which are reserved until the session expires."""
     session_timeout_ms: int
-    """Milliseconds without a heartbeat after which a member is taken for dead. Default: 30,000; at least 1,000."""
+    """The milliseconds without a heartbeat after which a member is considered dead. Default: 30,000; minimum: 1,000."""
     rebalance_timeout_ms: int
-    """Milliseconds that a member may take to give partitions up. Default: 60,000; at least 1,000."""
+    """The milliseconds that a member may take to give up revoked partitions. Default: 60,000; minimum: 1,000."""
     on_assigned: RebalanceCallback
-    """Called with the newly assigned partitions; no record of them is returned before it has ended. Where it raises a
-    retriable error of raftmq, it is called again. This callback and the two below may be ``async def``. A plain one is
-    called in the event loop, whose objects it may use, and must not block: ``asyncio.to_thread`` is for what does."""
+    """Called with newly assigned partitions, before any of their records is returned. If it raises a retriable raftmq
+    error, it is called again.
+
+    All three callbacks may be ``async def``. A plain function runs in the event loop and may use its objects, but must
+    not block; use ``asyncio.to_thread`` for blocking work.
+    """
     on_revoked: RebalanceCallback
-    """Called with the partitions that are given up: no more records of them come; offsets may still be committed."""
+    """Called with partitions that are being revoked. They return no more records, but offsets can still be
+    committed."""
     on_lost: RebalanceCallback
-    """Called with the partitions that were taken away because the coordinator did not receive this member's heartbeats:
-    other members may read them already. Without this callback, ``on_revoked`` is called."""
+    """Called with partitions that were lost because the coordinator missed this member's heartbeats. Other members may
+    already be reading them. If this callback is not set, ``on_revoked`` is called instead."""
     on_trimmed: Literal["error", "earliest"]
-    """What to do where records were removed before they were read: "earliest" (the default) continues with the oldest
-    record left, and logs a warning with the number of records missed (`GroupConsumer.trimmed`); "error" raises
-    OffsetOutOfRange."""
+    """What happens if records were removed before they were read. "earliest" (the default) skips to the oldest
+    remaining record and logs the number missed (see `GroupConsumer.trimmed`). "error" raises OffsetOutOfRange."""
     rack: str
     """Partitions with a replica in this rack are preferred, and read from that replica while it is in sync."""
     client_id: str
-    """Shown in the group's description. Default: host name and process id."""
+    """The name shown in the group's description. Default: the host name and process id."""
     isolation: Isolation
     max_bytes: int
     max_wait_ms: int
     prefetch_bytes: int
     unavailable_timeout_ms: int
-    """This option and those above, from `isolation` on: as for a consumer without a group."""
+    """This option and the four before it mean the same as in `Client.topic_consumer`."""
 
 
 def group_consumer(
     router: Router, topics: tuple[str, ...], group: str, **options: Unpack[GroupOptions]
 ) -> GroupConsumer:
-    """See `Client.group_consumer`."""
+    """Validate the options, and create a group consumer. See `Client.group_consumer`."""
     _expect_known(options)
     if not topics:
         raise InvalidArgument("names no topic", field="topic")
@@ -134,14 +141,16 @@ def group_consumer(
 
 
 def _expect_known(options: Mapping[str, object]) -> None:
-    """Raises InvalidArgument for an option that a member of a group does not have: if a misspelt ``commit`` were
-    ignored, records would be committed that were never processed."""
+    """Reject unknown options with InvalidArgument.
+
+    If a misspelt ``commit`` were ignored, records could be committed without being processed.
+    """
     for name, value in options.items():
         if name in GroupOptions.__annotations__ or (name in _WITHOUT_GROUP and value is None):
             continue
         if name in _WITHOUT_GROUP:
             raise InvalidArgument(f"{name} is for a consumer without a group: {_WITHOUT_GROUP[name]}", field=name)
-        raise unknown_option(name, "a member of a group", GroupOptions.__annotations__, _ELSEWHERE)
+        raise unknown_option(name, "a member of a group", GroupOptions.__annotations__, _OPTION_SYNONYMS)
 
 
 # -- administration ----------------------------------------------------------------------------------------------------
@@ -149,6 +158,8 @@ def _expect_known(options: Mapping[str, object]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class GroupSummary:
+    """A consumer group, as listed by `Groups.list`."""
+
     group: str
     members: int
     epoch: int
@@ -158,6 +169,8 @@ class GroupSummary:
 
 @dataclass(frozen=True, slots=True)
 class GroupMemberDescription:
+    """A member of a consumer group, and its assignment."""
+
     member_id: str
     instance_id: str
     client_id: str
@@ -165,7 +178,7 @@ class GroupMemberDescription:
     topics: tuple[str, ...]
     assigned: tuple[Partition, ...]
     revoking: tuple[Partition, ...]
-    """Partitions that the member has to give up, and has not yet confirmed."""
+    """The partitions that were revoked from the member, and that it has not yet confirmed giving up."""
     session_timeout_ms: int
     last_heard_ms: int
     """Milliseconds since the coordinator received the member's last heartbeat."""
@@ -173,33 +186,40 @@ class GroupMemberDescription:
 
 @dataclass(frozen=True, slots=True)
 class CommittedOffset:
+    """A consumer group's committed offset in one partition."""
+
     offset: int
     """The offset of the next record to be read: every record below it is processed."""
     metadata: str
-    """The program's own text, stored with the offset. Empty: there is none."""
+    """The application's metadata for the offset, or an empty string."""
     committed_at_ms: int
-    """In milliseconds since the Unix epoch."""
+    """The commit time, in milliseconds since the Unix epoch."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupPartitionDescription:
+    """A consumer group's committed offset and lag in one partition."""
+
     topic: str
     partition: int
     committed: int | None
     metadata: str
     committed_at_ms: int | None
-    """In milliseconds since the Unix epoch."""
+    """The commit time, in milliseconds since the Unix epoch."""
     member_id: str
-    """The member that reads the partition. Empty: none does."""
+    """The member that reads the partition, or an empty string if there is none."""
     high_watermark: int | None
     lag: int | None
-    """Records that the group has not committed. None, like `high_watermark`, where the leader did not answer."""
+    """The number of records after the committed offset. Like `high_watermark`, it is None if the leader did not
+    respond."""
     lag_ms: int | None
     """Milliseconds since the first of these records was appended."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupDescription:
+    """A consumer group with its members and partitions."""
+
     group: str
     epoch: int
     assignor: str
@@ -211,47 +231,50 @@ class GroupDescription:
 
 @dataclass(frozen=True, slots=True)
 class OffsetReset:
+    """A partition's committed offset before and after a reset."""
+
     partition: int
     before: int | None
     after: int
 
 
 class Groups(ClientPart):
-    """``client.groups``."""
+    """Manages consumer groups and their offsets, as ``client.groups``."""
 
     async def list(self, *, timeout_ms: int = TIMEOUT_MS) -> tuple[GroupSummary, ...]:
-        """All groups that have members or committed offsets, sorted by name."""
+        """Return all groups that have members or committed offsets, sorted by name."""
         request = groups_pb2.ListConsumerGroupsRequest()
-        answer = await self._read(lambda node: node.groups.ListConsumerGroups, request, timeout_ms)
+        response = await self._read(lambda node: node.groups.ListConsumerGroups, request, timeout_ms)
         return tuple(
-            GroupSummary(group.group, group.members, group.group_epoch, tuple(group.topics)) for group in answer.groups
+            GroupSummary(group.group, group.members, group.group_epoch, tuple(group.topics))
+            for group in response.groups
         )
 
     async def describe(self, group: str, *, lag: bool = True, timeout_ms: int = TIMEOUT_MS) -> GroupDescription:
         """Describe a group's members, its partitions, and the lag of each partition. Raises UnknownGroup."""
         request = checked(groups_pb2.DescribeConsumerGroupRequest)(group=group, without_lag=not lag)
         calls = CoordinatorCalls(self._router, group)
-        answer = await calls.call(lambda node: node.groups.DescribeConsumerGroup, request, timeout_ms=timeout_ms)
-        return _described(answer)
+        response = await calls.call(lambda node: node.groups.DescribeConsumerGroup, request, timeout_ms=timeout_ms)
+        return _described(response)
 
     async def committed(
         self, group: str, *, despite_transactions: bool = False, timeout_ms: int = TIMEOUT_MS
     ) -> dict[Partition, CommittedOffset]:
-        """Committed offsets by (topic, number), with their metadata. They cover every commit that was acknowledged
-        before this call. Raises UnknownGroup.
+        """Return a group's committed offsets and their metadata by (topic, partition). Raises UnknownGroup.
 
-        While a transaction is open that commits offsets of the group, this call waits for its end, and raises NotReady
-        if that does not come in time: whoever began to read at the present offsets would process records twice.
-        `despite_transactions`: return them at once, to look at.
+        The result covers every commit acknowledged before the call. If an open transaction commits offsets for the
+        group, the call waits for it to end, and raises NotReady on timeout: a consumer that started from the current
+        offsets would process records twice. With `despite_transactions`, the offsets are returned immediately, for
+        inspection.
         """
         request = checked(groups_pb2.FetchOffsetsRequest)(group=group, despite_transactions=despite_transactions)
         calls = CoordinatorCalls(self._router, group)
-        answer = await calls.call(lambda node: node.groups.FetchOffsets, request, timeout_ms=timeout_ms)
+        response = await calls.call(lambda node: node.groups.FetchOffsets, request, timeout_ms=timeout_ms)
         return {
             (committed.topic, committed.partition): CommittedOffset(
                 committed.offset, committed.metadata, committed.committed_at.ToMilliseconds()
             )
-            for committed in answer.offsets
+            for committed in response.offsets
         }
 
     async def commit_offsets(
@@ -263,19 +286,21 @@ class Groups(ClientPart):
         beside_members: bool = False,
         timeout_ms: int = TIMEOUT_MS,
     ) -> None:
-        """Commit for a program that reads the partitions without being a member: for each (topic, number) the next
-        offset to be read. If the group does not exist, the commit creates it.
+        """Commit offsets for an application that reads without joining the group. A missing group is created.
 
-        Works only while the group has no members, and only forwards; `reset` goes back. `beside_members`: works also
-        while the group has members, for records that were processed before they joined. The members continue reading at
-        their own offsets; the next reader of a partition begins at the offset that was committed last. `metadata`: at
-        most 4,096 bytes in UTF-8, a text for all offsets or for each, stored with the offset until a later commit
-        replaces it. Safe to repeat.
+        `offsets` maps each (topic, partition) to the next offset to read. Offsets can only move forward; use `reset` to
+        go back. The call is safe to repeat.
 
-        Raises GroupNotEmpty, UnknownTopic, UnknownPartition, InvalidArgument; PreconditionFailed where a higher offset
-        is committed already (``metadata["committed_offset"]`` of the error). Each offset is committed or refused by
-        itself: where some are refused, the first of their errors is raised, and names all refused partitions in
-        ``metadata["refused"]``, as in "orders/0 orders/3"; the others are committed.
+        The group must have no members, unless `beside_members` is set, which is meant for records processed before they
+        joined. Active members keep their own positions, and a partition's next reader starts at the latest commit.
+
+        `metadata` is stored with the offsets until a later commit replaces it. It is one string for all offsets or one
+        per partition, each up to 4,096 bytes of UTF-8.
+
+        Raises GroupNotEmpty, UnknownTopic, UnknownPartition and InvalidArgument. Raises PreconditionFailed if a higher
+        offset is already committed, which is in the error's ``metadata["committed_offset"]``. Offsets succeed or fail
+        independently: the first error is raised and lists all rejected partitions in ``metadata["refused"]``, as in
+        "orders/0 orders/3", and the others are committed.
         """
         commit = commit_for_readers if beside_members else commit_outside
         raise_first(await commit(CoordinatorCalls(self._router, group), offsets, metadata, timeout_ms))
@@ -292,12 +317,14 @@ class Groups(ClientPart):
         dry_run: bool = False,
         timeout_ms: int = TIMEOUT_MS,
     ) -> tuple[OffsetReset, ...]:
-        """Set the offsets of a group without members: to "earliest" or "latest", to an offset, to a time (with a time
-        zone: the first record appended then or later), or by `shift` records from the committed offset. `partitions`
-        empty: all. `metadata`, at most 4,096 bytes in UTF-8, replaces what is stored with the offsets.
+        """Reset the offsets of a group that has no members.
 
-        Raises GroupNotEmpty, UnknownTopic, InvalidArgument naming the parameter. A `shift` is not sent again where it
-        may have been applied: the error's outcome is UNKNOWN then, and ``committed`` returns the offsets as they are.
+        `to` is "earliest", "latest", an offset, or a datetime with a time zone, which selects the first record appended
+        at or after it. Alternatively, `shift` moves the committed offsets by that many records. An empty `partitions`
+        selects all. `metadata`, up to 4,096 bytes of UTF-8, replaces what is stored with the offsets.
+
+        Raises GroupNotEmpty, UnknownTopic, and InvalidArgument naming the parameter. A `shift` that may have been
+        applied is not retried. The error's outcome is then UNKNOWN, and `committed` shows the current offsets.
         """
         request = checked(groups_pb2.ResetOffsetsRequest)(
             group=group,
@@ -324,21 +351,24 @@ class Groups(ClientPart):
             raise InvalidArgument(f'to is "earliest", "latest", an offset or a time, not {to!r}', field="to")
         calls = CoordinatorCalls(self._router, group)
         judge = may_retry_read if shift is None else may_retry_write
-        answer = await calls.call(lambda node: node.groups.ResetOffsets, request, timeout_ms=timeout_ms, judge=judge)
+        response = await calls.call(lambda node: node.groups.ResetOffsets, request, timeout_ms=timeout_ms, judge=judge)
         return tuple(
             OffsetReset(changed.partition, changed.before if changed.HasField("before") else None, changed.after)
-            for changed in answer.offsets
+            for changed in response.offsets
         )
 
     async def delete(self, group: str, *, timeout_ms: int = TIMEOUT_MS) -> None:
-        """Delete a group without members, and its offsets. Raises GroupNotEmpty, UnknownGroup."""
+        """Delete a group that has no members, together with its offsets. Raises GroupNotEmpty and UnknownGroup."""
         request = checked(groups_pb2.DeleteConsumerGroupRequest)(group=group)
         await self._forget(group, lambda node: node.groups.DeleteConsumerGroup, request, timeout_ms)
 
     async def delete_offsets(
         self, group: str, topic: str, partitions: Sequence[int] = (), *, timeout_ms: int = TIMEOUT_MS
     ) -> None:
-        """Delete offsets of a group without members. `partitions` empty: all. Raises GroupNotEmpty, UnknownGroup."""
+        """Delete a topic's offsets from a group that has no members. An empty `partitions` selects all.
+
+        Raises GroupNotEmpty and UnknownGroup.
+        """
         request = checked(groups_pb2.DeleteOffsetsRequest)(
             group=group, topic=checked(groups_pb2.TopicPartitions)(topic=topic, partitions=partitions)
         )
@@ -353,7 +383,7 @@ class Groups(ClientPart):
                 raise  # else an earlier attempt, whose answer was lost, has deleted it
 
 
-def _described(answer: groups_pb2.DescribeConsumerGroupResponse) -> GroupDescription:
+def _described(response: groups_pb2.DescribeConsumerGroupResponse) -> GroupDescription:
     names = {number: name for name, number in _ASSIGNORS.items()}
     members = tuple(
         GroupMemberDescription(
@@ -367,7 +397,7 @@ def _described(answer: groups_pb2.DescribeConsumerGroupResponse) -> GroupDescrip
             wire.session_timeout.ToMilliseconds(),
             wire.last_heard.ToMilliseconds(),
         )
-        for wire in answer.members
+        for wire in response.members
     )
     partitions = tuple(
         GroupPartitionDescription(
@@ -381,11 +411,11 @@ def _described(answer: groups_pb2.DescribeConsumerGroupResponse) -> GroupDescrip
             wire.lag if wire.HasField("lag") else None,
             wire.lag_time.ToMilliseconds() if wire.HasField("lag_time") else None,
         )
-        for wire in answer.partitions
+        for wire in response.partitions
     )
-    coordinator = answer.header.leader_node_id or None
-    assignor = names.get(answer.assignor, str(answer.assignor))
-    return GroupDescription(answer.group, answer.group_epoch, assignor, members, partitions, coordinator)
+    coordinator = response.header.leader_node_id or None
+    assignor = names.get(response.assignor, str(response.assignor))
+    return GroupDescription(response.group, response.group_epoch, assignor, members, partitions, coordinator)
 
 
 def _pairs(topics: Sequence[groups_pb2.TopicPartitions]) -> tuple[Partition, ...]:

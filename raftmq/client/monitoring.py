@@ -1,4 +1,4 @@
-"""``client.monitoring``: why something is as it is, and what became of a record."""
+"""Provides ``client.monitoring``, which diagnoses problems, and traces and searches records."""
 
 from __future__ import annotations
 
@@ -15,95 +15,106 @@ TIMEOUT_MS = 20_000
 
 @dataclass(frozen=True, slots=True)
 class NextStep:
+    """An action that an `Explanation` suggests."""
+
     text: str
     command: str
-    """For a shell; empty: there is none."""
+    """A shell command that performs the step, or an empty string."""
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """Why a thing is as it is."""
+    """A diagnosis, with its evidence and the suggested next steps."""
 
     level: str
-    """healthy, degraded or unavailable."""
+    """The health level: healthy, degraded or unavailable."""
     cause: str
     evidence: tuple[str, ...]
     steps: tuple[NextStep, ...]
-    """What to do, the first one first."""
+    """The suggested actions, in order."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordEvent:
+    """One event in the history of a record."""
+
     kind: str
-    """appended, read, delivered, acknowledged, released, failed, parked, redriven, cancelled or dropped; state: how
-    a queue group has the record now."""
+    """One of appended, read, delivered, acknowledged, released, failed, parked, redriven, cancelled and dropped. The
+    kind "state" is not an event, but the record's current state in a queue group."""
     time_ms: int
-    """In milliseconds since the Unix epoch, by the clock of the partition's leader."""
+    """The event's time on the partition leader's clock, in milliseconds since the Unix epoch."""
     group: str
-    """The consumer group or queue group; empty: it is about the record itself."""
+    """The consumer group or queue group, or an empty string for an event of the record itself."""
     worker: str
     detail: str
     time_is_unknown: bool = False
-    """`time_ms` is only the earliest that it can have been."""
+    """If set, `time_ms` is only a lower bound."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordTrace:
+    """The history of a record."""
+
     events: tuple[RecordEvent, ...]
     incomplete_after_ms: int | None
-    """Deliveries after this time are missing, because there was too much to look through. None: all are there."""
+    """Deliveries after this time are missing, because there was too much log to scan. None if the trace is complete."""
 
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
+    """The result of `Monitoring.search_records`."""
+
     records: tuple[ConsumedRecord, ...]
-    """The newest first."""
+    """The matching records, newest first."""
     searched: int
     is_partial: bool
-    """There are more, or there was not enough time."""
+    """Whether more records match, or the search ran out of time."""
 
 
 class Monitoring(ClientPart):
-    """Made by `Client`. Every method is a read: it is repeated at other nodes while its error allows that."""
+    """Diagnoses problems, and traces and searches records, as ``client.monitoring``.
+
+    All methods only read, and are retried on other nodes after retriable errors.
+    """
 
     async def explain_cluster(self) -> Explanation:
-        """Why the cluster as a whole works as it does."""
+        """Diagnose the cluster as a whole."""
         return await self._explain(monitoring_pb2.ExplainRequest())
 
     async def explain_partition(self, topic: str, partition: int) -> Explanation:
-        """Raises UnknownTopic, UnknownPartition."""
+        """Diagnose a partition. Raises UnknownTopic and UnknownPartition."""
         subject = checked(monitoring_pb2.PartitionSubject)(topic=topic, partition=partition)
         return await self._explain(monitoring_pb2.ExplainRequest(partition=subject))
 
     async def explain_group(self, group: str) -> Explanation:
-        """Of a consumer group. Raises UnknownGroup."""
+        """Diagnose a consumer group. Raises UnknownGroup."""
         return await self._explain(monitoring_pb2.ExplainRequest(group=group))
 
     async def explain_queue(self, topic: str, group: str) -> Explanation:
-        """Of a queue group. Raises UnknownQueueGroup."""
+        """Diagnose a queue group. Raises UnknownQueueGroup."""
         subject = monitoring_pb2.QueueSubject(topic=topic, group=group)
         return await self._explain(monitoring_pb2.ExplainRequest(queue=subject))
 
     async def explain_node(self, node_id: int) -> Explanation:
-        """Raises UnknownNode."""
+        """Diagnose a node. Raises UnknownNode."""
         return await self._explain(checked(monitoring_pb2.ExplainRequest)(node_id=node_id))
 
     async def explain_operation(self, operation_id: int) -> Explanation:
-        """Raises UnknownOperation."""
+        """Explain what a cluster operation is waiting for. Raises UnknownOperation."""
         return await self._explain(checked(monitoring_pb2.ExplainRequest)(operation_id=operation_id))
 
     async def _explain(self, request: monitoring_pb2.ExplainRequest) -> Explanation:
-        answer: monitoring_pb2.ExplainResponse = await self._read(
+        response: monitoring_pb2.ExplainResponse = await self._read(
             lambda node: node.monitoring.Explain, request, TIMEOUT_MS
         )
-        level = monitoring_pb2.HealthLevel.Name(answer.level).removeprefix("HEALTH_LEVEL_").lower()
-        steps = tuple(NextStep(step.text, step.command) for step in answer.steps)
-        return Explanation(level, answer.cause, tuple(answer.evidence), steps)
+        level = monitoring_pb2.HealthLevel.Name(response.level).removeprefix("HEALTH_LEVEL_").lower()
+        steps = tuple(NextStep(step.text, step.command) for step in response.steps)
+        return Explanation(level, response.cause, tuple(response.evidence), steps)
 
     async def trace_record(self, topic: str, partition: int, offset: int) -> RecordTrace:
-        """What became of a record, with whom. Raises UnknownTopic, UnknownPartition, OffsetOutOfRange."""
+        """Return a record's history in all groups. Raises UnknownTopic, UnknownPartition and OffsetOutOfRange."""
         request = checked(monitoring_pb2.TraceRecordRequest)(topic=topic, partition=partition, offset=offset)
-        answer: monitoring_pb2.TraceRecordResponse = await self._read(
+        response: monitoring_pb2.TraceRecordResponse = await self._read(
             lambda node: node.monitoring.TraceRecord, request, TIMEOUT_MS
         )
         events = tuple(
@@ -117,10 +128,10 @@ class Monitoring(ClientPart):
                 event.detail,
                 event.time_is_unknown,
             )
-            for event in answer.events
+            for event in response.events
         )
-        is_partial = answer.HasField("incomplete_after")
-        return RecordTrace(events, answer.incomplete_after.ToMilliseconds() if is_partial else None)
+        is_partial = response.HasField("incomplete_after")
+        return RecordTrace(events, response.incomplete_after.ToMilliseconds() if is_partial else None)
 
     async def search_records(
         self,
@@ -132,16 +143,18 @@ class Monitoring(ClientPart):
         newest: int = 10_000,
         limit: int = 100,
     ) -> SearchResult:
-        """Records with `text` in key, value or a header, and with just this `key` if one is given, among the `newest`
-        of each partition. Raises UnknownTopic, UnknownPartition."""
+        """Search the `newest` records of each partition for `text` in the key, the value or a header.
+
+        If `key` is given, only records with exactly that key match. Raises UnknownTopic and UnknownPartition.
+        """
         request = checked(monitoring_pb2.SearchRecordsRequest)(
             topic=topic, partitions=partitions, text=text, key=key, newest=newest, limit=limit
         )
-        answer: monitoring_pb2.SearchRecordsResponse = await self._read(
+        response: monitoring_pb2.SearchRecordsResponse = await self._read(
             lambda node: node.monitoring.SearchRecords, request, TIMEOUT_MS
         )
-        records = tuple(_record(topic, found) for found in answer.records)
-        return SearchResult(records, answer.searched, answer.is_partial)
+        records = tuple(_record(topic, found) for found in response.records)
+        return SearchResult(records, response.searched, response.is_partial)
 
 
 def _record(topic: str, found: monitoring_pb2.FoundRecord) -> ConsumedRecord:

@@ -1,4 +1,4 @@
-"""``client.plans``: changes in two steps. A plan says what will happen, and just that is carried out, or nothing."""
+"""Provides ``client.plans``, which previews a change as a plan, and then applies exactly that plan or nothing."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ TIMEOUT_MS = 60_000
 
 @dataclass(frozen=True, slots=True)
 class Plan:
+    """A previewed change, which `Plans.apply` can apply until the plan expires."""
+
     id: str
     summary: str
     details: tuple[str, ...]
@@ -22,22 +24,27 @@ class Plan:
 
 
 class Plans(ClientPart):
-    """Made by `Client`."""
+    """Previews changes as plans and applies them, as ``client.plans``."""
 
     async def make(self, /, **change: Any) -> Plan:
-        """Plan one change, named and written as in ``MakePlanRequest`` of the API:
-        ``make(drop={"topic": "orders", "group": "mailer", "filter": {"reason": "TEMPLATE"}})``.
+        """Create a plan for one change, without changing anything.
 
-        Changes nothing. Raises what the change itself would be refused with.
+        The keyword names the change as in the API's ``MakePlanRequest``, for example ``make(drop={"topic": "orders",
+        "group": "mailer", "filter": {"reason": "TEMPLATE"}})``. Raises the error that the change itself would fail
+        with.
         """
         request = checked(plans_pb2.MakePlanRequest)(**change)
-        answer: plans_pb2.MakePlanResponse = await self._read(lambda node: node.plans.MakePlan, request, TIMEOUT_MS)
-        plan = answer.plan
+        response: plans_pb2.MakePlanResponse = await self._read(lambda node: node.plans.MakePlan, request, TIMEOUT_MS)
+        plan = response.plan
         return Plan(plan.plan_id, plan.summary, tuple(plan.details), plan.loses_data, plan.expires_in.ToMilliseconds())
 
     async def apply(self, plan_id: str) -> str:
-        """Carry a plan out, and return in a sentence what has happened. Safe to repeat. Raises PlanOutdated where it
-        does not hold any more, and UnknownPlan."""
+        """Apply a plan, and return a sentence that describes the result. The call is safe to repeat.
+
+        Raises PlanOutdated if the state has changed since the plan was made, and UnknownPlan.
+        """
         request = checked(plans_pb2.ApplyPlanRequest)(plan_id=plan_id)
-        answer: plans_pb2.ApplyPlanResponse = await self._write(lambda node: node.plans.ApplyPlan, request, TIMEOUT_MS)
-        return answer.outcome
+        response: plans_pb2.ApplyPlanResponse = await self._write(
+            lambda node: node.plans.ApplyPlan, request, TIMEOUT_MS
+        )
+        return response.outcome

@@ -1,4 +1,4 @@
-"""The producer: chooses partitions, limits memory, and returns a receipt for every record."""
+"""Provides the producer, which chooses partitions, limits memory use, and returns a receipt for every record."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Self
 
 from raftmq.client._net.convert import checked
-from raftmq.client._net.event_loop import Opened
+from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._net.router import Router
 from raftmq.client._produce.accumulator import (
     BATCH_HEADER_BYTES,
@@ -27,13 +27,13 @@ from raftmq.v1 import broker_pb2
 
 
 class Producer:
-    """Appends records to a topic. Made by `Client.producer`; an ``async with`` block starts and drains it.
+    """Appends records to a topic. Create it with `Client.producer`; leaving its ``async with`` block flushes it.
 
-    Records of a partition are stored in the order in which the program sent them. A record with a key goes to its key's
-    partition. Records without keys go to a partition that the producer chooses for each batch.
+    Within a partition, records are stored in the order in which they were sent. A record with a key goes to that key's
+    partition. For records without a key, the producer picks a partition per batch.
 
-    Errors of a record are raised where its receipt is awaited, and carry its ``outcome``: NOT_APPLIED, the record
-    surely was not stored; UNKNOWN, it may have been. Nothing is retried once an error has been raised.
+    A record's error is raised when its receipt is awaited, and has an ``outcome``. NOT_APPLIED means that the record
+    certainly was not stored, and UNKNOWN that it may have been. A record is never retried after its error is raised.
     """
 
     def __init__(
@@ -54,17 +54,17 @@ class Producer:
         self._partitions = 0
         self._image = router.metadata.image
         self._topics: dict[str, TopicDescription] = {}
-        """Those of `_image` when they were last read: other ones may have other limits or partitions."""
+        """The topics of `_image` when they were last read. A newer mapping may have other limits or partitions."""
         self._topic: TopicDescription | None = None
         self._max_record_bytes = 0
         self._max_batch_bytes = 0
         self._needs_keys = False
         self._sticky = -1
-        """The partition of records without a key, until its batch is full. -1: none yet."""
-        self._handed_in = 0
-        """Bytes of records since `enqueue` last let other tasks run."""
+        """The partition for records without a key until its batch is full, or -1 if none is chosen yet."""
+        self._bytes_since_yield = 0
+        """The bytes of records enqueued since `enqueue` last yielded to other tasks."""
         self._open = False
-        self._opened = Opened("the producer")
+        self._affinity = LoopAffinity("the producer")
 
     # -- one record
 
@@ -81,24 +81,31 @@ class Producer:
         expires_at_ms: int = 0,
         priority: int = 0,
     ) -> RecordReceipt:
-        """Append a record and wait until it is acknowledged. Times are Unix milliseconds.
+        """Append a record, and wait until it is acknowledged. Timestamps are milliseconds since the Unix epoch.
 
-        The options for queues (`Client.queue`): the record is delivered not before `deliver_at_ms`, or not until
-        `deliver_after_ms` from now, by the cluster's clock and not by this machine's; not at or after `expires_at_ms`
-        (0: without limit); and before records of lower `priority`, 0 to 9, among the next 4,096 ready records.
-        Consumers read the record at once, whatever these options say.
+        The keyword options affect only queue groups (see `Client.queue`); consumers read the record immediately.
 
-        If this call is cancelled, by ``asyncio.timeout`` say, a record that is in the buffer is stored all the same, as
-        soon as the cluster takes it: only the producer's `delivery_timeout_ms` takes it back. Whoever may send the
-        record once more gives it a message id: `Client.send_once`.
+        - deliver_at_ms, deliver_after_ms: delay delivery until a time, or by a duration on the cluster's clock.
+        - expires_at_ms: do not deliver at or after this time. 0 means never expire.
+        - priority: 0 to 9. Higher priorities are delivered first, among the next 4,096 ready records.
+
+        Cancelling this call, for example with ``asyncio.timeout``, does not withdraw a buffered record. It is still
+        stored once the cluster accepts it, unless the producer's `delivery_timeout_ms` expires first. If your
+        application may resend the record, give it a message id with `Client.send_once`.
 
         Raises the errors of `enqueue`, and any RaftmqError with the record's outcome.
         """
         receipt = await self.enqueue(
-            value, key, partition, headers, timestamp_ms,
-            deliver_at_ms=deliver_at_ms, deliver_after_ms=deliver_after_ms, expires_at_ms=expires_at_ms,
+            value,
+            key,
+            partition,
+            headers,
+            timestamp_ms,
+            deliver_at_ms=deliver_at_ms,
+            deliver_after_ms=deliver_after_ms,
+            expires_at_ms=expires_at_ms,
             priority=priority,
-        )  # fmt: skip
+        )
         return await receipt
 
     async def enqueue(
@@ -114,9 +121,10 @@ class Producer:
         expires_at_ms: int = 0,
         priority: int = 0,
     ) -> asyncio.Future[RecordReceipt]:
-        """Queue a record for sending; waits only for room in the buffer. The future is the record's receipt.
+        """Queue a record for sending, and return a future for its receipt. This waits only for buffer space.
 
-        Raises MessageTooLarge, InvalidArgument, UnknownPartition (NOT_APPLIED), and the error that ended the producer.
+        Raises MessageTooLarge, InvalidArgument and UnknownPartition, all with outcome NOT_APPLIED, and any fatal error
+        of the producer.
         """
         if (
             type(value) is bytes
@@ -131,11 +139,11 @@ class Producer:
         if not self._budget.try_take(size):
             await self._budget.take(size)
         receipt = self._append(data, size, timestamp, priority, key, partition)
-        self._handed_in += size
-        if self._handed_in >= self._max_batch_bytes:
+        self._bytes_since_yield += size
+        if self._bytes_since_yield >= self._max_batch_bytes:
             # While the buffer has room, nothing here suspends: a loop that only calls `enqueue` would keep all other
             # tasks waiting, also those that send its records.
-            self._handed_in = 0
+            self._bytes_since_yield = 0
             await asyncio.sleep(0)
         return receipt
 
@@ -152,7 +160,7 @@ class Producer:
         expires_at_ms: int = 0,
         priority: int = 0,
     ) -> asyncio.Future[RecordReceipt]:
-        """Like `enqueue`, but raises Overloaded where the buffer has no room."""
+        """Queue a record like `enqueue`, but raise Overloaded instead of waiting if the buffer is full."""
         data, size, timestamp = self._encode_one(
             value, key, headers, timestamp_ms, deliver_at_ms, expires_at_ms, priority, deliver_after_ms
         )
@@ -182,20 +190,20 @@ class Producer:
     async def send_batch(
         self, records: Sequence[NewRecord], partition: int | None = None, *, expected_offset: int | None = None
     ) -> BatchReceipt:
-        """Append records to one partition, all or none, and wait until they are acknowledged; see `enqueue_batch`."""
+        """Append records to one partition atomically, and wait until they are acknowledged. See `enqueue_batch`."""
         return await (await self.enqueue_batch(records, partition, expected_offset=expected_offset))
 
     async def enqueue_batch(
         self, records: Sequence[NewRecord], partition: int | None = None, *, expected_offset: int | None = None
     ) -> asyncio.Future[BatchReceipt]:
-        """Queue records that are sent as one batch. They share a future, which is several times cheaper per record.
+        """Queue records to be sent as one batch. They share one future, which is several times cheaper per record.
 
-        Records with keys need a `partition`, because their keys may belong to several partitions. So does
-        `expected_offset`: the batch is appended only if it gets that offset, and otherwise the future raises
-        UnexpectedOffset. Raises the errors of `enqueue`.
+        Records with keys require a `partition`, because their keys could map to several. So does `expected_offset`,
+        which appends the batch only at exactly that offset; otherwise the future raises UnexpectedOffset. Raises the
+        errors of `enqueue`.
         """
         self._check_open()
-        self._look_again()
+        self._refresh_topic()
         check_are_records(records)
         if partition is None and expected_offset is not None:
             raise InvalidArgument("an expected offset is one of a partition", field="partition")
@@ -229,25 +237,27 @@ class Producer:
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes of records that are neither acknowledged nor failed yet, at most ``buffer_bytes``."""
+        """The bytes of records that are not yet acknowledged or failed. This is at most ``buffer_bytes``."""
         return self._budget.used
 
     async def flush(self) -> None:
-        """Send all batches at once, and return when all records queued so far are acknowledged or have failed.
+        """Send all batches immediately, and wait until every record queued so far is acknowledged or has failed.
 
-        Raises no errors of records: their receipts do.
+        Errors of records are raised by their receipts, not by this method.
         """
         waiting: list[asyncio.Future[None]] = []
         for _, sender in sorted(self._senders.items()):
             sender.seal()
             waiting += [batch.finished for batch in sender.unfinished()]
         if waiting:
-            self._opened.check()
+            self._affinity.check()
             await asyncio.wait(waiting)
 
     async def close(self) -> None:
-        """Wait until all records are acknowledged or have failed, then stop. Takes at most the delivery timeout. If
-        this call is cancelled, records that are not acknowledged yet fail."""
+        """Wait until all records are acknowledged or have failed, then stop. This takes at most the delivery timeout.
+
+        If the call is cancelled, all unacknowledged records fail.
+        """
         self._open = False
         self._budget.close()
         try:
@@ -263,7 +273,7 @@ class Producer:
         records = min(self._settings.max_batch_records, topic.max_depth_records or 2**31)
         self._settings = replace(self._settings, max_batch_records=records)
         self._limit_to(topic)
-        self._opened.here()
+        self._affinity.here()
         self._open = True
         return self
 
@@ -273,7 +283,7 @@ class Producer:
     # -- inside
 
     def _present_context(self) -> object:
-        """What `_enqueue_in` has to know of the task or thread that posts a record. None: nothing."""
+        """Return the tracing context of the task or thread that posts a record, for `_enqueue_in`, or None."""
         return None
 
     def _enqueue_in(
@@ -285,14 +295,16 @@ class Producer:
     def _append_plain(
         self, value: bytes, key: bytes | None, partition: int | None
     ) -> asyncio.Future[RecordReceipt] | None:
-        """The short way of most records, which have a value, perhaps a key, and nothing else. None: the record has to
-        take the long way, where all is checked and batches are opened."""
+        """Append a record on the fast path, which is for records with only a value and an optional key.
+
+        Returns None if the record must take the slow path, which validates everything and opens batches.
+        """
         if (
             not self._open
             or (key is not None and type(key) is not bytes)
-            or self._handed_in >= self._max_batch_bytes
+            or self._bytes_since_yield >= self._max_batch_bytes
             or self._image.topics is not self._topics
-            or self._opened.is_elsewhere()
+            or self._affinity.is_elsewhere()
         ):
             return None
         if partition is None:
@@ -305,7 +317,7 @@ class Producer:
         size = encoded_size(None if key is None else len(key), len(value)) + RECORD_BYTES
         receipt = sender.append_plain(value, key, size, self._budget)
         if receipt is not None:
-            self._handed_in += size
+            self._bytes_since_yield += size
         return receipt
 
     def _append(
@@ -313,10 +325,10 @@ class Producer:
     ) -> asyncio.Future[RecordReceipt]:
         """Append a record whose bytes are taken from the budget already; an error gives them back."""
         try:
-            if not self._open or self._opened.is_elsewhere():
+            if not self._open or self._affinity.is_elsewhere():
                 self._check_open()
             if self._image.topics is not self._topics:
-                self._look_again()
+                self._refresh_topic()
             if partition is None:
                 partition = self._keyless() if key is None else partition_for_key(key, self._partitions)
             elif key is None and self._needs_keys:
@@ -361,7 +373,7 @@ class Producer:
         return data, size, timestamp
 
     def _encode(self, record: NewRecord) -> EncodedRecords:
-        """Raises InvalidArgument, and MessageTooLarge where the topic does not take a record of this size."""
+        """Encode a record. Raises InvalidArgument, and MessageTooLarge if it exceeds the topic's limit."""
         self._check_open()
         encoded = encode(record, self._router.metadata.clock)
         self._check_size(encoded.size)
@@ -370,7 +382,7 @@ class Producer:
     def _check_size(self, size: int) -> None:
         self._check_open()
         if size > self._max_record_bytes:
-            self._look_again()
+            self._refresh_topic()
         if size > self._max_record_bytes:
             raise _too_large(size, self._max_record_bytes)
 
@@ -427,7 +439,7 @@ class Producer:
     def _unknown_partition(self, partitions: int) -> UnknownPartition:
         return UnknownPartition(f"{self.topic} has partitions 0 to {partitions - 1}", field="partition")
 
-    def _look_again(self) -> None:
+    def _refresh_topic(self) -> None:
         """Read the topic's metadata again: the topic may have been altered, or deleted and created again."""
         self._topics = self._image.topics
         topic = self._topics.get(self.topic)
@@ -444,7 +456,7 @@ class Producer:
     def _check_open(self) -> None:
         if not self._open:
             raise RuntimeError("the producer is not open: use it inside `async with`")
-        self._opened.check()
+        self._affinity.check()
 
 
 def _too_large(size: int, most: int) -> MessageTooLarge:

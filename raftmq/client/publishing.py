@@ -1,15 +1,15 @@
-"""Publishing to exchanges, and requests with replies.
+"""Publishes records to exchanges, and implements request-reply.
 
-A publish to several topics is not atomic. So every publish has a message id: the client repeats it until every topic
-has the records, or until the timeout. Each attempt appends only to the topics that lack the records.
+A publish to several topics is not atomic, so every publish has a message id. The client retries until every topic has
+the records or the timeout expires, and each attempt appends only to the topics that lack them.
 
-Request and reply go over topics, by two headers::
+Request-reply uses ordinary topics and two headers::
 
     requester ── raftmq-reply-to: replies, raftmq-correlation-id: 7f.. ──> topic or exchange ──> responder
               <───────────────────── topic "replies", raftmq-correlation-id: 7f.. ──────────────────┘
 
-This is a convention between clients; the broker does not know it. Requests and replies are records like others:
-stored, ordered, replicated. Several requesters may share a topic for replies; each skips replies to the others.
+This is a convention between clients, and the broker is unaware of it. Requests and replies are stored, ordered and
+replicated like any other record. Several requesters can share a reply topic, because each skips the others' replies.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from uuid import uuid4
 from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._net import convert
 from raftmq.client._net.convert import checked
-from raftmq.client._net.event_loop import Opened
+from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._net.router import Reply, Router, Select
 from raftmq.client._produce.records import check_acks, to_record
 from raftmq.client.consumer import Consumer
@@ -36,7 +36,7 @@ from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
 ATTEMPT_TIMEOUT_MS = 10_000
 ROUTING_KEY = "raftmq-routing-key"
-"""Header with the routing key under which a record was published."""
+"""The header that holds the routing key with which a record was published."""
 
 
 def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
@@ -64,7 +64,7 @@ def raise_failure(published: Published) -> None:
 
 
 class _Attempts:
-    """The attempts of a request with a message id: each may be repeated, also one that may have been applied."""
+    """Runs the attempts of a request that has a message id, so that even a possibly applied attempt can be retried."""
 
     def __init__(self, router: Router, timeout_ms: int) -> None:
         self._router = router
@@ -73,7 +73,7 @@ class _Attempts:
         self._began = self._loop.time()
         self._count = 0
         self.outcome = Outcome.NOT_APPLIED
-        """Of the attempts that failed: UNKNOWN once any of them may have been applied."""
+        """The combined outcome of the failed attempts: UNKNOWN once any of them may have been applied."""
 
     async def repeat(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """The result of the first `attempt` that succeeds, until the time is over."""
@@ -123,12 +123,12 @@ class _Publish:
     async def _attempt(self) -> None:
         """Publish once. Raises the first error that allows another attempt."""
         try:
-            answer = await self._attempts.ask(lambda node: node.exchanges.Publish, self._request)
+            response = await self._attempts.ask(lambda node: node.exchanges.Publish, self._request)
         except RaftmqError as error:
             self._attempts.note(error)
             raise
         self._answered = True
-        for result in answer.results:
+        for result in response.results:
             before = self._topics.get(result.topic)
             if before is None or before.error is not None:
                 self._topics[result.topic] = self._receipt(result, before)
@@ -148,16 +148,16 @@ class _Publish:
 
 
 REPLY_TO = "raftmq-reply-to"
-"""Header of a request: the topic in which the requester expects the reply."""
+"""The request header that names the topic for the reply."""
 CORRELATION_ID = "raftmq-correlation-id"
-"""Header of a request and of its reply, with the same value: it assigns replies to requests."""
+"""The header that matches a reply to its request. Both have the same value."""
 
 _READING = FetchSettings(prefetch_bytes=1024 * 1024, on_trimmed="earliest")
 """Replies that are removed before they are read are skipped: no request waits for them any more."""
 
 
 class Request(Protocol):
-    """A consumed record, or a message of a queue."""
+    """A consumed record or a queue message that can be replied to."""
 
     @property
     def headers(self) -> Sequence[tuple[str, bytes]]: ...
@@ -180,7 +180,7 @@ def reply_record(request: Request, value: bytes | None, headers: Headers) -> tup
 
 
 class Requester:
-    """Sends requests, several at once, and reads the replies from one topic. Made by `Client.requester`."""
+    """Sends concurrent requests, and reads their replies from one topic. Create it with `Client.requester`."""
 
     def __init__(self, reply_to: str, client: PublishingClient) -> None:
         self.reply_to = reply_to
@@ -190,7 +190,7 @@ class Requester:
         self._waiting: dict[bytes, asyncio.Future[ConsumedRecord]] = {}
         self._reading: asyncio.Task[None] | None = None
         self._failure: RaftmqError | None = None
-        self._opened = Opened("the requester")
+        self._affinity = LoopAffinity("the requester")
 
     async def request(
         self,
@@ -203,17 +203,17 @@ class Requester:
         headers: Headers = (),
         timeout_ms: int = 30_000,
     ) -> ConsumedRecord:
-        """Send a request to a topic, or to an exchange, and return the first reply to it.
+        """Send a request to a topic or an exchange, and return the first reply.
 
-        The request is a record like any other, and stays in the topic: it may be answered after this call has given up.
-        A program that calls this again sends a second request.
+        The request is an ordinary record that stays in the topic, so it may still be processed after this call times
+        out. Calling again sends a second request.
 
-        Raises Unroutable where an exchange leads to no topic, DeadlineExceeded (UNKNOWN) without a reply, and errors of
-        sending and reading.
+        Raises Unroutable if an exchange routes to no topic, DeadlineExceeded (outcome UNKNOWN) if no reply arrives, and
+        any error from sending or reading.
         """
         if bool(topic) == bool(exchange):
             raise InvalidArgument("name either a topic or an exchange that the request goes to", field="topic")
-        self._opened.check()
+        self._affinity.check()
         assert self._reading is not None
         if self._reading.done():
             raise self._ended()
@@ -248,7 +248,7 @@ class Requester:
     async def __aenter__(self) -> Self:
         await self._consumer.__aenter__()
         self._reading = asyncio.create_task(self._read(), name="raftmq-replies")
-        self._opened.here()
+        self._affinity.here()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -276,12 +276,12 @@ class Requester:
 
 
 class PublishingClient:
-    """Part of `Client`: sends records without a producer."""
+    """The methods of `Client` that send records without a producer."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
         self.exchanges = Exchanges(router)
-        """Exchanges and bindings."""
+        """Manages exchanges and bindings."""
 
     async def send_once(
         self,
@@ -293,18 +293,18 @@ class PublishingClient:
         acks: Acks = Acks.ALL,
         timeout_ms: int = 30_000,
     ) -> tuple[BatchReceipt, ...]:
-        """Append `records`, unless this was done under `message_id` before; returns a receipt for each partition.
+        """Append `records`, deduplicated by `message_id`, and return a receipt for each partition.
 
-        For programs that keep no state between their runs: a program that calls this again with the same records and
-        id, in any process, gets the receipts of the first call, with `duplicate` set. The partitions remember an id for
-        the topic's ``message_id_window_ms`` and ``message_id_window_count``. A producer needs no such ids.
+        This is for applications that keep no state between runs. Repeating the call with the same records and id, from
+        any process, returns the original receipts with `duplicate` set. Partitions remember ids within the topic's
+        ``message_id_window_ms`` and ``message_id_window_count``. A `Producer` needs no such ids.
 
-        Records go to the partitions of their keys. Records without keys all go to a partition that the id determines,
-        or to `partition`. At most 10,000 records. Each partition appends its records all or none, but some partitions
+        Records go to the partitions of their keys. All records without a key go to `partition`, or to one derived from
+        the id. A call takes up to 10,000 records. Each partition appends its records atomically, but some partitions
         may fail while others succeed.
 
-        Raises InvalidArgument (``message_id``: it was used for other records), and the last error after `timeout_ms`:
-        then call this again.
+        Raises InvalidArgument for ``message_id`` if the id was used for different records. After `timeout_ms`, the last
+        error is raised, and you should repeat the call.
         """
         if not message_id:
             raise InvalidArgument("is required", field="message_id")
@@ -357,10 +357,10 @@ class PublishingClient:
         raise_errors: bool = True,
         timeout_ms: int = 30_000,
     ) -> Published:
-        """Append a record to every topic that `exchange` leads to; see `publish_batch`, and `Producer.send` for times.
+        """Publish a record to every topic that `exchange` routes it to.
 
-        The exchange routes the record by `headers`, which the record keeps. Its header ``raftmq-routing-key`` has the
-        routing key, for consumers.
+        The exchange can route by `headers`, which the record keeps. Consumers find the routing key in the header
+        ``raftmq-routing-key``. See `publish_batch` for the guarantees, and `Producer.send` for the delivery options.
         """
         record = NewRecord(value, key, headers, None, deliver_at_ms, expires_at_ms, priority, deliver_after_ms)
         return await self.publish_batch(
@@ -388,19 +388,19 @@ class PublishingClient:
         raise_errors: bool = True,
         timeout_ms: int = 30_000,
     ) -> Published:
-        """Append the same records to every topic that `exchange` leads to, and return the result of each topic.
+        """Publish up to 10,000 records to every topic that `exchange` routes them to, and return each topic's result.
 
-        A publish is not atomic: each topic accepts or refuses the records by itself. Until `timeout_ms` is over, this
-        call tries again for topics whose error allows it, under the same message id, so that no topic has the records
-        twice. Another call with the same `message_id` continues where this call stopped. At most 10,000 records.
+        A publish is not atomic: each topic accepts or rejects the records independently. Retriable failures are retried
+        until `timeout_ms` under the same message id, so no topic gets duplicates. Another call with the same
+        `message_id` resumes where this one stopped.
 
-        routing_key, headers: exchanges route by them. `headers` are not added to the records; the routing key is, as
-        their header ``raftmq-routing-key``.
-        mandatory: raise Unroutable where no binding fits. Otherwise the result has no topics then.
-        raise_errors: raise the first error where any topic failed, with ``failed`` and ``appended`` in its metadata;
-        otherwise look at the result's ``failed``.
+        - routing_key, headers: the values that exchanges route by. `headers` are not added to the records, but the
+          routing key is, as the header ``raftmq-routing-key``.
+        - mandatory: raise Unroutable if no binding matches, instead of returning a result without topics.
+        - raise_errors: if any topic fails, raise the first error, with ``failed`` and ``appended`` in its metadata. If
+          False, check the result's ``failed``.
 
-        Raises UnknownExchange, InvalidArgument naming the field, and the last error where no node answered.
+        Raises UnknownExchange, InvalidArgument naming the field, and the last error if no node responded.
         """
         check_acks(acks)
         if not isinstance(routing_key, str):
@@ -423,7 +423,7 @@ class PublishingClient:
         return published
 
     def requester(self, reply_to: str) -> Requester:
-        """A sender of requests whose replies come in the topic `reply_to`; see `Requester.request`."""
+        """Create a requester that receives its replies on the topic `reply_to`. See `Requester.request`."""
         return Requester(reply_to, self)
 
     async def request(
@@ -438,7 +438,7 @@ class PublishingClient:
         headers: Headers = (),
         timeout_ms: int = 30_000,
     ) -> ConsumedRecord:
-        """Send one request, and return the reply: see `Requester.request`. For several requests open a `requester`."""
+        """Send one request, and return the reply. See `Requester.request`. For many requests, open a `requester`."""
         async with self.requester(reply_to) as requester:
             return await requester.request(
                 value,
@@ -453,22 +453,22 @@ class PublishingClient:
     async def reply(
         self, request: Request, value: bytes | None, *, headers: Headers = (), timeout_ms: int = 30_000
     ) -> BatchReceipt:
-        """Answer a consumed record or a message of a queue, in the topic that its header ``raftmq-reply-to`` names.
+        """Reply to a consumed record or a queue message, on the topic in its ``raftmq-reply-to`` header.
 
-        Raises InvalidArgument where the record has no such header, and the errors of `Client.send_once`.
+        Raises InvalidArgument if the request has no such header, and the errors of `Client.send_once`.
         """
         topic, record = reply_record(request, value, headers)
         [receipt] = await self.send_once(topic, [record], message_id=uuid4().hex, timeout_ms=timeout_ms)
         return receipt
 
 
-def _receipts(answer: broker_pb2.ProduceResponse) -> list[types_pb2.Receipt]:
+def _receipts(response: broker_pb2.ProduceResponse) -> list[types_pb2.Receipt]:
     """The receipts, by partition. Raises the first error of a partition that refused its records."""
-    if not answer.results:
-        return [answer.receipt]
-    for result in answer.results:
+    if not response.results:
+        return [response.receipt]
+    for result in response.results:
         if result.HasField("error"):
             error = grpc_status.from_message(result.error)
             error.outcome = Outcome.UNKNOWN  # of the whole call: other partitions have their records
             raise error
-    return [result.receipt for result in answer.results]
+    return [result.receipt for result in response.results]

@@ -1,4 +1,4 @@
-"""Workers of queue groups: a message is leased to one at a time, and delivered again until it is acknowledged."""
+"""Provides the queue worker. A message is leased to one worker at a time, and redelivered until it is acknowledged."""
 
 from __future__ import annotations
 
@@ -6,32 +6,35 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
+from os import getpid
+from socket import gethostname
 from typing import TYPE_CHECKING, Self
 
+from raftmq.client._net.connection import Load
 from raftmq.client._net.convert import in_range, partitions_of
-from raftmq.client._net.event_loop import Opened
+from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._net.router import Router
+from raftmq.client._queue.demand import Demand
 from raftmq.client._queue.handling import AsyncHandle, MessageHandler
 from raftmq.client._queue.key_runs import KeyRun, first_of_keys
-from raftmq.client._queue.leases import Delivery, Leases
+from raftmq.client._queue.leases import Delivery, Lease, Leases
 from raftmq.client._queue.settling import AckReceipt as AckReceipt
-from raftmq.client._queue.settling import SettleAnswer, Settler
-from raftmq.client.demand import Demand
+from raftmq.client._queue.settling import SettleCallback, Settler
 from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
-from raftmq.client.receiving import ReceiveCalls, may_ask_again
-from raftmq.client.receiving import WorkerSettings as WorkerSettings
-from raftmq.client.retry import past_quotas
+from raftmq.client.retry import RetryCheck, may_retry_receive, past_quotas
 from raftmq.client.types import Acks, NewRecord
-from raftmq.errors import InternalError, InvalidArgument, QueuePaused, RaftmqError, Unavailable
+from raftmq.errors import InternalError, InvalidArgument, QueuePaused, RaftmqError, Unavailable, UnknownPartition
 from raftmq.v1 import queue_pb2
 
 _log = logging.getLogger("raftmq.queue")
 
 POLL_MS = 20_000
 """How long a poll waits for messages at the partition's leader."""
+ANSWER_MARGIN_MS = 8_000
 RESERVED_MS = 500
 PAUSED_MS_MIN = 100
 """A worker of a paused group waits at least this long between two calls."""
@@ -39,33 +42,47 @@ ENDING_MS = 2_000
 """How long a closing worker asks for the messages of its last polls; others come again when their leases run out."""
 
 
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    """The settings of a queue worker. See `Client.queue`."""
+
+    worker: str
+    lease_ms: int | None
+    prefetch: int | None
+    max_bytes: int
+    partitions: tuple[int, ...] | None
+    unavailable_timeout_ms: int
+    key_run_max: int = 1
+
+
 class QueueWorker:
-    """Takes messages of one topic for one group. Made by `Client.queue`; an ``async with`` block starts and stops it.
+    """Receives a queue group's messages. Create it with `Client.queue`, and use it in an ``async with`` block.
 
         async with client.queue("orders", "billing") as worker:
             async for message in worker:
                 async with message:
                     await charge(message.value)
 
-    **Leases.** The lease of a message is extended until the program settles the message, however long that takes; it
-    runs out only when this process dies. With ``lease_ms`` the worker sets a limit instead: a message that is not
-    settled by then is delivered again.
+    **Leases.** A message's lease is extended until the application settles it, however long that takes, so it expires
+    only if this process dies. With ``lease_ms``, a message that is not settled within that time is redelivered.
 
-    **Logs** (``raftmq.queue``) warn of work that takes more than ten leases, of messages that the program drops without
-    settling them (they are released after the time of a lease), and of code that blocks the event loop, during which no
-    lease can be extended. Call such code by ``asyncio.to_thread``, or use `raftmq.blocking`: it has a thread for them.
+    **Warnings.** The ``raftmq.queue`` logger warns when processing takes more than ten lease periods, when a message is
+    dropped without being settled (it is released after one lease period), and when the event loop is blocked, which
+    prevents lease extensions. Run blocking code with ``asyncio.to_thread``, or use `raftmq.blocking`, which extends
+    leases on its own thread.
 
-    **Prefetch.** Messages are fetched ahead for a program that is quick. Those that wait behind slow work are released
-    after a second, for workers that are free; with ``prefetch``, after the time of a lease. The end of the block
-    releases all messages that the program did not take. None of this counts as a delivery.
+    **Prefetch.** Messages are prefetched while the application is fast. Those that wait behind slow processing are
+    released to other workers after a second or, if ``prefetch`` is set, after one lease period. Leaving the block
+    releases all messages that the application has not taken. None of these releases counts as a delivery.
 
-    **Keys.** With ``key_run_max`` several messages of one key are leased at once. The program gets each when it is done
-    with the one before; if that is retried or released, or takes over a second, those behind it go back unseen.
+    **Keys.** With ``key_run_max``, several messages with one key are leased at once. The application gets each after it
+    has finished the previous one. If that one is retried or released, or takes over a second, the rest are released
+    unseen.
 
-    **Partitions.** Without a list of partitions the worker takes messages of all, also of those added later.
+    **Partitions.** Without a list of partitions, the worker receives from all of them, including those added later.
 
-    The worker survives changes of leader and deaths of nodes, and waits while its group is paused. Errors that it
-    cannot survive are raised from the iteration.
+    The worker survives leader changes and node failures, and waits while its group is paused. Iteration raises fatal
+    errors.
     """
 
     def __init__(self, router: Router, topic: str, group: str, settings: WorkerSettings) -> None:
@@ -78,11 +95,11 @@ class QueueWorker:
         self._runs: dict[KeyRun, None] = {}
         """Those with messages that wait for an earlier one, and are not in `_ready`."""
         self._demand = Demand(settings.prefetch)
-        self._room = self._demand.most
+        self._capacity = self._demand.most
         # Invariant: room + reserved room + messages held = the most that are held.
         self._reserved = 0
         self._changed = asyncio.Event()
-        self._has_room = asyncio.Event()
+        self._wants_messages = asyncio.Event()
         self._polls: dict[int, asyncio.Task[None]] = {}
         """By partition."""
         self._waiting: set[asyncio.Task[int]] = set()
@@ -95,7 +112,7 @@ class QueueWorker:
         self._is_closing = False
         self._has_warned = False
         """The warning that the program drops messages without settling them has been logged."""
-        self._opened = Opened("the worker")
+        self._affinity = LoopAffinity("the worker")
         self._loop: asyncio.AbstractEventLoop
         self._leases: Leases
         self._lease_s = 0.0
@@ -108,8 +125,8 @@ class QueueWorker:
         return self
 
     async def __anext__(self) -> QueueMessage:
-        """The next message; waits without a limit."""
-        self._opened.check()
+        """Return the next message, waiting for as long as it takes."""
+        self._affinity.check()
         self._demand.ask(self._loop.time())
         messages = self._next(1) or await self._wait_for_next()
         self._give(messages)
@@ -144,8 +161,11 @@ class QueueWorker:
         return messages
 
     def _next(self, most: int) -> list[QueueMessage]:
-        """The next messages whose leases surely last. Other workers may have the others by now. They are released, as
-        their lease may last all the same: extended for another message, or by the broker's clock."""
+        """Return the next messages whose leases are certainly valid.
+
+        Other workers may have the rest by now. Those are released, because their lease may still be valid if it was
+        extended for another message, or by the broker's clock.
+        """
         found: list[QueueMessage] = []
         ready, lease, lasts = self._ready, None, False
         while ready and len(found) < most:
@@ -160,7 +180,7 @@ class QueueWorker:
         return found
 
     def _offer(self, message: QueueMessage) -> None:
-        """The turn of a message has come that waited for another of its key."""
+        """Make a message available that was waiting for an earlier one with the same key."""
         self._ready.append(message)
         self._changed.set()
         self._schedule_idle_check()
@@ -173,7 +193,7 @@ class QueueWorker:
         return task
 
     async def get(self, timeout_ms: int) -> QueueMessage | None:
-        """The next message, or None if none arrives within `timeout_ms`."""
+        """Return the next message, or None if none arrives within `timeout_ms`."""
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 return await anext(self, None)
@@ -181,9 +201,11 @@ class QueueWorker:
             return None
 
     async def polled(self, timeout_ms: int) -> None:
-        """Return once a message is here, or all partitions have answered that they have none now, or after
-        `timeout_ms`. Call this before `get` to take the messages that are there, without waiting for new messages."""
-        self._opened.check()
+        """Wait until a message is available, every partition has reported that it has none, or `timeout_ms` passes.
+
+        Call this before `get` to take existing messages without waiting for new ones.
+        """
+        self._affinity.check()
         self._demand.leave(self._loop.time())
         self._wake()
         with contextlib.suppress(TimeoutError):
@@ -199,20 +221,20 @@ class QueueWorker:
         concurrency: int = 1,
         stop: asyncio.Event | None = None,
     ) -> None:
-        """Give every message to `handle`, `concurrency` of them at a time, until `stop` is set or this is cancelled.
+        """Pass every message to `handle`, up to `concurrency` at a time, until `stop` is set or the task is cancelled.
 
-        `handle` is an ``async def``, or a plain function, which runs on a thread and may block. A message is
-        acknowledged when it returns, unless it has settled the message itself. The next message does not wait for that,
-        so that this is many times as fast as a loop that waits for each acknowledgement. After a crash, messages come
-        again whose acknowledgement was under way.
+        `handle` is an ``async def``, or a plain function that runs on a thread and may block. When it returns, the
+        message is acknowledged, unless the handler has settled it. The next message does not wait for the
+        acknowledgement, which makes this much faster than a loop. After a crash, messages whose acknowledgement was in
+        flight are redelivered.
 
-        If `handle` raises, the error is logged, and the message is retried with its text, until it is a dead letter.
-        SystemExit ends this call instead, and the message is released.
+        If `handle` raises, the error is logged, and the message is retried with the error text until it becomes a dead
+        letter. SystemExit instead releases the message and ends this call.
         """
-        self._opened.check()
+        self._affinity.check()
         in_range(1, 2**31 - 1, concurrency=concurrency)
-        self._room += self._demand.widen(concurrency * self._settings.key_run_max)
-        await MessageHandler(MessageSource(self), handle, concurrency).run(stop)
+        self._capacity += self._demand.widen(concurrency * self._settings.key_run_max)
+        await MessageHandler(_WorkerSource(self), handle, concurrency).run(stop)
 
     def _around(self, handle: AsyncHandle) -> AsyncHandle:
         """What `run` calls for each message."""
@@ -226,15 +248,17 @@ class QueueWorker:
         processed_keys: Sequence[bytes] = (),
         acks: Acks = Acks.ALL,
     ) -> AckReceipt:
-        """Acknowledge `messages` (1 to 1,000, of one partition) and publish `records` (1 to 10,000) to that partition
-        of the topic, as one entry of its log: both have happened, or neither.
+        """Atomically acknowledge `messages` and publish `records` to their partition, as one log entry.
 
-        `processed_keys`: one for each message (empty: none), or empty. If some were remembered before, nothing is
-        published: the receipt says which messages were acknowledged for that reason, and the others stay leased.
+        A call takes 1 to 1,000 messages from one partition, and 1 to 10,000 records.
 
-        Raises LeaseExpired if the lease of any message has run out: nothing was published or acknowledged. After
-        InvalidArgument, QueueFull, MessageTooLarge and the like the messages stay leased. After an error with outcome
-        UNKNOWN there is nothing to do: if the call was not applied, the messages are delivered again.
+        `processed_keys` is empty, or has one deduplication key per message (b"" for none). If any key was recorded
+        before, nothing is published. The receipt then lists the messages that were acknowledged as duplicates, and the
+        others stay leased.
+
+        Raises LeaseExpired if any lease has expired, in which case nothing was published or acknowledged. After
+        InvalidArgument, QueueFull, MessageTooLarge and similar errors, the messages stay leased. An error with outcome
+        UNKNOWN needs no handling: if the call was not applied, the messages are redelivered.
         """
         if len({message.partition for message in messages}) != 1:
             raise InvalidArgument("are not of one partition, or none at all", field="messages")
@@ -243,7 +267,7 @@ class QueueWorker:
     # -- start and stop ----------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        with self._opened.opening():
+        with self._affinity.opening():
             wanted = partitions_of(await self._router.metadata.topic(self.topic), self._settings.partitions)
         self._loop = asyncio.get_running_loop()
         self._leases = Leases(self._settler, partial(self._freed, 1), self._settings.lease_ms)
@@ -269,7 +293,7 @@ class QueueWorker:
         await self.close()
 
     async def close(self) -> None:
-        """Stop polling, release messages that the program has not taken, and wait until all others are settled."""
+        """Stop polling, release the prefetched messages, and wait for pending acknowledgements and releases."""
         self._is_closing = True
         self._router.metadata.watchers.discard(self._follow_topic)
         self._changed.set()
@@ -319,47 +343,49 @@ class QueueWorker:
             )
 
     def _freed(self, messages: int) -> None:
-        """There is room for this many more messages."""
-        self._room += messages
+        """Add capacity for this many more messages."""
+        self._capacity += messages
         self._wake()
 
     def _wake(self) -> None:
         """Poll the partitions, if more messages are wanted."""
-        if not self._has_room.is_set() and self._is_due():
-            self._has_room.set()
+        if not self._wants_messages.is_set() and self._is_due():
+            self._wants_messages.set()
 
     # -- polling -----------------------------------------------------------------------------------------------------
 
     def _wanted(self) -> int:
         """How many more messages to ask for."""
-        return min(self._room, self._demand.wanted(len(self._ready) + self._reserved))
+        return min(self._capacity, self._demand.wanted(len(self._ready) + self._reserved))
 
     def _is_due(self) -> bool:
         return self._demand.is_due(self._wanted(), len(self._ready) + self._reserved)
 
     async def _poll(self, partition: int) -> None:
-        """Poll a partition until the worker closes. A poll for messages that are there reserves room for them: surplus
-        messages have to be released, which takes a call. A poll that waits for new messages reserves none: it
-        would keep the other partitions from being polled."""
+        """Poll a partition until the worker closes.
+
+        A poll for existing messages reserves prefetch capacity, because releasing a surplus would cost a request. A
+        long poll reserves none, because that would keep the other partitions from being polled.
+        """
         try:
             while True:
                 self._unpolled.add(partition)
                 is_due = self._is_due()
                 while not is_due:
-                    self._has_room.clear()
-                    await self._has_room.wait()
+                    self._wants_messages.clear()
+                    await self._wants_messages.wait()
                     is_due = self._wanted() > 0  # polls that were woken at the same time may have reserved all room
-                asked = max(1, self._wanted() // len(self._polls))
-                reserved = _Reserved(self, asked)
+                count = max(1, self._wanted() // len(self._polls))
+                reserved = _Reservation(self, count)
                 try:
-                    found = await self._receive(partition, asked, reserved)
+                    found = await self._receive(partition, count, reserved)
                 finally:
                     reserved.end()
-                if found < asked:  # the partition has no more messages now
+                if found < count:  # the partition has no more messages now
                     self._has_none(partition)
-                while found < asked and self._wanted() > 0:
-                    asked = max(1, self._wanted() // len(self._polls))
-                    found = await self._wait_at(partition, asked)
+                while found < count and self._wanted() > 0:
+                    count = max(1, self._wanted() // len(self._polls))
+                    found = await self._wait_at(partition, count)
         except RaftmqError as error:
             self._error = error
         except Exception as error:  # noqa: BLE001 - a bug here must reach the program, which would wait forever
@@ -375,10 +401,10 @@ class QueueWorker:
         self._unpolled.discard(partition)
         self._changed.set()
 
-    async def _wait_at(self, partition: int, asked: int) -> int:
+    async def _wait_at(self, partition: int, count: int) -> int:
         """Poll until there are messages. Returns their number; 0 also if the program no longer asks for any: other
         workers are to get the next messages."""
-        poll = asyncio.create_task(self._receive(partition, asked, None), name=f"raftmq-queue-wait-{partition}")
+        poll = asyncio.create_task(self._receive(partition, count, None), name=f"raftmq-queue-wait-{partition}")
         self._waiting.add(poll)
         try:
             return await poll
@@ -390,11 +416,11 @@ class QueueWorker:
         finally:
             self._waiting.discard(poll)
 
-    async def _receive(self, partition: int, asked: int, reserved: _Reserved | None) -> int:
-        """Poll once; without `reserved` room, wait for messages. Returns their number."""
-        request = self._calls.request(partition, asked, wait_ms=POLL_MS if reserved is None else 0)
+    async def _receive(self, partition: int, count: int, reserved: _Reservation | None) -> int:
+        """Poll once, and return the number of messages. Without `reserved` capacity, this is a long poll."""
+        request = self._calls.request(partition, count, wait_ms=POLL_MS if reserved is None else 0)
         try:
-            messages = await self._ask_past_pauses(request)
+            messages = await self._poll_while_paused(request)
         except asyncio.CancelledError:
             await self._end(request)
             raise
@@ -408,9 +434,9 @@ class QueueWorker:
         """Add the messages of an answer to this worker's. Returns the surplus, which the program will not need soon."""
         if not messages:
             return messages
-        fitting = self._room if self._demand.is_ahead else self._wanted()
+        fitting = self._capacity if self._demand.is_ahead else self._wanted()
         kept = messages if self._is_closing else messages[: max(0, fitting)]
-        self._room -= len(messages)
+        self._capacity -= len(messages)
         lease = messages[0].delivery.lease
         self._leases.hold([message.delivery for message in messages], lease)
         self._lease_s = max(self._lease_s, lease.length_ms / 1000)
@@ -444,28 +470,31 @@ class QueueWorker:
         for poll in self._waiting:
             poll.cancel()
 
-    async def _ask_past_pauses(self, request: queue_pb2.ReceiveRequest) -> list[QueueMessage]:
+    async def _poll_while_paused(self, request: queue_pb2.ReceiveRequest) -> list[QueueMessage]:
         """The messages of one poll. A pause of the group is no failure, and does not count towards
         ``unavailable_timeout_ms``. The poll is repeated under the same id: it gets what was lost with an answer."""
         while True:
             try:
                 return await past_quotas(
-                    lambda: self._calls.ask(request, may_ask_again, self._settings.unavailable_timeout_ms)
+                    lambda: self._calls.ask(request, may_retry_receive, self._settings.unavailable_timeout_ms)
                 )
             except QueuePaused as paused:
                 self._has_none(request.partition)
                 await asyncio.sleep(max(PAUSED_MS_MIN, paused.retry_after_ms) / 1000)
 
     async def _end(self, request: queue_pb2.ReceiveRequest) -> None:
-        """End a poll that was cancelled. Its answer may be on its way, with messages that are leased: a repetition of
-        the poll returns them at once, and they are released."""
+        """Clean up after a cancelled poll.
+
+        Its response may be in flight with leased messages. Repeating the poll returns them immediately, and they are
+        released.
+        """
         request.ClearField("max_wait")
         request.max_messages = 1  # for a leader that does not know the poll's id
         try:
             async with asyncio.timeout(ENDING_MS / 1000):
                 messages = await self._calls.ask(request, lambda error: isinstance(error, Unavailable), ENDING_MS)
         except (RaftmqError, TimeoutError):
-            return  # the lease ends by itself
+            return  # the lease will expire
         if surplus := self._add(messages):
             self._release(surplus)
 
@@ -481,8 +510,93 @@ class QueueWorker:
 _FORMER = {"asked", "settler", "freed", "forget", "let_go", "abandoned", "passed_over"}
 
 
-class _Reserved:
-    """Room for the messages of one poll, until `end`, or for RESERVED_MS if the partition does not answer."""
+class ReceiveCalls:
+    """Sends the Receive requests of a worker, and piggybacks its pending acknowledgements on them."""
+
+    def __init__(self, router: Router, worker: QueueWorker, settings: WorkerSettings) -> None:
+        self._router = router
+        self._worker = worker
+        self._settings = settings
+        self._name = settings.worker or f"{gethostname()[:64]}-{getpid()}-{router.policy.rng.getrandbits(32):08x}"
+        self._is_in_line = False
+        """Whether the group has a single active worker, and may consider this one for that role."""
+
+    def request(self, partition: int, count: int, wait_ms: int) -> queue_pb2.ReceiveRequest:
+        """A call for at most `count` messages, under an id of its own."""
+        settings = self._settings
+        request = queue_pb2.ReceiveRequest(
+            topic=self._worker.topic,
+            group=self._worker.group,
+            partition=partition,
+            max_messages=count,
+            max_bytes=settings.max_bytes,
+            worker=self._name,
+            attempt_id=f"{self._router.policy.rng.getrandbits(128):032x}",
+        )
+        request.max_wait.FromMilliseconds(wait_ms)
+        if settings.key_run_max > 1:
+            request.key_run_max = settings.key_run_max
+        if settings.lease_ms is not None:
+            request.lease.FromMilliseconds(settings.lease_ms)
+        return request
+
+    async def leave(self, partitions: Iterable[int], timeout_ms: int) -> None:
+        """Where only one worker is active, let the next take over now. If that fails, it does so some seconds later."""
+
+        async def leave_one(partition: int) -> None:
+            request = self.request(partition, 1, 0)
+            request.leave = True
+            with contextlib.suppress(RaftmqError, TimeoutError):
+                async with asyncio.timeout(timeout_ms / 1000):
+                    await self.ask(request, lambda error: isinstance(error, Unavailable), timeout_ms)
+
+        if self._is_in_line:
+            await asyncio.gather(*map(leave_one, partitions))
+            self._is_in_line = False
+
+    async def ask(
+        self, request: queue_pb2.ReceiveRequest, may_retry: RetryCheck, timeout_ms: int
+    ) -> list[QueueMessage]:
+        """The messages of one call. If the answer is lost, and `may_retry` allows, the call is repeated and returns the
+        same messages."""
+        loop = asyncio.get_running_loop()
+        settler = self._worker._settler(request.partition)
+
+        async def attempt() -> tuple[queue_pb2.ReceiveResponse, float]:
+            sent = loop.time()
+            wait_ms = request.max_wait.ToMilliseconds()
+            acks = [] if wait_ms else settler.take_acks()  # one that waits would keep them waiting for their answers
+            request.acks[:] = [message.token for message in acks]
+            try:
+                response = await self._router.to_partition(
+                    self._worker.topic,
+                    request.partition,
+                    lambda node: node.queue.Receive,
+                    request,
+                    timeout_ms=wait_ms + ANSWER_MARGIN_MS,
+                    load=Load(received=request.max_bytes),
+                )
+            except BaseException:
+                settler.not_acked(acks)
+                raise
+            settler.acked(acks, response)
+            return response, sent + response.waited.ToMilliseconds() / 1000
+
+        def judge(error: RaftmqError) -> bool:
+            """A node may have yet to hear of a new partition."""
+            return may_retry(error) or (
+                isinstance(error, UnknownPartition)
+                and self._router.metadata.image.has_partition(self._worker.topic, request.partition)
+            )
+
+        response, leased = await self._router.policy.call(attempt, judge, timeout_ms=timeout_ms)
+        self._is_in_line = response.single_active_worker
+        lease = Lease(response.lease.ToMilliseconds(), leased)
+        return [QueueMessage(self._worker, wire, lease) for wire in response.messages]
+
+
+class _Reservation:
+    """Reserves prefetch capacity for one poll, until `end`, or for RESERVED_MS if the partition does not respond."""
 
     def __init__(self, worker: QueueWorker, messages: int) -> None:
         self._worker = worker
@@ -497,29 +611,25 @@ class _Reserved:
             self._worker._reserve(-messages)
 
 
-class MessageSource:
-    """What `MessageHandler` needs of a worker."""
+class _WorkerSource:
+    """Adapts a worker to the `MessageSource` protocol of `MessageHandler`."""
 
     def __init__(self, worker: QueueWorker) -> None:
         self._worker = worker
         self.changed = worker._changed
-        """Set when `take` may have a message, and when `is_over` may have changed."""
         self.asks()
 
     @property
     def is_over(self) -> bool:
-        """There will be no more messages."""
         return self._worker._is_closing
 
     def asks(self) -> None:
-        """One more task could work on a message."""
         self._worker._demand.ask(self._worker._loop.time())
 
     def around(self, handle: AsyncHandle) -> AsyncHandle:
         return self._worker._around(handle)
 
     def take(self, free: int) -> list[QueueMessage]:
-        """Messages that are here, at most `free`. Raises the worker's error where there are none."""
         worker = self._worker
         if messages := worker._next(free):
             worker._give(messages)
@@ -528,23 +638,21 @@ class MessageSource:
         return messages
 
     def put_back(self, message: QueueMessage) -> None:
-        """The program has not seen the message."""
         message.delivery.taken = None
         self._worker._ready.appendleft(message)
 
     def waits(self, free: int) -> None:
-        """So many more tasks wait for a message from now on; below 0: fewer."""
         self._worker._demand.asking += free
         self._worker._wake()
 
-    def make_room(self, delivery: Delivery) -> None:
-        self._worker._leases.make_room(delivery)
+    def free_capacity(self, delivery: Delivery) -> None:
+        self._worker._leases.free_capacity(delivery)
 
-    def acknowledge(self, message: QueueMessage, answer: SettleAnswer) -> None:
+    def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None:
         if message._key_run is None:
-            self._worker._settler(message.partition).ack(message.token, answer)
+            self._worker._settler(message.partition).ack(message.token, callback)
         else:
-            message._key_run.acknowledge(message, answer)
+            message._key_run.acknowledge(message, callback)
 
 
 async def _release_all(messages: Sequence[QueueMessage]) -> None:

@@ -1,4 +1,4 @@
-"""``client.queues``: settings and state of queue groups, dead letters, seeking; and settling by token."""
+"""Provides ``client.queues``, which manages queue groups and dead letters, and receives and settles by token."""
 
 from __future__ import annotations
 
@@ -7,11 +7,10 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Literal, TypedDict, Unpack
 
-from raftmq.client import receiving_once
-from raftmq.client._net.convert import checked, to_duration, to_timestamp, unknown_option
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.client._net.convert import checked, in_range, to_duration, to_timestamp, unknown_option
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, SHARES, ClientPart
 from raftmq.client._queue.settling import SettleKind, SettleOptions, settle_request
-from raftmq.client.retry import may_retry_read
+from raftmq.client.retry import may_retry_read, may_retry_receive
 from raftmq.client.temporary_queues import TemporaryQueues
 from raftmq.common import grpc_status
 from raftmq.errors import InvalidArgument, RaftmqError, UnexpectedVersion, UnknownQueueGroup
@@ -20,10 +19,12 @@ from raftmq.settings import QueueSettings as QueueSettings
 from raftmq.v1 import queue_pb2
 
 State = Literal["ready", "leased", "delayed", "parked"]
+RECEIVE_MARGIN_MS = 10_000
+"""How long a node may take besides its wait for messages."""
 
 
 class QueueChanges(TypedDict, total=False):
-    """The settings of a queue group that a call changes: see `QueueSettings`."""
+    """The settings that `Queues.alter_group` can change. See `QueueSettings`."""
 
     start: Literal["earliest", "latest"]
     ordered_by_key: bool
@@ -64,6 +65,8 @@ class QueueChanges(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class QueueGroupDescription:
+    """A queue group and its settings."""
+
     topic: str
     group: str
     settings: QueueSettings
@@ -72,7 +75,7 @@ class QueueGroupDescription:
 
 @dataclass(frozen=True, slots=True)
 class QueueCounts:
-    """How many of a partition's records are in which state; see `raftmq.v1.QueueCounts`."""
+    """The number of messages in each state in one partition. See `raftmq.v1.QueueCounts`."""
 
     partition: int
     ready: int
@@ -92,11 +95,12 @@ class QueueCounts:
     expired: int
     skipped: int
     unrouted: int = 0
-    """Messages that are parked, and not sent to the dead-letter topic or exchange yet."""
+    """The number of parked messages that have not been forwarded to the dead-letter topic or exchange yet."""
     breaker_open_until_ms: int | None = None
-    """Until when the circuit breaker is open, in Unix milliseconds by the partition's leader; None: it is not open."""
+    """When the open circuit breaker's pause ends, in Unix milliseconds on the leader's clock. None if it is not
+    open."""
     breaker_trying: bool = False
-    """The breaker was open, and no message has been acknowledged since: they are delivered one at a time."""
+    """Whether the breaker is half-open: messages are delivered one at a time until one is acknowledged."""
     breaker_opened: int = 0
     """How often the circuit breaker has opened."""
     overflowed: int = 0
@@ -105,13 +109,13 @@ class QueueCounts:
 
     @property
     def backlog(self) -> int:
-        """All messages that are not done, including messages that the group has not seen yet."""
+        """The number of unfinished messages, including those that the group has not seen yet."""
         return self.ready + self.waiting + self.leased + self.delayed + self.parked + self.unseen
 
 
 @dataclass(frozen=True, slots=True)
 class PeekedMessage:
-    """A record and its state; see `raftmq.v1.PeekedMessage`."""
+    """A record and its state in a queue group. See `raftmq.v1.PeekedMessage`."""
 
     partition: int
     offset: int
@@ -119,7 +123,7 @@ class PeekedMessage:
     value: bytes | None
     headers: tuple[tuple[str, bytes], ...]
     append_time_ms: int
-    """When the record was appended; 0: the record cannot be read, and has no key, value and headers here."""
+    """When the record was appended. If it cannot be read, this is 0, and the key, value and headers are missing."""
     attempts: int
     failures: int
     worker: str
@@ -144,10 +148,10 @@ class Redriven:
     matched: int
     redriven: int
     looping: int
-    """Messages that stay parked, because they were redriven as often as the group's settings allow."""
+    """The number of messages that stay parked because they have reached the group's limit on redrives."""
     remaining: int
     error: RaftmqError | None
-    """Why the partition did not answer; then the numbers are 0. None: it answered."""
+    """The error if the partition failed, in which case all counts are 0. None on success."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,12 +162,12 @@ class Dropped:
     matched: int
     dropped: int
     error: RaftmqError | None
-    """Why the partition did not answer; then the numbers are 0. None: it answered."""
+    """The error if the partition failed, in which case all counts are 0. None on success."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessedKey:
-    """A key that the group remembers as processed."""
+    """A deduplication key that a queue group has recorded as processed."""
 
     key: bytes
     partition: int
@@ -174,19 +178,41 @@ class ProcessedKey:
 
 
 @dataclass(frozen=True, slots=True)
+class ReceivedMessage:
+    """A message that is leased until it is settled by its `token` or its lease expires.
+
+    The fields mean the same as in `QueueMessage`.
+    """
+
+    partition: int
+    offset: int
+    token: bytes
+    key: bytes | None
+    value: bytes | None
+    headers: tuple[tuple[str, bytes], ...]
+    attempt: int
+    failures: int
+    append_time_ms: int
+    first_delivery_time_ms: int | None
+
+
+@dataclass(frozen=True, slots=True)
 class SettledTokens:
-    """The result of settling several messages, by their positions in the call."""
+    """The result of settling several messages. Each message is identified by its position in the call."""
 
     refused: dict[int, RaftmqError]
-    """Errors of messages that were not settled: LeaseExpired, or that of a partition that did not answer."""
+    """The errors of messages that were not settled: LeaseExpired, or the error of an unavailable partition."""
     at_end: tuple[int, ...] = ()
-    """Messages that were to come again, but have failed, or were delivered, too often: they are parked or dropped."""
+    """The messages that were parked or dropped instead of redelivered, after too many failures or deliveries."""
     already_processed: tuple[int, ...] = ()
-    """Messages whose key was remembered before: the work had been done already, for another message."""
+    """The messages whose processed key had already been recorded for another message."""
 
 
 class Queues(ClientPart):
-    """``client.queues``. Reads are repeated while errors allow it; changes only if they were surely not applied."""
+    """Manages queue groups and dead letters, as ``client.queues``.
+
+    Reads are retried after any retriable error. Changes are retried only if they certainly were not applied.
+    """
 
     # -- groups ------------------------------------------------------------------------------------------------------
 
@@ -200,9 +226,10 @@ class Queues(ClientPart):
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> QueueGroupDescription:
-        """Create a group, or replace all of its settings; `settings` None: by the defaults. `alter_group` changes some.
+        """Create a queue group, or replace all of its settings. If `settings` is None, the defaults are used.
 
-        Raises InvalidArgument naming the field, UnknownTopic, UnexpectedVersion.
+        Use `alter_group` to change individual settings. Raises InvalidArgument naming the field, UnknownTopic and
+        UnexpectedVersion.
         """
         request = checked(queue_pb2.SetGroupRequest)(
             topic=topic,
@@ -211,16 +238,16 @@ class Queues(ClientPart):
             expected_version=expected_version,
             validate_only=validate_only,
         )
-        answer = await self._write(lambda node: node.queue.SetGroup, request, timeout_ms)
-        return _group(answer.group)
+        response = await self._write(lambda node: node.queue.SetGroup, request, timeout_ms)
+        return _group(response.group)
 
     async def alter_group(
         self, topic: str, group: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS, **changes: Unpack[QueueChanges]
     ) -> QueueGroupDescription:
-        """Change some settings of a group, by their names in `QueueSettings`: ``paused=True``. The others stay as they
-        are, also if another client alters the group at the same time.
+        """Change individual settings of a queue group, named as in `QueueSettings`, such as ``paused=True``.
 
-        Raises InvalidArgument naming the field, UnknownQueueGroup, UnknownTopic.
+        The other settings are preserved, even if another client alters the group concurrently. Raises InvalidArgument
+        naming the field, UnknownQueueGroup and UnknownTopic.
         """
         for name in sorted(changes.keys() - QueueChanges.__annotations__.keys()):
             raise unknown_option(name, "a queue group", QueueChanges.__annotations__, {}, prefix="settings.")
@@ -238,31 +265,31 @@ class Queues(ClientPart):
         )
 
     async def delete_group(self, topic: str, group: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """Delete a group and its state; the records stay. Raises UnknownQueueGroup, UnknownTopic."""
+        """Delete a queue group and its state, but keep the records. Raises UnknownQueueGroup and UnknownTopic."""
         request = checked(queue_pb2.DeleteGroupRequest)(topic=topic, group=group)
         await self._write(lambda node: node.queue.DeleteGroup, request, timeout_ms)
 
     async def list_groups(
         self, topic: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> tuple[QueueGroupDescription, ...]:
-        """All groups of a topic; empty: of all topics."""
+        """Return the queue groups of `topic`, or of all topics if it is empty."""
         request = checked(queue_pb2.ListGroupsRequest)(topic=topic)
-        answer = await self._read(lambda node: node.queue.ListGroups, request, timeout_ms)
-        return tuple(map(_group, answer.groups))
+        response = await self._read(lambda node: node.queue.ListGroups, request, timeout_ms)
+        return tuple(map(_group, response.groups))
 
     async def list_temporary(self, name_contains: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TemporaryQueues:
-        """The queues that RabbitMQ's clients keep in the memory of nodes."""
+        """Return the temporary AMQP queues, which nodes keep in memory."""
         request = checked(queue_pb2.ListTemporaryQueuesRequest)(name_contains=name_contains)
         return TemporaryQueues.of(await self._read(lambda node: node.queue.ListTemporaryQueues, request, timeout_ms))
 
     async def describe_group(
         self, topic: str, group: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> tuple[QueueGroupDescription, tuple[QueueCounts, ...]]:
-        """A group's settings, and how many records are in which state, by partition. Raises UnknownQueueGroup."""
+        """Return a group's settings, and its message counts by state for each partition. Raises UnknownQueueGroup."""
         request = checked(queue_pb2.DescribeGroupRequest)(topic=topic, group=group)
-        answer = await self._read(lambda node: node.queue.DescribeGroup, request, timeout_ms)
-        counts = sorted(map(_counts, answer.partitions), key=lambda counted: counted.partition)
-        return _group(answer.group), tuple(counts)
+        response = await self._read(lambda node: node.queue.DescribeGroup, request, timeout_ms)
+        counts = sorted(map(_counts, response.partitions), key=lambda counted: counted.partition)
+        return _group(response.group), tuple(counts)
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
@@ -277,8 +304,10 @@ class Queues(ClientPart):
         max_messages: int = 100,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[tuple[PeekedMessage, ...], int | None]:
-        """Records of a partition in one state, from `offset` on, about 1 MiB at most; and the offset at which to
-        continue (None: there are no more). An answer may have this offset but no records."""
+        """Return a partition's messages in one state, starting at `offset`, and the offset to continue from.
+
+        A page holds about 1 MiB at most, and may be empty even if more follow. The next offset is None after the last.
+        """
         wanted = queue_pb2.MessageState.Value(f"MESSAGE_STATE_{state.upper()}")
         request = checked(queue_pb2.PeekRequest)(
             topic=topic, group=group, partition=partition, state=wanted, offset=offset, max_messages=max_messages
@@ -287,7 +316,48 @@ class Queues(ClientPart):
         messages = tuple(_peeked(partition, answer.topic_id, message) for message in answer.messages)
         return messages, answer.next_offset if answer.HasField("next_offset") else None
 
-    receive = receiving_once.receive
+    async def receive(
+        self,
+        topic: str,
+        group: str,
+        max_messages: int = 10,
+        *,
+        wait_ms: int = 0,
+        lease_ms: int | None = None,
+        key_run_max: int = 1,
+        worker: str = "",
+    ) -> list[ReceivedMessage]:
+        """Lease up to `max_messages` (at most 10,000, and about 1 MiB) in one request, without a worker.
+
+        The messages come from the first partition that has any, plus those that are ready in the responding node's
+        other partitions. Their leases are not extended automatically; see `settle` and `extend`.
+
+        - wait_ms: how long to wait for the first message, up to 60 s.
+        - lease_ms: the lease duration, 100 ms to 12 h. None uses the group's setting.
+        - key_run_max: in a group ordered by key, the most messages with one key to return, in order. The caller must
+          keep that order, and release the later ones if one fails.
+
+        If the response is lost, its messages are redelivered when their lease expires. Raises InvalidArgument,
+        UnknownTopic, QueuePaused, and the last error if no partition responded.
+        """
+        in_range(1, 10_000, max_messages=max_messages, key_run_max=key_run_max)
+        request = checked(queue_pb2.ReceiveRequest)(
+            topic=topic,
+            group=group,
+            max_messages=max_messages,
+            max_wait=to_duration(wait_ms, "wait_ms"),
+            lease=None if lease_ms is None else to_duration(lease_ms, "lease_ms"),
+            key_run_max=key_run_max,
+            worker=worker,
+            fill=True,
+        )
+        response = await self._router.to_any(
+            lambda node: node.queue.Receive,
+            request,
+            timeout_ms=SHARES * (wait_ms + RECEIVE_MARGIN_MS),
+            judge=may_retry_receive,
+        )
+        return [_received(wire) for wire in response.messages]
 
     async def settle(
         self,
@@ -302,17 +372,19 @@ class Queues(ClientPart):
         processed_keys: Sequence[bytes] = (),
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> SettledTokens:
-        """Settle 1 to 10,000 messages by their tokens (`QueueMessage.token`), also from another process than the one
-        that received them. `verdict` and the other arguments: as the methods of `QueueMessage`.
+        """Settle 1 to 10,000 messages by their tokens (`QueueMessage.token`). Any process can do this.
 
-        Raises InvalidArgument, UnknownQueueGroup, and the last error if no partition answered.
+        `verdict` names a method of `QueueMessage`, and the other arguments mean the same as there. Raises
+        InvalidArgument, UnknownQueueGroup, and the last error if no partition responded.
         """
         options = SettleOptions(SettleKind(verdict), delay_ms, reason, error)
         select, request = settle_request(topic, group, options, tokens, processed_keys)
         # A token that is settled again in the same way gets the same answer, as does one that is extended.
-        answer = await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_read)
+        response = await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_read)
         return SettledTokens(
-            _refused(answer), tuple(getattr(answer, "at_end", ())), tuple(getattr(answer, "already_processed", ()))
+            _refused(response),
+            tuple(getattr(response, "at_end", ())),
+            tuple(getattr(response, "already_processed", ())),
         )
 
     async def extend(
@@ -325,14 +397,16 @@ class Queues(ClientPart):
         alone: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> SettledTokens:
-        """Extend the leases of messages by their tokens, with all other messages of these leases: to `lease_ms` from
-        now; None: as the group's settings say. `alone`: as in `QueueMessage.extend`."""
+        """Extend leases by token to `lease_ms` from now, or by the group's lease time if that is None.
+
+        This also extends the other messages that share these leases, unless `alone` is set. See `QueueMessage.extend`.
+        """
         lease = None if lease_ms is None else to_duration(lease_ms)
         request = checked(queue_pb2.ExtendRequest)(topic=topic, group=group, tokens=tokens, lease=lease, alone=alone)
-        answer = await self._router.to_any(
+        response = await self._router.to_any(
             lambda node: node.queue.Extend, request, timeout_ms=timeout_ms, judge=may_retry_read
         )
-        return SettledTokens(_refused(answer))
+        return SettledTokens(_refused(response))
 
     async def redrive(
         self,
@@ -369,14 +443,18 @@ class Queues(ClientPart):
             timeout=to_duration(timeout_ms),
             topic_id=topic_id,
         )
-        answer = await self._write(lambda node: node.queue.Redrive, request, timeout_ms + DEFAULT_TIMEOUT_MS)
+        response = await self._write(lambda node: node.queue.Redrive, request, timeout_ms + DEFAULT_TIMEOUT_MS)
         return tuple(
             Redriven(
-                found.partition, found.matched, found.redriven, found.looping, found.remaining,
+                found.partition,
+                found.matched,
+                found.redriven,
+                found.looping,
+                found.remaining,
                 grpc_status.from_message(found.error) if found.HasField("error") else None,
             )
-            for found in sorted(answer.partitions, key=lambda found: found.partition)
-        )  # fmt: skip
+            for found in sorted(response.partitions, key=lambda found: found.partition)
+        )
 
     async def drop_parked(
         self,
@@ -405,14 +483,16 @@ class Queues(ClientPart):
             dry_run=dry_run,
             topic_id=topic_id,
         )
-        answer = await self._write(lambda node: node.queue.DropParked, request, timeout_ms)
+        response = await self._write(lambda node: node.queue.DropParked, request, timeout_ms)
         return tuple(
             Dropped(
-                found.partition, found.matched, found.dropped,
+                found.partition,
+                found.matched,
+                found.dropped,
                 grpc_status.from_message(found.error) if found.HasField("error") else None,
             )
-            for found in sorted(answer.partitions, key=lambda found: found.partition)
-        )  # fmt: skip
+            for found in sorted(response.partitions, key=lambda found: found.partition)
+        )
 
     async def find_processed(
         self,
@@ -423,27 +503,29 @@ class Queues(ClientPart):
         partitions: Sequence[int] = (),
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[ProcessedKey, ...]:
-        """Which of `keys` (1 to 1,000) the group remembers as processed, in these partitions (empty: in all), in the
-        order of the keys. A key that is not found may have been forgotten: `QueueSettings.processed_keys_max`.
+        """Return those of `keys` (1 to 1,000) that the group has recorded as processed, in the same order.
+
+        An empty `partitions` searches all. A key that is not found may have been evicted; see
+        `QueueSettings.processed_keys_max`.
 
         Raises InvalidArgument, UnknownQueueGroup, and the error of a partition that failed.
         """
         request = checked(queue_pb2.FindProcessedKeysRequest)(
             topic=topic, group=group, keys=keys, partitions=partitions
         )
-        answer = await self._read(lambda node: node.queue.FindProcessedKeys, request, timeout_ms)
+        response = await self._read(lambda node: node.queue.FindProcessedKeys, request, timeout_ms)
         return tuple(
             ProcessedKey(keys[found.position], found.partition, found.offset, found.processed_at.ToMilliseconds())
-            for found in answer.found
+            for found in response.found
         )
 
     async def purge(
         self, topic: str, group: str, *, partitions: Sequence[int] = (), timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> int:
-        """Let the group be done with all its messages that are neither leased nor parked, in these partitions (empty:
-        all). The records stay. Returns how many there were.
+        """Discard the group's messages that are neither leased nor parked, and return their number.
 
-        Raises UnknownQueueGroup, ClusterTooOld, and the error of a partition that failed; others may be purged then.
+        The records stay in the topic. An empty `partitions` selects all. Raises UnknownQueueGroup, ClusterTooOld, and
+        the error of a partition that failed, in which case others may have been purged.
         """
         request = checked(queue_pb2.PurgeRequest)(topic=topic, group=group, partitions=partitions)
         return int((await self._write(lambda node: node.queue.Purge, request, timeout_ms)).purged)
@@ -475,21 +557,22 @@ class Queues(ClientPart):
             setattr(request, position, True)
         else:
             raise InvalidArgument('is "earliest", "latest", an offset or a time', field="position")
-        answer = await self._write(lambda node: node.queue.SeekGroup, request, timeout_ms)
-        for sought in answer.partitions:
+        response = await self._write(lambda node: node.queue.SeekGroup, request, timeout_ms)
+        for sought in response.partitions:
             if sought.HasField("error"):
                 raise grpc_status.from_message(sought.error)
-        return {sought.partition: sought.offset for sought in sorted(answer.partitions, key=lambda it: it.partition)}
+        return {sought.partition: sought.offset for sought in sorted(response.partitions, key=lambda it: it.partition)}
 
     async def resume(
         self, topic: str, group: str, *, partitions: Sequence[int] = (), timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> None:
-        """Close the circuit breaker in these partitions; empty: in all. Raises UnknownQueueGroup, UnknownPartition, and
-        the error of a partition that failed.
+        """Close the circuit breaker in `partitions`, or in all partitions if that is empty.
+
+        Raises UnknownQueueGroup, UnknownPartition, and the error of a partition that failed.
         """
         request = checked(queue_pb2.ResumeGroupRequest)(topic=topic, group=group, partitions=partitions)
-        answer = await self._write(lambda node: node.queue.ResumeGroup, request, timeout_ms)
-        for failure in answer.failures:
+        response = await self._write(lambda node: node.queue.ResumeGroup, request, timeout_ms)
+        for failure in response.failures:
             raise grpc_status.from_message(failure.error)
 
     async def cancel_scheduled(
@@ -510,19 +593,19 @@ class Queues(ClientPart):
         request = checked(queue_pb2.CancelScheduledRequest)(
             topic=topic, group=group, partition=partition, offset=offset, topic_id=topic_id
         )
-        answer = await self._write(lambda node: node.queue.CancelScheduled, request, timeout_ms)
-        return tuple(answer.cancelled), tuple(answer.too_late)
+        response = await self._write(lambda node: node.queue.CancelScheduled, request, timeout_ms)
+        return tuple(response.cancelled), tuple(response.too_late)
 
 
-def _refused(answer: Any) -> dict[int, RaftmqError]:
-    return {failure.position: grpc_status.from_message(failure.error) for failure in answer.failures}
+def _refused(response: Any) -> dict[int, RaftmqError]:
+    return {failure.position: grpc_status.from_message(failure.error) for failure in response.failures}
 
 
 # -- to and from the wire ----------------------------------------------------------------------------------------------
 
 
 def settings_to_proto(settings: QueueSettings) -> queue_pb2.QueueGroupSettings:
-    """Raises InvalidArgument, naming the setting."""
+    """Convert settings to their protobuf message. Raises InvalidArgument, naming the setting."""
     message = queue_pb2.QueueGroupSettings()
     for setting in QUEUE_GROUP_SETTINGS:
         if setting.low and getattr(settings, setting.name) == 0:  # nodes of earlier versions take 0 for the default
@@ -565,6 +648,22 @@ def _peeked(partition: int, topic_id: int, wire: queue_pb2.PeekedMessage) -> Pee
         routed=wire.routed,
         waiting=wire.waiting,
         topic_id=topic_id,
+    )
+
+
+def _received(wire: queue_pb2.QueueMessage) -> ReceivedMessage:
+    record = wire.record
+    return ReceivedMessage(
+        wire.partition,
+        wire.offset,
+        wire.token,
+        record.key if record.HasField("key") else None,
+        record.value if record.HasField("value") else None,
+        tuple([(header.name, header.value) for header in record.headers]),
+        wire.attempt,
+        wire.failures,
+        wire.append_time_ms,
+        wire.first_delivery_time_ms or None,
     )
 
 

@@ -1,4 +1,4 @@
-"""A message of a queue that is leased to a worker."""
+"""Provides `QueueMessage`, a message that is leased to a worker."""
 
 from __future__ import annotations
 
@@ -9,39 +9,61 @@ import sys
 from collections.abc import Callable, Coroutine, Sequence
 from functools import wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 
 from raftmq.client._net.event_loop import check_loop, is_cancelled
-from raftmq.client._queue.leases import Delivery
+from raftmq.client._queue.leases import Delivery, Leases
 from raftmq.client._queue.leases import Lease as Lease
-from raftmq.client._queue.settling import AckReceipt, SettleKind, SettleResult
+from raftmq.client._queue.settling import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
 from raftmq.client.tracing import processing, sending, with_work
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
 
-if TYPE_CHECKING:
-    from raftmq.client._queue.key_runs import KeyRun
-    from raftmq.client.queue import QueueWorker
-
 LEASE_MS_MIN, LEASE_MS_MAX = 100, 12 * 3_600_000
 """The broker's limits: a worker that assumed a longer lease would work on while another worker has the message."""
 
 RETURNS_MAX = 10
-"""After so many deliveries without a failure, work that is cancelled has failed: see `QueueMessage._hand_back`."""
+"""After this many deliveries without a failure, a cancelled handler counts as one. See `QueueMessage._hand_back`."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
-Verdict = Callable[Concatenate["QueueMessage", P], Coroutine[Any, Any, R]]
+SettleMethod = Callable[Concatenate["QueueMessage", P], Coroutine[Any, Any, R]]
 
 
-def _verdict(method: Verdict[P, R]) -> Verdict[P, R]:
-    """Lets a message know which verdict it is to get. Without ``await``, nothing of `method` runs: the message would be
-    acknowledged, though the program has parked it, say."""
+class MessageOwner(Protocol):
+    """The operations that a message needs from the worker that leased it."""
+
+    topic: str
+    group: str
+    _leases: Leases
+
+    def _settler(self, partition: int) -> Settler: ...
+    def _forget(self, delivery: Delivery) -> None: ...
+    def _abandoned(self, delivery: Delivery) -> None: ...
+
+
+class KeyOrder(Protocol):
+    """Keeps messages with the same key in order when they are leased together. `KeyRun` implements it."""
+
+    is_broken: bool
+
+    def go_on(self) -> None: ...
+    def end(self) -> None: ...
+    async def until_acknowledged(self) -> None: ...
+    def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None: ...
+
+
+def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
+    """Decorate a settlement method so that the message remembers the call.
+
+    If the caller forgets ``await``, `method` never runs. Without this record, a message that the application meant to
+    park would be acknowledged.
+    """
 
     @wraps(method)
     def call(message: QueueMessage, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
-        message._asked = lambda later: method(later, *args, **kwargs)  # no reference to the message: see `__del__`
+        message._requested = lambda later: method(later, *args, **kwargs)  # no reference to the message: see `__del__`
         return method(message, *args, **kwargs)
 
     if sys.version_info >= (3, 12):
@@ -52,56 +74,76 @@ def _verdict(method: Verdict[P, R]) -> Verdict[P, R]:
 
 
 class QueueMessage:
-    """A message that is leased to this worker. Settle it once, by one of the methods, or by ``async with``:
+    """A message that is leased to this worker. Settle it once, with one of its methods or with ``async with``:
 
         async with message:       # acknowledged at the end of the block; retried where the block raises
             await handle(message.value)
 
-    Every method raises LeaseExpired if the lease has run out: another worker may have the message by then. In a group
-    with ``late_acks``, `ack` does so only if another has it. After an error whose outcome is NOT_APPLIED, such as
-    InvalidArgument, the message is still this worker's, and can be settled again.
+    Every method raises LeaseExpired if the lease has expired, because another worker may have the message by then. In a
+    group with ``late_acks``, `ack` raises it only if another worker does have it. After an error with outcome
+    NOT_APPLIED, such as InvalidArgument, this worker still holds the message and can settle it again.
     """
 
-    __slots__ = ("_asked", "_is_promised", "_key_run", "_processing", "_refusal", "_worker", "append_time_ms",
-                 "attempt", "delivery", "failures", "first_delivery_time_ms", "headers", "is_settled", "key",
-                 "offset", "partition", "timestamp_ms", "token", "topic", "value")  # fmt: skip
+    __slots__ = (
+        "_is_in_transaction",
+        "_key_run",
+        "_processing",
+        "_requested",
+        "_settle_error",
+        "_worker",
+        "append_time_ms",
+        "attempt",
+        "delivery",
+        "failures",
+        "first_delivery_time_ms",
+        "headers",
+        "is_settled",
+        "key",
+        "offset",
+        "partition",
+        "timestamp_ms",
+        "token",
+        "topic",
+        "value",
+    )
 
-    def __init__(self, worker: QueueWorker, wire: queue_pb2.QueueMessage, lease: Lease) -> None:
+    def __init__(self, worker: MessageOwner, wire: queue_pb2.QueueMessage, lease: Lease) -> None:
         record = wire.record
         self.topic = worker.topic
         self.partition = wire.partition
         self.offset = wire.offset
         self.token = wire.token
-        """Identifies the lease: other processes may pass it to `Queues.settle` until the lease runs out."""
+        """Identifies the lease. Any process can pass it to `Queues.settle` until the lease expires."""
         self.key: bytes | None = record.key if record.HasField("key") else None
         self.value: bytes | None = record.value if record.HasField("value") else None
         self.headers = (
             tuple([(header.name, header.value) for header in headers[:]]) if (headers := record.headers) else ()
         )
         self.timestamp_ms = record.timestamp_ms or None
-        """The producer's time in milliseconds since the Unix epoch; None: the producer set none."""
+        """The producer's timestamp in milliseconds since the Unix epoch, or None if it set none."""
         self.append_time_ms = wire.append_time_ms
         self.first_delivery_time_ms = wire.first_delivery_time_ms or None
-        """When the message was first delivered, since the Unix epoch; None: the cluster was too old to keep that."""
+        """The first delivery time in milliseconds since the Unix epoch, or None if the cluster was too old to record
+        it."""
         self.attempt = wire.attempt
-        """Which delivery of the message this is, from 1."""
+        """The number of this delivery, starting at 1."""
         self.failures = wire.failures
-        """How many deliveries have failed."""
+        """The number of deliveries that have failed."""
         self._worker = worker
-        self._key_run: KeyRun | None = None
+        self._key_run: KeyOrder | None = None
         """The messages of its key that were leased with it, while it is the one whose turn it is."""
-        self._asked: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
-        """The verdict that the program has asked for, until it is awaited."""
-        self._refusal: RaftmqError | None = None
-        """Why the last verdict was not applied."""
-        self._is_promised = False
-        """A transaction that is open will acknowledge it."""
+        self._requested: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
+        """The settlement that the application has called but not yet awaited."""
+        self._settle_error: RaftmqError | None = None
+        """The error that rejected the last settlement."""
+        self._is_in_transaction = False
+        """Whether an open transaction will acknowledge the message."""
         self._processing: contextlib.AbstractContextManager[object] | None = None
         """The ``async with`` block that the program is in."""
         self.delivery = Delivery(self.topic, self.partition, self.offset, self.token, lease)
-        """What the worker knows of the message."""
+        """The worker's internal state for the message."""
         self.is_settled = False
-        """The program has settled the message, or another process will."""
+        """Whether the application has settled the message, or handed it to another process."""
 
     def __repr__(self) -> str:
         return f"<QueueMessage {self.delivery} attempt {self.attempt}>"
@@ -118,63 +160,76 @@ class QueueMessage:
 
     @property
     def time_ms(self) -> int:
-        """The producer's time, or when the record was appended where the producer set none; since the Unix epoch."""
+        """The producer's timestamp, or the append time if it set none, in milliseconds since the Unix epoch."""
         return self.timestamp_ms or self.append_time_ms
 
     @property
     def lease_left_ms(self) -> int:
-        """For how many milliseconds the lease surely lasts, by this process's clock; 0: it may be over."""
+        """The milliseconds for which the lease is certain to last, by this process's clock. At 0, it may have
+        expired."""
         return self.delivery.lease.left_ms
 
-    @_verdict
+    @_settlement
     async def ack(self, *, processed_key: bytes = b"") -> bool:
-        """Acknowledge the message: it will not be delivered again. `processed_key` identifies the work, and is
-        remembered in the same step. Returns False if it was known before: the work was done for another message."""
+        """Acknowledge the message, so that it is not delivered again.
+
+        `processed_key` is a deduplication key that is recorded atomically with the acknowledgement. Returns False if it
+        had already been recorded for another message.
+        """
         result = await self._settle(SettleKind.ACK, processed_key=processed_key)
         return not result.already_processed
 
-    @_verdict
+    @_settlement
     async def ack_and_publish(
         self, records: Sequence[NewRecord], *, processed_key: bytes = b"", acks: Acks = Acks.ALL
     ) -> BatchReceipt | None:
-        """Acknowledge and publish `records` in one log entry: both happen, or neither. The records are appended to the
-        partition of this message, and delivered to this group as well: mark them with a header, and acknowledge those.
+        """Atomically acknowledge the message and publish `records`, as one log entry.
 
-        Returns None if `processed_key` was remembered before: the work had been done already, for another message. Then
-        this message is acknowledged, and nothing is published.
+        The records are appended to this message's partition, so this group receives them too. Mark them with a header,
+        and acknowledge those when they arrive.
 
-        Raises LeaseExpired: nothing was published. After an error with outcome UNKNOWN there is nothing to do: if the
-        call was not applied, the message is delivered again.
+        Returns None if `processed_key` had already been recorded for another message. This message is then
+        acknowledged, and nothing is published.
+
+        Raises LeaseExpired, in which case nothing was published. An error with outcome UNKNOWN needs no handling: if
+        the call was not applied, the message is redelivered.
         """
-        self._asked = None
+        self._requested = None
         keys = [processed_key] if processed_key else []
         return (await ack_and_publish([self], records, keys, acks)).receipt
 
-    @_verdict
+    @_settlement
     async def release(self) -> None:
-        """Let the message be delivered again at once. This counts as a delivery, not as a failure."""
+        """Release the message for immediate redelivery. This counts as a delivery, but not as a failure."""
         await self._settle(SettleKind.RELEASE)
 
-    @_verdict
+    @_settlement
     async def retry(self, *, delay_ms: int | None = None, error: str = "") -> bool:
-        """Report that the work failed: the message is delivered again after `delay_ms`; None: after the group's
-        back-off. `error`: what went wrong, for operators; its first 1,024 bytes are kept. Returns False if the message
-        has failed too often, and was parked or dropped, as the group's settings say."""
+        """Mark the message as failed, and redeliver it after `delay_ms`, or after the group's back-off if that is None.
+
+        `error` describes the failure for operators, and its first 1,024 bytes are kept. Returns False if the message
+        has failed too often and was parked or dropped, according to the group's settings.
+        """
         result = await self._settle(SettleKind.RETRY, delay_ms=delay_ms, error=error)
         return not result.is_at_end
 
-    @_verdict
+    @_settlement
     async def park(self, reason: str, *, error: str = "") -> None:
-        """Do not deliver the message any more, until an operator redrives it. `reason`: why, in a few words, to find it
-        by; its first 128 bytes are kept. `error`: as in `retry`."""
+        """Park the message as a dead letter. It is not delivered again until an operator redrives it.
+
+        `reason` is a short text to filter by, and its first 128 bytes are kept. `error` is the same as in `retry`.
+        """
         await self._settle(SettleKind.PARK, reason=reason, error=error)
 
     async def extend(self, lease_ms: int | None = None, *, alone: bool = False) -> None:
-        """Let the lease last for `lease_ms` from now, 100 ms to 12 h; None: as the group's settings say. This extends
-        the lease for all its messages: those that came in the same answer.
+        """Extend the lease to `lease_ms` from now (100 ms to 12 h), or by the group's lease time if that is None.
 
-        `alone`: for this message only, and until exactly then, which may be sooner than before, down to 0. From then on
-        that holds for every call, and the worker does not extend its lease by itself."""
+        This extends all messages that share the lease, which are those from the same response.
+
+        With `alone`, only this message is affected, and its lease ends at exactly that time, which may be sooner than
+        before, down to 0. All later calls then behave as `alone`, and the worker stops extending the lease
+        automatically.
+        """
         low = 0 if alone else LEASE_MS_MIN
         if lease_ms is not None and not low <= lease_ms <= LEASE_MS_MAX:
             raise InvalidArgument(f"{lease_ms} is not in {low} to {LEASE_MS_MAX}", field="lease_ms")
@@ -216,7 +271,7 @@ class QueueMessage:
         error: str = "",
         processed_key: bytes = b"",
     ) -> SettleResult:
-        self._asked = None
+        self._requested = None
         check_loop("the message", self.delivery.lease.loop)
         settler = self._worker._settler(self.partition)
         try:
@@ -233,39 +288,39 @@ class QueueMessage:
         return result
 
     def _closed(self) -> None:
-        """The message is acknowledged or parked: its key goes on."""
+        """Finish a message that was acknowledged or parked, and let the next one with its key proceed."""
         run, self._key_run = self._key_run, None
         self.settled()
         if run is not None:
             run.go_on()
 
     def _leave_key(self) -> None:
-        """The message may come again: those of its key that wait behind it go back."""
+        """Release the messages that wait behind this one, because it may be redelivered."""
         run, self._key_run = self._key_run, None
         if run is not None:
             run.end()
 
     def _failed(self, failure: BaseException) -> None:
-        """A verdict has failed. If it surely was not applied, the message is still this worker's."""
+        """Handle a failed settlement. If it certainly was not applied, this worker still holds the message."""
         if isinstance(failure, RaftmqError) and not _is_over(failure):
-            self._refusal = failure
+            self._settle_error = failure
         else:
             self.settled()
 
-    def _promise(self) -> None:
-        """A transaction is going to acknowledge the message."""
-        self._asked, self._refusal, self._is_promised = None, None, True
+    def _join_transaction(self) -> None:
+        """Record that a transaction will acknowledge the message."""
+        self._requested, self._settle_error, self._is_in_transaction = None, None, True
 
-    def _disappoint(self, error: BaseException) -> None:
-        """The transaction was aborted because of `error`, and has not acknowledged it: it is still this worker's."""
-        self._is_promised = False
+    def _leave_transaction(self, error: BaseException) -> None:
+        """Handle a transaction that was aborted by `error`. This worker still holds the message."""
+        self._is_in_transaction = False
         if not self.is_settled:
             text = f"the transaction was aborted: {type(error).__name__}: {error}"
-            self._refusal = error if isinstance(error, RaftmqError) else PreconditionFailed(text)
+            self._settle_error = error if isinstance(error, RaftmqError) else PreconditionFailed(text)
 
     def settled(self) -> None:
-        """Stop extending the lease: the message is settled, or another process will do that by its token in time."""
-        self._refusal = None
+        """Stop extending the lease, because the message is settled or another process will settle it by its token."""
+        self._settle_error = None
         self._leave_key()
         if not self.is_settled:
             self.is_settled = True
@@ -282,8 +337,8 @@ class QueueMessage:
         block, self._processing = self._processing, None
         if block is not None:
             block.__exit__(kind, error, trace)
-        if error is None and self._has_open_verdict:
-            error = await self._find_refusal()
+        if error is None and self._has_pending_settlement:
+            error = await self._find_settle_error()
         if error is not None:
             await self._hand_back(error)
         elif self._is_done:
@@ -291,34 +346,35 @@ class QueueMessage:
 
     @property
     def _is_done(self) -> bool:
-        """The program is done with the message, if it needs it no longer, and nothing has settled it, or will."""
-        return not (self.is_settled or self._is_promised)
+        """Whether the message still needs an acknowledgement: it is not settled, and no transaction will settle it."""
+        return not (self.is_settled or self._is_in_transaction)
 
     @property
-    def _has_open_verdict(self) -> bool:
-        """The program has asked for a verdict that was not given yet, or was refused."""
-        return self._asked is not None or self._refusal is not None
+    def _has_pending_settlement(self) -> bool:
+        """Whether the application has requested a settlement that has not run yet or was rejected."""
+        return self._requested is not None or self._settle_error is not None
 
-    async def _find_refusal(self) -> RaftmqError | None:
-        """Why the message did not get the verdict that the program wanted; None: it got it, or the program wanted none.
-        A verdict that was asked for, and not awaited, is given now."""
-        if self._asked is not None:
+    async def _find_settle_error(self) -> RaftmqError | None:
+        """Return the error that rejected the requested settlement, or None if it succeeded or there was none.
+
+        A settlement that was called but never awaited runs now.
+        """
+        if self._requested is not None:
             await asyncio.sleep(0)  # the program may have made a task of it, which begins now
-        if self._asked is not None and not self.is_settled:
-            with contextlib.suppress(RaftmqError):  # `_refusal` has it
-                await self._asked(self)
-        return None if self.is_settled else self._refusal
+        if self._requested is not None and not self.is_settled:
+            with contextlib.suppress(RaftmqError):  # `_settle_error` has it
+                await self._requested(self)
+        return None if self.is_settled else self._settle_error
 
     async def _hand_back(self, error: BaseException) -> bool:
-        """Let the message be delivered again, because the work on it has raised `error`, unless it is settled. Returns
-        False if it has failed too often; see `retry`.
+        """Return the message to the queue because processing raised `error`, unless it is already settled.
 
-        The work has failed, too, if something that it waited for was cancelled. It has not if it was cancelled itself,
-        or if the program ends; unless that has happened to this message often: it may be what ends the program, or take
-        longer than the program ever waits.
+        Returns False if it has failed too often; see `retry`. Processing also counts as failed if something that it
+        awaited was cancelled. It does not if the handler itself was cancelled or the application is exiting, unless
+        that has often happened to this message: it may be what ends the application, or always take too long.
         """
-        await self._find_refusal()
-        if error is self._refusal and isinstance(error, Unavailable):
+        await self._find_settle_error()
+        if error is self._settle_error and isinstance(error, Unavailable):
             self.settled()  # nobody has taken the verdict for long: the message comes again when its lease has run out
         if self.is_settled:
             return True
@@ -359,7 +415,7 @@ async def after_earlier_ones(messages: Sequence[QueueMessage]) -> None:
 
 
 def _is_over(error: BaseException) -> bool:
-    """Whether messages are this worker's no longer, or perhaps not, after a verdict that has failed with `error`."""
+    """Return whether this worker may have lost its messages after a settlement failed with `error`."""
     return isinstance(error, LeaseExpired) or getattr(error, "outcome", None) is not Outcome.NOT_APPLIED
 
 

@@ -1,4 +1,4 @@
-"""When to try again, and how long to wait before. Tenacity does the waiting; this module decides."""
+"""Decides which errors are retried, and how long to wait before each retry. Tenacity does the waiting."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING, TypeVar
 
 from raftmq.client._net.functions import call
-from raftmq.errors import DeadlineExceeded, Outcome, QuotaExceeded, RaftmqError
+from raftmq.errors import DeadlineExceeded, Outcome, QueuePaused, QuotaExceeded, RaftmqError
 
 if TYPE_CHECKING:
     from tenacity import AsyncRetrying, RetryCallState
@@ -21,10 +21,10 @@ OnWait = Callable[[RaftmqError, int], object]
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """Exponential back-off with full jitter: the n-th wait is drawn from 0 to min(initial * 2**n, max).
+    """Configures exponential back-off with full jitter. The n-th wait is random, from 0 to min(initial * 2**n, max).
 
-    on_wait: called before each wait, with the error and the milliseconds since the first attempt. It must not block,
-    and may be an ``async def``.
+    `on_wait` is called before each wait, with the error and the milliseconds since the first attempt. It may be an
+    ``async def``, and must not block.
     """
 
     initial_ms: int = 20
@@ -33,8 +33,11 @@ class RetryPolicy:
     on_wait: OnWait | None = field(default=None, repr=False, compare=False)
 
     def retrying(self, judge: RetryCheck, *, timeout_ms: int, began: float | None = None) -> AsyncRetrying:
-        """Retries until an attempt succeeds, `judge` refuses an error, or the next attempt would begin later than
-        `timeout_ms`; then the last error is raised at once. `began`: when the first attempt was made, if before."""
+        """Return a retry loop that runs until an attempt succeeds, `judge` rejects an error, or time runs out.
+
+        If the next attempt would start after `timeout_ms`, the last error is raised immediately. `began` is the time of
+        the first attempt, if that was made earlier.
+        """
         from tenacity import AsyncRetrying, retry_if_exception  # most commands end without a second attempt
 
         loop = asyncio.get_running_loop()
@@ -46,7 +49,7 @@ class RetryPolicy:
             ceiling_ms = min(self.initial_ms * 2.0 ** min(state.attempt_number - 1, 30), self.max_ms)
             return max(_failure(state).retry_after_ms, self.rng.uniform(0, ceiling_ms)) / 1000
 
-        async def tell(state: RetryCallState) -> None:
+        async def notify(state: RetryCallState) -> None:
             if self.on_wait is not None:
                 await call(self.on_wait, _failure(state), int((loop.time() - first) * 1000))
 
@@ -54,15 +57,15 @@ class RetryPolicy:
             retry=retry_if_exception(lambda error: isinstance(error, RaftmqError) and judge(error)),
             wait=wait_s,
             stop=lambda state: loop.time() + state.upcoming_sleep >= deadline,
-            before_sleep=tell,
+            before_sleep=notify,
             reraise=True,
         )
 
     async def call(self, attempt: Callable[[], Awaitable[Result]], judge: RetryCheck, *, timeout_ms: int) -> Result:
-        """Result of the first attempt that succeeds; see `retrying`.
+        """Return the result of the first successful attempt. See `retrying`.
 
-        Almost every first attempt succeeds, and preparing retries costs as much as a small answer. So the first attempt
-        is made without this preparation; if it fails, its error counts as that of the first attempt in `retrying`.
+        Almost every first attempt succeeds, and setting up the retry loop costs as much as handling a small response.
+        So the first attempt runs outside the loop. If it fails, its error is replayed as the loop's first attempt.
         """
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -90,7 +93,7 @@ def _failure(state: RetryCallState) -> RaftmqError:
 
 @dataclass(slots=True)
 class OutcomeTracker:
-    """Tracks whether any failed attempt of a call may have been applied all the same."""
+    """Tracks whether any failed attempt of a request may nevertheless have been applied."""
 
     is_there: bool = False
 
@@ -99,27 +102,33 @@ class OutcomeTracker:
         self.is_there = self.is_there or error.outcome is not Outcome.NOT_APPLIED
 
     def of(self, error: RaftmqError) -> RaftmqError:
-        """`error` as that of the whole call: a refusal of the last attempt says nothing about those before."""
+        """Return `error` with the outcome of all attempts. That the last was rejected says nothing about earlier
+        ones."""
         doubtful = self.is_there and error.outcome is Outcome.NOT_APPLIED
         return with_outcome(error, Outcome.UNKNOWN) if doubtful else error
 
 
 async def past_quotas(attempt: Callable[[], Awaitable[Result]]) -> Result:
-    """The result of `attempt`, for readers: a quota is no failure, and makes them wait for as long as necessary."""
+    """Return the result of `attempt`, waiting out quota errors for as long as necessary. Readers use this."""
     while True:
         try:
             return await attempt()
-        except QuotaExceeded as refusal:
-            await asyncio.sleep(refusal.retry_after_ms / 1000)
+        except QuotaExceeded as error:
+            await asyncio.sleep(error.retry_after_ms / 1000)
 
 
 def may_retry_read(error: RaftmqError) -> bool:
-    """Reads change nothing, so that an unknown outcome does not matter."""
+    """Return whether a read is retried. It changes nothing, so an unknown outcome does not matter."""
     return error.retriable
 
 
+def may_retry_receive(error: RaftmqError) -> bool:
+    """Return whether a Receive request is retried after `error`. A paused queue group is left to the caller."""
+    return may_retry_read(error) and not isinstance(error, QueuePaused)
+
+
 def may_retry_write(error: RaftmqError) -> bool:
-    """A write that is not idempotent may be repeated only if it surely did not happen."""
+    """Return whether a non-idempotent write is retried, which requires that it certainly was not applied."""
     return error.retriable and error.outcome is Outcome.NOT_APPLIED
 
 

@@ -1,10 +1,10 @@
-"""A topic as a mapping: of each key the newest value, current for as long as it is open.
+"""Provides `Table`, which keeps the latest value of each key of a topic in memory.
 
-    partitions ──batches──> one task ──> dictionary <── the program looks things up, and waits for nothing
-                                  └────> changes, for those who want to hear of them
+    partitions ──batches──> one task ──> dictionary <── lookups by the application, which never block
+                               └────> change notifications
 
-The task reads the whole topic first, and everything that comes later. A record replaces the one before it, a record
-without a value removes its key. So memory grows with the keys, and not with what happens to them.
+The task reads the whole topic, and then follows it. A record replaces the previous value of its key, and a tombstone
+removes the key. So memory grows with the number of keys, not with the number of updates.
 """
 
 from __future__ import annotations
@@ -35,26 +35,28 @@ TOMBSTONES_MAX = 1_000
 
 
 class TableOptions(TypedDict, total=False):
-    """See `Client.table`."""
+    """The options of a table. See `Client.table`."""
 
     unavailable_timeout_ms: int
     rack: str
 
 
 class Table(Mapping[K, V]):
-    """The newest value of each key of a topic. Made by `Client.table`; an ``async with`` block opens it, and begins
-    once everything is there that was acknowledged before.
+    """A read-only mapping from each key of a topic to its latest value.
 
-    It is a mapping that the program only reads: ``table[key]``, ``in``, ``len``, ``get``, ``items``. Iterations go
-    through the keys as they were when they began. Values are made out of bytes whenever they are looked at.
+    Create it with `Client.table`. Entering its ``async with`` block waits until every record acknowledged before then
+    has been loaded.
 
-    It survives changes of leader and deaths of nodes: it keeps what it knows while nobody answers, and goes on by
-    itself; `caught_up` tells whether that is all there is. What it cannot survive is raised by every later use: the
-    errors that end a `Consumer`, such as UnknownTopic where the topic was deleted, and InvalidArgument for a key that
-    the program's function cannot read.
+    It supports ``table[key]``, ``in``, ``len``, ``get`` and ``items``. Iteration sees the keys as they were when it
+    began. Values are decoded on every access.
 
-    Records without a key are left out. Where a key has records in several partitions, because the topic has got more of
-    them or its producers choose in different ways, the one that was appended last counts.
+    The table survives leader changes and node failures. While the cluster is unavailable, it serves its last known
+    values, and it resumes automatically; use `caught_up` to make sure that it is current. After a fatal error, every
+    use raises that error. Fatal errors are those of a `Consumer`, such as UnknownTopic if the topic was deleted, and
+    InvalidArgument if the key function cannot decode a key.
+
+    Records without a key are ignored. A key can have records in several partitions, if partitions were added or
+    producers use different partitioners. The record that was appended last then wins.
     """
 
     def __init__(
@@ -96,31 +98,31 @@ class Table(Mapping[K, V]):
         return iter(self._present().copy())
 
     def items(self) -> ItemsView[K, V]:
-        """All keys and values as they are now."""
+        """Return a snapshot of all keys and values."""
         return self._copy().items()
 
     def values(self) -> ValuesView[V]:
-        """All values as they are now."""
+        """Return a snapshot of all values."""
         return self._copy().values()
 
     def record(self, key: K) -> ConsumedRecord:
-        """The whole record of a key, with its offset, its headers and its times. Raises KeyError."""
+        """Return the latest record for `key`, with its offset, headers and timestamps. Raises KeyError."""
         return ConsumedRecord._make(self._present()[key])
 
     # -- waiting
 
     def changes(self) -> Changes[K, V]:
-        """Iterates over what changes from this call on; see `Changes`."""
+        """Return an iterator over all changes from now on. See `Changes`."""
         self._present()
         changes = Changes(self)
         self._watchers.add(changes)
         return changes
 
     async def caught_up(self) -> None:
-        """Return once everything is here that was acknowledged before this call: also what this program has just sent.
+        """Wait until the table has every record acknowledged before this call, including this application's own.
 
-        Waits for transactions that are open in the topic. Raises the last error where a partition does not answer for
-        `unavailable_timeout_ms`; the table goes on all the same.
+        This waits for open transactions in the topic. If a partition is unavailable for `unavailable_timeout_ms`, its
+        last error is raised, but the table keeps running.
         """
         self._present()
         ends = await self._reader.ends()
@@ -157,7 +159,7 @@ class Table(Mapping[K, V]):
     # -- inside
 
     def _present(self) -> dict[K, tuple[Any, ...]]:
-        """Raises what ended the table. Any thread may call this, and copy what it gets."""
+        """Return the records, or raise the table's fatal error. Any thread may call this and copy the result."""
         if self._error is not None:
             raise self._error.copy() from self._error.__cause__
         if self._task is None:
@@ -244,9 +246,12 @@ class Table(Mapping[K, V]):
 
 
 class Changes(Generic[K, V]):
-    """Iterates over the keys that change in a `Table`, each with its new value; None: the key was removed. A key that
-    changes again before the program asks for it is told once, so that a slow program misses no newest value, and holds
-    no more than the keys. Ends when the table is closed, and raises what ends the table."""
+    """Iterates over the changed keys of a `Table`, each with its new value, or None if the key was removed.
+
+    Repeated changes to a key are coalesced until the application asks for it. So a slow reader never misses a latest
+    value, and the backlog never exceeds the number of keys. Iteration ends when the table is closed, and raises the
+    table's fatal error.
+    """
 
     def __init__(self, table: Table[K, V]) -> None:
         self._table = table
@@ -254,7 +259,7 @@ class Changes(Generic[K, V]):
         self._changed = asyncio.Event()
 
     def note(self, keys: Iterable[K]) -> None:
-        """These have changed; none: the table has ended."""
+        """Record that `keys` have changed. A call without keys only wakes the iterator, as when the table ends."""
         self._keys.update(dict.fromkeys(keys))
         self._changed.set()
 
@@ -273,11 +278,11 @@ class Changes(Generic[K, V]):
         raise StopAsyncIteration
 
     async def aclose(self) -> None:
-        """For ``contextlib.aclosing``, as generators have it. There is nothing to close."""
+        """Do nothing. This method exists for ``contextlib.aclosing``, as on generators."""
 
 
 class _Reader(Consumer):
-    """Reads all of a topic, and tells when the program has got what was there at some moment."""
+    """Reads a whole topic, and signals when the table has caught up to given offsets."""
 
     def __init__(self, topic: str, router: Router, settings: FetchSettings) -> None:
         super().__init__(topic, router, settings, partitions=None, start="earliest", until=None)
@@ -302,7 +307,8 @@ class _Reader(Consumer):
             await reached
 
     def tell(self, error: RaftmqError | None = None) -> None:
-        """Everything that was returned is worked on. Ends the waits that this fulfils; with an `error`, all."""
+        """Complete the waits that the returned records satisfy, now that they are applied. An `error` fails all
+        waits."""
         waits, self._waits = self._waits, []
         for ends, reached in waits:
             if reached.done():

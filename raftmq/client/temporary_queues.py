@@ -1,4 +1,4 @@
-"""What a cluster tells of the queues that RabbitMQ's clients keep in the memory of its nodes."""
+"""Describes the temporary AMQP queues, which nodes keep in memory."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from raftmq.v1 import queue_pb2
 
 @dataclass(frozen=True, slots=True)
 class TemporaryQueue:
+    """A temporary AMQP queue in one node's memory."""
+
     name: str
-    """Of one that a node has made up only the beginning."""
+    """The queue's name. For a server-generated name, this is only a prefix."""
     node_id: int
     exclusive: bool
     auto_delete: bool
@@ -21,11 +23,13 @@ class TemporaryQueue:
 
 @dataclass(frozen=True, slots=True)
 class TemporaryQueues:
+    """The result of `Queues.list_temporary`."""
+
     queues: tuple[TemporaryQueue, ...]
-    """At most 1,000 of `total`, those with the most messages first."""
+    """Up to 1,000 of the `total` queues, starting with those that have the most messages."""
     total: int
     silent_nodes: tuple[int, ...]
-    """Their queues are missing."""
+    """The nodes that did not respond, whose queues are missing."""
 
     @classmethod
     def of(cls, answer: queue_pb2.ListTemporaryQueuesResponse) -> TemporaryQueues:

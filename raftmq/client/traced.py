@@ -1,6 +1,6 @@
-"""Producers, consumers and workers of programs that use OpenTelemetry: see ``tracing``.
+"""Provides the producers, consumers and workers for applications that use OpenTelemetry. See ``tracing``.
 
-They are classes of their own, so that the plain ones do nothing for traces, not even for a single record.
+They are subclasses, so that the plain classes have no tracing overhead at all.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raftmq.client._consume.commits import Owned
 from raftmq.client._consume.fetcher import FetchedBatch, PartitionFetcher
 from raftmq.client._produce.records import RECORD_BYTES, check_are_records
-from raftmq.client._produce.transaction_user import TransactionProducer
+from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client._queue.handling import AsyncHandle
 from raftmq.client.consumer import Consumer
 from raftmq.client.group_consumer import GroupConsumer
@@ -41,9 +41,11 @@ def _tracing() -> Tracing:
     return tracing
 
 
-class _Sending:
-    """A span "send", and the records that share it: those that one span of the program sends until the first of them is
-    acknowledged. So they have the same headers, which are made once and compress well."""
+class _SendSpan:
+    """A "send" span, shared by the records that one application span sends before the first of them is acknowledged.
+
+    These records have identical headers, which are built once and compress well.
+    """
 
     def __init__(self, tracing: Tracing, topic: str, context: Context) -> None:
         self.context = context
@@ -52,20 +54,20 @@ class _Sending:
         self._topic = topic
         self._span = tracing.start("send", topic, "PRODUCER", {})
         self.headers = tracing.headers(tracing.trace.set_span_in_context(self._span))
-        self._under_way = 0
+        self._in_flight = 0
         self._count = 0
         self._partitions: set[int] = set()
 
     def begin(self, count: int = 1) -> None:
-        self._under_way += 1
+        self._in_flight += 1
         self._count += count
 
     def end(self, error: BaseException | None) -> None:
         self.is_open = False
-        self._under_way -= 1
+        self._in_flight -= 1
         if error is not None:
             self._tracing.fail(self._span, error)
-        if self._under_way:
+        if self._in_flight:
             return
         if self._count > 1:
             self._span.set_attribute("messaging.batch.message_count", self._count)
@@ -75,7 +77,7 @@ class _Sending:
 
     @contextmanager
     def beginning(self) -> Iterator[None]:
-        """A block that hands in records. If it raises, they are not sent."""
+        """Wrap a block that enqueues records. If it raises, the records are not sent and the span records the error."""
         try:
             yield
         except BaseException as error:
@@ -83,7 +85,7 @@ class _Sending:
             raise
 
     def followed(self, receipt: asyncio.Future[Receipt]) -> asyncio.Future[Receipt]:
-        """`receipt`, with which the records end that `begin` was told of."""
+        """Return `receipt`, after arranging for its completion to end the records that `begin` counted."""
         receipt.add_done_callback(self._acknowledged)
         return receipt
 
@@ -98,9 +100,9 @@ class _Sending:
 
 
 class TracedProducer(Producer):
-    """Each record carries the context of the span that sends it."""
+    """A producer that adds the context of the sending span to each record."""
 
-    _sending: _Sending | None = None
+    _send_span: _SendSpan | None = None
 
     async def enqueue(
         self,
@@ -112,14 +114,14 @@ class TracedProducer(Producer):
         **schedule: Any,
     ) -> asyncio.Future[RecordReceipt]:
         put = partial(super().enqueue, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
-        if (sending := self._begin()) is None:
+        if (send_span := self._begin()) is None:
             return await put(headers=headers)
-        with sending.beginning():
+        with send_span.beginning():
             try:
-                receipt = await put(headers=joined(headers, sending.headers))
+                receipt = await put(headers=joined(headers, send_span.headers))
             except MessageTooLarge:
                 receipt = await put(headers=headers)  # without ours it may be within the limits
-        return sending.followed(receipt)
+        return send_span.followed(receipt)
 
     def send_nowait(
         self,
@@ -131,27 +133,27 @@ class TracedProducer(Producer):
         **schedule: Any,
     ) -> asyncio.Future[RecordReceipt]:
         put = partial(super().send_nowait, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
-        if (sending := self._begin()) is None:
+        if (send_span := self._begin()) is None:
             return put(headers=headers)
-        with sending.beginning():
+        with send_span.beginning():
             try:
-                receipt = put(headers=joined(headers, sending.headers))
+                receipt = put(headers=joined(headers, send_span.headers))
             except MessageTooLarge:
                 receipt = put(headers=headers)
-        return sending.followed(receipt)
+        return send_span.followed(receipt)
 
     async def enqueue_batch(
         self, records: Sequence[NewRecord], partition: int | None = None, *, expected_offset: int | None = None
     ) -> asyncio.Future[BatchReceipt]:
         put = partial(super().enqueue_batch, partition=partition, expected_offset=expected_offset)
-        if (sending := self._begin(len(records))) is None:
+        if (send_span := self._begin(len(records))) is None:
             return await put(records)
-        with sending.beginning():
+        with send_span.beginning():
             try:
-                receipt = await put(self._with_headers(records, sending.headers))
+                receipt = await put(self._with_headers(records, send_span.headers))
             except MessageTooLarge:
                 receipt = await put(records)
-        return sending.followed(receipt)
+        return send_span.followed(receipt)
 
     async def _enqueue_in(self, context: object, /, *record: Any, **schedule: Any) -> asyncio.Future[RecordReceipt]:
         attach: Any = _tracing().context.attach
@@ -164,22 +166,22 @@ class TracedProducer(Producer):
     def _present_context(self) -> object:
         return _tracing().context.get_current()
 
-    def _begin(self, count: int = 1) -> _Sending | None:
-        """None: there is nothing to trace."""
+    def _begin(self, count: int = 1) -> _SendSpan | None:
+        """Return the span for `count` more records, or None if there is nothing to trace."""
         tracing = _tracing()
         if tracing.is_idle():
             return None
-        sending, context = self._sending, tracing.context.get_current()
-        if sending is None or not sending.is_open or sending.context is not context:
-            sending = _Sending(tracing, self.topic, context)
+        send_span, context = self._send_span, tracing.context.get_current()
+        if send_span is None or not send_span.is_open or send_span.context is not context:
+            send_span = _SendSpan(tracing, self.topic, context)
             # Without a span around them records have nothing to do with each other: each begins a trace.
             is_shared = tracing.trace.get_current_span(context).get_span_context().is_valid
-            self._sending = sending if is_shared else None
-        sending.begin(count)
-        return sending
+            self._send_span = send_span if is_shared else None
+        send_span.begin(count)
+        return send_span
 
     def _with_headers(self, records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:
-        """The records as they are where a batch that fits the topic would no longer do so."""
+        """Return the records with `more` headers, or unchanged if that would push the batch over the topic's limit."""
         check_are_records(records)
         traced = with_headers(records, more)
         return traced if sum(map(_size, traced)) <= self._max_record_bytes else records
@@ -192,7 +194,7 @@ def _size(record: NewRecord) -> int:
 
 
 class TracedConsumer(Consumer):
-    """The program receives a batch, of which the iteration returns one record after the other."""
+    """A consumer that creates one "receive" span per fetched batch."""
 
     async def _next_batch(self) -> tuple[PartitionFetcher, FetchedBatch]:
         began_ns = time_ns()
@@ -205,7 +207,7 @@ class TracedConsumer(Consumer):
 
 
 class TracedGroupConsumer(GroupConsumer):
-    """As `TracedConsumer`."""
+    """A group consumer that creates one "receive" span per fetched batch."""
 
     def _give(self, owned: Owned, after: int) -> None:
         if owned.batch is not None and len(owned.pending) == len(owned.batch.records):
@@ -214,7 +216,7 @@ class TracedGroupConsumer(GroupConsumer):
 
 
 class TracedWorker(QueueWorker):
-    """A message that is retried is processed in the same trace again, and so is a dead letter."""
+    """A worker that traces receiving and processing. Retried messages and dead letters stay in their original trace."""
 
     async def __anext__(self) -> QueueMessage:
         began_ns = time_ns()
@@ -231,7 +233,7 @@ class TracedWorker(QueueWorker):
 
 
 class TracedTransactionProducer(TracedProducer, TransactionProducer):
-    """As `TracedProducer`."""
+    """A transaction producer that adds the context of the sending span to each record."""
 
 
 CLASSES: dict[type[object], type[object]] = {

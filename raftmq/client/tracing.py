@@ -1,12 +1,12 @@
-"""Spans and contexts of OpenTelemetry, for programs that use it.
+"""Creates OpenTelemetry spans and propagates trace contexts, for applications that use OpenTelemetry.
 
-Such a program has imported OpenTelemetry before it opens a producer or consumer. So nothing here imports it for others:
-`find` returns None, and they get the plain classes, which know nothing of traces. ``traced`` has the others.
+Such an application has imported OpenTelemetry before it opens a producer or consumer, so this module never imports it
+for others. For them, `find` returns None and the plain classes are used. ``traced`` has the tracing subclasses.
 
     span of the program ──> "send orders" ──headers of the record──> "process orders" ──> "send invoices" ──> ...
 
-Names, kinds and attributes follow the semantic conventions for messaging, of version 1.45. That version calls the
-system ``messaging.system.name``; spans have the former ``messaging.system``, too, by which most tools still know it.
+Names, kinds and attributes follow version 1.45 of the semantic conventions for messaging. That version names the system
+in ``messaging.system.name``. Spans also have the older ``messaging.system``, which most tools still use.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from raftmq.client.types import ConsumedBatch, Headers, NewRecord
 from raftmq.core.records.batch import RECORD_HEADERS_MAX
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Link, Span, TracerProvider
 
     class Received(Protocol):
-        """A consumed record, or a message of a queue."""
+        """A consumed record or a queue message."""
 
         @property
         def topic(self) -> str: ...
@@ -39,14 +39,12 @@ if TYPE_CHECKING:
         def headers(self) -> Sequence[tuple[str, bytes]]: ...
 
 
-Plain = TypeVar("Plain")
-
 LINKS_MAX = 128
-"""OpenTelemetry keeps so many links of a span, unless it is told otherwise."""
+"""OpenTelemetry's default limit on the links of a span."""
 
 
 def find() -> Tracing | None:
-    """None: the program does not use OpenTelemetry."""
+    """Return the shared `Tracing` object, or None if the application does not use OpenTelemetry."""
     return _tracing() if "opentelemetry.trace" in sys.modules else None
 
 
@@ -55,17 +53,8 @@ def _tracing() -> Tracing:
     return Tracing()
 
 
-def traced(plain: type[Plain]) -> type[Plain]:
-    """The class to use for `plain`: where the program uses OpenTelemetry, the one that traces."""
-    if find() is None:
-        return plain
-    from raftmq.client.traced import CLASSES  # others need not wait until it is loaded
-
-    return cast("type[Plain]", CLASSES[plain])
-
-
 class Tracing:
-    """Makes spans by `provider`; None: by the one that the program has set for all libraries, or will set."""
+    """Creates spans with `provider` or, if that is None, with the application's global provider, even if set later."""
 
     def __init__(self, provider: TracerProvider | None = None) -> None:
         from opentelemetry import context, propagate, trace
@@ -77,7 +66,8 @@ class Tracing:
         self._working = context.create_key("raftmq-work")
 
     def is_idle(self) -> bool:
-        """Whether there is nothing to pass on, and nobody who takes spans: a library has imported OpenTelemetry."""
+        """Return whether there is no context to propagate and no provider, as when only a library imported
+        OpenTelemetry."""
         is_unset = self._provider is None and isinstance(
             self.trace.get_tracer_provider(), self.trace.ProxyTracerProvider
         )
@@ -159,9 +149,13 @@ class Tracing:
         """The program, which has asked at `began_ns`, gets `records` of one partition."""
         if not self.is_idle():
             span = self.start(
-                "receive", records[0].topic, "CLIENT", _about(records, group),
-                links=self.links(records), start_time_ns=began_ns,
-            )  # fmt: skip
+                "receive",
+                records[0].topic,
+                "CLIENT",
+                _about(records, group),
+                links=self.links(records),
+                start_time_ns=began_ns,
+            )
             span.end()
 
     def processing(self, records: Sequence[Received], group: str) -> AbstractContextManager[object]:
@@ -255,10 +249,10 @@ def processing(work: Received | ConsumedBatch, group: str = "") -> AbstractConte
 def sending(
     destination: str, records: Sequence[NewRecord], *, message_id: str = "", is_fixed: bool = False
 ) -> Iterator[Sequence[NewRecord]]:
-    """A block that sends `records`, which it gets with the headers of its span.
+    """Trace a block that sends `records`, and yield them with the headers of its span.
 
-    With a `message_id` of the program, and where `is_fixed` says so, they stay as they are: the program may repeat the
-    call, in any process, and a partition takes records for others under the same id if a single header differs.
+    With an application's `message_id`, or with `is_fixed`, the records are left unchanged. The call may be repeated
+    from any process, and a partition treats them as different records if a single header differs.
     """
     is_fixed = is_fixed or bool(message_id)
     tracing = find()

@@ -1,4 +1,4 @@
-"""``client.transactions``: which transactions there are, and how to end one whose program does not."""
+"""Provides ``client.transactions``, which lists, describes and aborts transactions."""
 
 from __future__ import annotations
 
@@ -18,62 +18,69 @@ STATES: tuple[TransactionState, ...] = get_args(TransactionState)
 
 @dataclass(frozen=True, slots=True)
 class TransactionSummary:
+    """The state of a transactional id, as listed by `Transactions.list`."""
+
     id: str
     state: str
-    """open; committing or aborting: decided, and the partitions are being told; committed or aborted: how the last one
-    has ended; empty: there was none yet."""
+    """The state. "open" is in progress. "committing" and "aborting" are decided, and the partitions are being notified.
+    "committed" and "aborted" describe the last transaction, and "empty" means that there has been none yet."""
     open_ms: int | None
-    """Milliseconds since it began; None: none is open."""
+    """The milliseconds since the transaction began, or None if none is open."""
     producer_id: int
     producer_epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class TransactionDescription(TransactionSummary):
+    """The state of a transactional id, with the details of its transaction."""
+
     timeout_ms: int
-    """After so many milliseconds an open transaction is aborted."""
+    """An open transaction is aborted after this many milliseconds."""
     started_at_ms: int | None
     """When the open, or the last, transaction began, in milliseconds since the Unix epoch."""
     partitions: tuple[Partition, ...]
-    """Those that belong to it, and have yet to learn its end."""
+    """The partitions in the transaction that have not yet learned its outcome."""
     groups: tuple[str, ...]
-    """Consumer groups whose offsets it commits."""
+    """The consumer groups whose offsets the transaction commits."""
 
 
 class Transactions(ClientPart):
-    """Made by `Client`. `Client.transaction` makes transactions."""
+    """Lists, describes and aborts transactions, as ``client.transactions``. Use `Client.transaction` to run one."""
 
     async def list(
         self, *states: TransactionState, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> tuple[TransactionSummary, ...]:
-        """All transactional ids that are known, or those in `states`; the longest open first."""
+        """Return all known transactional ids, or those in `states`, starting with the one that has been open
+        longest."""
         if wrong := sorted(set(states) - set(STATES)):
             raise InvalidArgument(f"{wrong[0]!r} is none of {', '.join(STATES)}", field="states")
         request = transactions_pb2.ListTransactionsRequest()
         request.states.extend(transactions_pb2.TransactionState.ValueType(STATES.index(name) + 1) for name in states)
-        answer = await self._read(lambda node: node.transactions.ListTransactions, request, timeout_ms)
-        return tuple(TransactionSummary(*_summary(listing)) for listing in answer.transactions)
+        response = await self._read(lambda node: node.transactions.ListTransactions, request, timeout_ms)
+        return tuple(TransactionSummary(*_summary(listing)) for listing in response.transactions)
 
     async def describe(self, id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TransactionDescription:
-        """What belongs to the open transaction of an id. Raises UnknownTransaction."""
+        """Return the state, partitions and consumer groups of an id's transaction. Raises UnknownTransaction."""
         request = checked(transactions_pb2.DescribeTransactionRequest)(id=id)
         calls = CoordinatorCalls(self._router, id)
-        answer = await calls.call(lambda node: node.transactions.DescribeTransaction, request, timeout_ms=timeout_ms)
+        response = await calls.call(lambda node: node.transactions.DescribeTransaction, request, timeout_ms=timeout_ms)
         return TransactionDescription(
-            *_summary(answer.transaction),
-            timeout_ms=answer.timeout.ToMilliseconds(),
-            started_at_ms=answer.started_at.ToMilliseconds() if answer.HasField("started_at") else None,
-            partitions=tuple((part.topic, part.partition) for part in answer.partitions),
-            groups=tuple(answer.groups),
+            *_summary(response.transaction),
+            timeout_ms=response.timeout.ToMilliseconds(),
+            started_at_ms=response.started_at.ToMilliseconds() if response.HasField("started_at") else None,
+            partitions=tuple((part.topic, part.partition) for part in response.partitions),
+            groups=tuple(response.groups),
         )
 
     async def abort(self, id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> bool:
-        """Abort what is open under an id, whoever uses it: its program gets TransactionAborted. Returns whether
-        anything was open. Raises UnknownTransaction."""
+        """Abort the open transaction of an id, and return whether there was one. Raises UnknownTransaction.
+
+        The application that runs the transaction gets TransactionAborted.
+        """
         request = checked(transactions_pb2.AbortTransactionRequest)(id=id)
         calls = CoordinatorCalls(self._router, id)
-        answer = await calls.call(lambda node: node.transactions.AbortTransaction, request, timeout_ms=timeout_ms)
-        return answer.was_open
+        response = await calls.call(lambda node: node.transactions.AbortTransaction, request, timeout_ms=timeout_ms)
+        return response.was_open
 
 
 def _summary(listing: transactions_pb2.TransactionListing) -> tuple[str, str, int | None, int, int]:

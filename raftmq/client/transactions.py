@@ -1,12 +1,12 @@
-"""Records, offsets and acknowledgements that count together, or not at all.
+"""Provides `Transaction`, which commits records, offsets and acknowledgements atomically.
 
     block entered ──Begin, the first time──> records leave while the program works
                                                   │
     block left ──> records stored, offsets committed, messages acknowledged: all at once ──> End: committed
                                                   └── an error of any, or of the program ──> End: aborted
 
-The coordinator decides by the one call End; whatever comes too late for it is refused, because each transaction has an
-epoch of its own. So nothing here has to be undone, and an end that is in doubt may be asked for once more.
+The single End request decides the outcome at the coordinator. Anything that arrives later is rejected, because each
+transaction has its own epoch. So the client never has to undo anything, and can repeat an End whose outcome is unknown.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from typing import Any, Self
 
 from raftmq.client._consume.commits import CommitMetadata, commit_outside, expect_offsets_of, offsets_of, raise_first
 from raftmq.client._consume.membership import Partition
-from raftmq.client._net.event_loop import Opened
-from raftmq.client._produce.transaction_user import TransactionProducer, TransactionSettings, TransactionUser
+from raftmq.client._net.event_loop import LoopAffinity
+from raftmq.client._produce.transaction_producer import TransactionProducer
+from raftmq.client._produce.transaction_user import TransactionSettings, TransactionUser
 from raftmq.client._queue.settling import Settler
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.queue_message import QueueMessage, after_earlier_ones
@@ -31,17 +32,17 @@ from raftmq.v1 import types_pb2
 
 
 class Transaction:
-    """A block whose results count together, or not at all. Made by `Client.transaction`.
+    """Commits everything in its block atomically. Create it with `Client.transaction`.
 
         async with client.transaction("billing", consumer) as transaction:
             await transaction.send("bills", bill(order.value), key=order.key)
 
-    Leaving the block commits; where it raises, or is cancelled, everything is aborted, and the error goes on. Readers
-    see nothing of a transaction before it is committed.
+    Leaving the block commits. If the block raises or is cancelled, the transaction is aborted and the exception
+    propagates. Readers see nothing of a transaction before it commits.
 
-    An error that the end of the block raises has an ``outcome``. NOT_APPLIED: nothing of the transaction counts, and it
-    may be done once more. UNKNOWN: no node has answered whether it is committed. A consumer that belongs to the
-    transaction needs no care in either case: it goes on behind what is committed.
+    An error raised at the end of the block has an ``outcome``. NOT_APPLIED means that the transaction had no effect and
+    can be repeated. UNKNOWN means that no node confirmed whether it committed. In both cases, the transaction's
+    consumer automatically resumes from the committed offsets.
     """
 
     def __init__(self, user: TransactionUser, settings: TransactionSettings, consumer: GroupConsumer | None) -> None:
@@ -51,7 +52,7 @@ class Transaction:
         self._consumer = consumer
         self._messages: dict[Settler, dict[QueueMessage, None]] = {}
         self._commits: list[partial[Coroutine[Any, Any, None]]] = []
-        self._opened = Opened("the transaction")
+        self._affinity = LoopAffinity("the transaction")
         self._is_open = False
 
     async def send(
@@ -68,39 +69,52 @@ class Transaction:
         expires_at_ms: int = 0,
         priority: int = 0,
     ) -> asyncio.Future[RecordReceipt]:
-        """Append a record to `topic`; see `Producer.send` for its parts. Waits only for room in the buffer: the end of
-        the block waits until all records are stored, and raises what went wrong with any. The future is the record's
-        receipt, for programs that need its offset.
+        """Append a record to `topic`, and return a future for its receipt. See `Producer.send` for the arguments.
 
-        Raises UnknownTopic, UnknownPartition, MessageTooLarge, InvalidArgument, and the error by which the transaction
-        has failed already.
+        This waits only for buffer space. The end of the block waits until all records are stored and raises any
+        failure, so await the future only if you need the offset.
+
+        Raises UnknownTopic, UnknownPartition, MessageTooLarge, InvalidArgument, and any error that has already failed
+        the transaction.
         """
         producer = self._user.producers.get(topic) if self._is_open else None
         if producer is None:
             producer = await self._producer(topic)
         try:
             return await producer.enqueue(
-                value, key, partition, headers, timestamp_ms,
-                deliver_at_ms=deliver_at_ms, deliver_after_ms=deliver_after_ms, expires_at_ms=expires_at_ms,
+                value,
+                key,
+                partition,
+                headers,
+                timestamp_ms,
+                deliver_at_ms=deliver_at_ms,
+                deliver_after_ms=deliver_after_ms,
+                expires_at_ms=expires_at_ms,
                 priority=priority,
-            )  # fmt: skip
+            )
         except RaftmqError:
             self._user.raise_failure()
             raise
 
     async def ack(self, message: QueueMessage) -> None:
-        """Acknowledge a message of a queue with this transaction. If it is aborted, the message is as it was before: it
-        can be retried, say, and so it is where ``async with message`` or `QueueWorker.run` is around the block. The end
-        of the block raises LeaseExpired where another worker may have the message."""
+        """Acknowledge a queue message as part of this transaction.
+
+        If the transaction aborts, the message stays leased and can be retried, which an enclosing ``async with
+        message`` or `QueueWorker.run` does automatically. The end of the block raises LeaseExpired if another worker
+        may have the message.
+        """
         self._check_open()
         self._take(message)
 
     async def commit_offsets(
         self, group: str, offsets: Mapping[Partition, int] | ConsumedRecord, *, metadata: CommitMetadata = ""
     ) -> None:
-        """Commit offsets of a consumer group without members with this transaction, as `Groups.commit_offsets` does at
-        once; or a record, with all that come before it in its partition. A member of a group is named where the
-        transaction is made instead. The end of the block raises the errors of `Groups.commit_offsets`."""
+        """Commit offsets for a consumer group without members, as part of this transaction.
+
+        `offsets` is a mapping as in `Groups.commit_offsets`, or a record, which commits it and all earlier records of
+        its partition. For a group member, pass the consumer to `Client.transaction` instead. The end of the block
+        raises the errors of `Groups.commit_offsets`.
+        """
         self._check_open()
         given = dict(offsets_of(offsets))
         expect_offsets_of(metadata, given)
@@ -110,7 +124,7 @@ class Transaction:
 
     @property
     def producers(self) -> Mapping[str, TransactionProducer]:
-        """Those that the transaction sends by, by topic."""
+        """The producers that the transaction uses, by topic."""
         return self._user.producers
 
     async def _producer(self, topic: str) -> TransactionProducer:
@@ -121,7 +135,7 @@ class Transaction:
         """See `ack`. Any thread may call this."""
         if not isinstance(message, QueueMessage):
             raise InvalidArgument(f"a message of a queue is expected, not {message!r}", field="message")
-        message._promise()
+        message._join_transaction()
         self._messages.setdefault(message._worker._settler(message.partition), {})[message] = None
 
     def _fail(self, error: RaftmqError) -> None:
@@ -139,14 +153,14 @@ class Transaction:
             self._user.is_busy = False
             raise
         self._messages, self._commits = {}, []
-        self._opened.here()
+        self._affinity.here()
         self._is_open = True
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._opened.check()
+        self._affinity.check()
         self._is_open, is_committed = False, False
         try:
             if error is None:
@@ -160,7 +174,7 @@ class Transaction:
                 self._consumer._end_transaction(is_committed=is_committed)
 
     async def _finish(self) -> None:
-        """Commit, or raise why nothing of the transaction counts."""
+        """Commit, or raise the error that prevented it."""
         self._user.seal()
         work = [self._user.delivered()]
         if self._consumer is not None:
@@ -182,7 +196,7 @@ class Transaction:
         """Abort because of `error`. Raises a better one where it only says that nothing more is taken."""
         for messages in self._messages.values():
             for message in messages:
-                message._disappoint(error)
+                message._leave_transaction(error)
         failure = self._user.failure
         await self._user.abort()
         if isinstance(error, FencedProducer) and isinstance(failure, FencedProducer):
@@ -212,7 +226,7 @@ class Transaction:
             message.settled()
 
     def _check_open(self) -> None:
-        self._opened.check()
+        self._affinity.check()
         if not self._is_open:
             raise RuntimeError("the transaction has ended: use it inside its `async with`")
         self._user.raise_failure()

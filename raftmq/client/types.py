@@ -1,7 +1,7 @@
-"""Value objects that programs give to the client and get from it. None of them is a protobuf message.
+"""Defines the value objects that applications pass to the client and get from it. None is a protobuf message.
 
-Objects that are made once per record are NamedTuples, which are three times cheaper to make than frozen dataclasses.
-All others are frozen dataclasses.
+Per-record objects are NamedTuples, which are three times cheaper to create than frozen dataclasses. All others are
+frozen dataclasses.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def make_rows(kind: type[Row], *columns: Iterable[Any]) -> Iterator[Row]:
 
 
 class Acks(Enum):
-    """When the leader acknowledges a batch."""
+    """Determines when the leader acknowledges a batch."""
 
     ALL = types_pb2.ACKS_ALL
     """The batch is committed, and durable on every replica that is in sync. The default."""
@@ -55,7 +55,7 @@ class Acks(Enum):
 
 
 class Compression(Enum):
-    """How a producer compresses a batch. Consumers find the codec in the batch, and decompress it."""
+    """The codec with which a producer compresses batches. Consumers detect it and decompress automatically."""
 
     NONE = types_pb2.CODEC_UNSPECIFIED
     ZSTD = types_pb2.CODEC_ZSTD
@@ -63,36 +63,36 @@ class Compression(Enum):
 
 
 class Isolation(Enum):
-    """Which records a consumer may read. Both levels are equal until there are transactions."""
+    """Determines which records a consumer may read. The two levels differ only for transactional records."""
 
     COMMITTED = types_pb2.ISOLATION_LEVEL_UNSPECIFIED
     READ_COMMITTED = types_pb2.ISOLATION_LEVEL_READ_COMMITTED
 
 
 class NewRecord(NamedTuple):
-    """A record to be sent. An empty key or value differs from ``None``."""
+    """A record to send. An empty key or value is different from ``None``."""
 
     value: bytes | None
     key: bytes | None = None
     headers: Headers = ()
     timestamp_ms: int | None = None
-    """Milliseconds since the Unix epoch; None: the record has no timestamp."""
+    """The timestamp in milliseconds since the Unix epoch, or None for no timestamp."""
     deliver_at_ms: int = 0
     expires_at_ms: int = 0
     priority: int = 0
     deliver_after_ms: int = 0
-    """This field and the three above are for queues; see `Producer.send`."""
+    """This field and the three before it apply only to queue groups. See `Producer.send`."""
 
 
 @dataclass(frozen=True, slots=True)
 class BatchReceipt:
-    """Proof of an accepted batch."""
+    """Confirms that the broker accepted a batch."""
 
     topic: str
     partition: int
     base_offset: int | None
-    """Offset of the first record. None with acks NONE; and for a duplicate whose offset is no longer known, which a
-    `Producer` never meets."""
+    """The offset of the first record. It is None with acks NONE, and for a duplicate whose offset is no longer known,
+    which cannot happen with a `Producer`."""
     count: int
     leader_epoch: int
     log_index: int
@@ -101,13 +101,13 @@ class BatchReceipt:
     replicas: tuple[int, ...]
     """Nodes that were known to have the batch on disk when it was acknowledged."""
     duplicate: bool
-    """The batch was a retry, and had been accepted before; the receipt is that of the first time."""
+    """Whether the batch was a retry that had already been accepted. The receipt is then that of the original."""
     queue_us: int
     sync_us: int
     replication_us: int
-    """This field and the two above: how the leader's time was spent, in microseconds."""
+    """This field and the two before it break down the leader's time, in microseconds."""
     latency_us: int
-    """From the batch's first record entering the producer to the answer, in microseconds of the client's clock."""
+    """The time from enqueueing the batch's first record to the response, in microseconds on the client's clock."""
     attempts: int
     """How many times the batch was sent, at least 1."""
     topic_id: int = 0
@@ -115,7 +115,8 @@ class BatchReceipt:
 
 
 class RecordReceipt(NamedTuple):
-    """Proof of an accepted record: the receipt of its batch, and its position in the batch."""
+    """Confirms that the broker accepted a record. It holds the batch's receipt and the record's position in the
+    batch."""
 
     batch: BatchReceipt
     position: int
@@ -134,7 +135,7 @@ class RecordReceipt(NamedTuple):
 
     @property
     def offset(self) -> int | None:
-        """The record's offset. None only with acks NONE: with any other, a producer always learns it."""
+        """The record's offset. It is None only with acks NONE."""
         return None if self.batch.base_offset is None else self.batch.base_offset + self.position
 
     @property
@@ -156,7 +157,7 @@ class RecordReceipt(NamedTuple):
 
 
 class ConsumedRecord(NamedTuple):
-    """A record as a consumer reads it."""
+    """A record that a consumer has read."""
 
     topic: str
     partition: int
@@ -165,14 +166,16 @@ class ConsumedRecord(NamedTuple):
     value: bytes | None
     headers: tuple[tuple[str, bytes], ...]
     timestamp_ms: int | None
-    """The producer's time in milliseconds since the Unix epoch; None: the producer set none. See `time_ms`."""
+    """The producer's timestamp in milliseconds since the Unix epoch, or None if it set none. See `time_ms`."""
     append_time_ms: int
     leader_epoch: int
 
     @property
     def time_ms(self) -> int:
-        """The producer's time, or when the record was appended where the producer set none; since the Unix epoch. That
-        is the time which Kafka's clients see."""
+        """The producer's timestamp, or the append time if it set none, in milliseconds since the Unix epoch.
+
+        Kafka clients see this as the record's timestamp.
+        """
         return self.timestamp_ms or self.append_time_ms
 
     @property
@@ -196,7 +199,7 @@ def record_class(topic_id: int) -> type[ConsumedRecord]:
 
 @dataclass(frozen=True, slots=True)
 class ConsumedBatch:
-    """Consecutive records of one partition. Never empty."""
+    """A non-empty run of consecutive records from one partition."""
 
     topic: str
     partition: int
@@ -204,27 +207,27 @@ class ConsumedBatch:
     next_offset: int
     """The offset at which to continue reading after the batch."""
     high_watermark: int
-    """First offset that could not be read yet when the batch was fetched. Minus `next_offset`: the lag."""
+    """The partition's high watermark when the batch was fetched. Subtract `next_offset` to get the lag."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionOffsets:
-    """Bounds of a partition: records can be read in [log_start_offset, high_watermark)."""
+    """The offset bounds of a partition. Records can be read in [log_start_offset, high_watermark)."""
 
     partition: int
     log_start_offset: int
     high_watermark: int
     leader_epoch: int
     offset_appended_at: int | None = None
-    """First offset that was appended at the requested time or later; the high watermark where there is no such record
-    yet. None: no time was requested."""
+    """The first offset appended at or after the requested time, or the high watermark if there is no such record yet.
+    None if no time was requested."""
     group_start_offset: int = 0
-    """Where a consumer group begins that has committed nothing: behind records that are about to be removed."""
+    """Where a consumer group without a committed offset starts. This skips records that are about to be removed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProducerDescription:
-    """What a partition stores about an idempotent producer."""
+    """The state that a partition keeps about an idempotent producer."""
 
     partition: int
     producer_id: int
@@ -243,10 +246,10 @@ class ProducerDescription:
 
 @dataclass(frozen=True, slots=True)
 class QuotaDescription:
-    """The limits of a client per second, over all nodes; 0: no limit."""
+    """A client's cluster-wide rate limits. 0 means no limit."""
 
     client_id: str
-    """Empty: the limits of each client that has no quota of its own."""
+    """The client id. It is empty for the default quota, which applies to each client without its own."""
     produce_bytes_per_s: int
     fetch_bytes_per_s: int
     requests_per_s: int

@@ -60,7 +60,7 @@ async def test_what_makes_no_sense_is_told(raftmq_command: Command) -> None:
         (("grant", "billing", "producer"), "the role producer needs names: topics or exchanges"),
         (("grant", "billing", "producer", "--group", "g"), "the role producer has nothing to do with groups"),
         (("grant", "billing", "monitoring", "--topic", "a"), "it takes no names"),
-        (("revoke", "billing", "--all", "--cluster"), "stands alone"),
+        (("revoke", "billing", "--all", "--cluster"), "cannot be combined"),
     ):
         ended = await raftmq_command("acl", *arguments, COLUMNS="200")
         assert (ended.code, reason in " ".join(ended.err.split())) == (USAGE, True), ended.err

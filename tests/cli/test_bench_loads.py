@@ -15,9 +15,9 @@ import pytest
 from raftmq.cli.commands.bench import consume, end_to_end, failover, idle, latency, produce, restart, soak
 from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster, configuration, counted
 from raftmq.cli.commands.bench.failover import Kill, Victim
-from raftmq.cli.commands.bench.latency import OneByOne
-from raftmq.cli.commands.bench.loads import Consume, Produce, Produced, Setting, together
-from raftmq.cli.commands.bench.plain import CALLERS, HANDED_IN, PlainProgram
+from raftmq.cli.commands.bench.latency import SequentialLoad
+from raftmq.cli.commands.bench.loads import ConsumeLoad, ProduceLoad, ProduceResults, Setting, together
+from raftmq.cli.commands.bench.plain import BATCH_RECORDS, CALLERS, PlainProgram
 from raftmq.cli.commands.bench.usage import Usage
 from raftmq.cli.commands.bench.workers import Signals, Worker, run_all, working
 from raftmq.cli.exits import CommandError
@@ -56,9 +56,9 @@ def setting(**changes: Any) -> Setting:
     return Setting(**{**chosen, **changes})
 
 
-def load(cluster: FakeCluster, pause_seconds: float = 0.0, **changes: Any) -> Produce:
+def load(cluster: FakeCluster, pause_seconds: float = 0.0, **changes: Any) -> ProduceLoad:
     chosen = setting(**changes)
-    return Produce(cluster.addresses, "orders", (0, 1), chosen, chosen.records, pause_seconds)
+    return ProduceLoad(cluster.addresses, "orders", (0, 1), chosen, chosen.records, pause_seconds)
 
 
 def there(cluster: FakeCluster) -> int:
@@ -96,7 +96,7 @@ async def test_what_fails_is_admitted_by_reason_and_outcome(cluster: FakeCluster
     produced = await load(cluster).run(AtOnce())
     assert dict(produced.failures) == {"INVALID_ARGUMENT": 10}
     assert (produced.acknowledged, produced.unknown) == (85, 0)
-    unclear = Produced()
+    unclear = ProduceResults()
     unclear.fail(Unavailable("gone", outcome=Outcome.UNKNOWN), 7)
     assert unclear.unknown == 7
 
@@ -112,8 +112,8 @@ def test_partitions_and_records_are_dealt_out_to_producers(cluster: FakeCluster)
 
 
 def test_producers_are_added_up_from_the_first_that_began() -> None:
-    one = Produced(5, [Sample(0, 6, 1, 10)], 10, 0)
-    two = Produced(4, [Sample(1, 7, 1, 20)], 20, 3)
+    one = ProduceResults(5, [Sample(0, 6, 1, 10)], 10, 0)
+    two = ProduceResults(4, [Sample(1, 7, 1, 20)], 20, 3)
     two.failures["X"] += 3
     both = together([one, two])
     assert (both.began, both.acknowledged, both.unknown, len(both.samples)) == (4, 30, 3, 2)
@@ -127,7 +127,7 @@ async def test_a_backlog_is_read_to_its_end_with_the_time_since_it_was_sent(clus
     cluster.create("orders", partitions=2)
     produced = await load(cluster).run(AtOnce())
     ends = {number: partition.end for number, partition in enumerate(cluster.topics["orders"])}
-    consumed = await Consume(cluster.addresses, "orders", {0: 0, 1: 0}, ends).run(AtOnce())
+    consumed = await ConsumeLoad(cluster.addresses, "orders", {0: 0, 1: 0}, ends).run(AtOnce())
     assert consumed.records == 95
     assert all(sample.latency > 0 for sample in consumed.samples)
     assert min(sample.latency for sample in consumed.samples) < consumed.samples[-1].at - produced.began
@@ -137,7 +137,7 @@ async def test_a_reader_goes_on_until_the_ends_it_is_told(cluster: FakeCluster) 
     cluster.create("orders", partitions=2)
     await load(cluster).run(AtOnce())
     signals = AtOnce()
-    reading = asyncio.ensure_future(Consume(cluster.addresses, "orders", {0: 5, 1: 0}).run(signals))
+    reading = asyncio.ensure_future(ConsumeLoad(cluster.addresses, "orders", {0: 5, 1: 0}).run(signals))
     await cluster.called("Fetch", 4)
     await load(cluster).run(AtOnce())
     signals.payload = {number: partition.end for number, partition in enumerate(cluster.topics["orders"])}
@@ -147,7 +147,7 @@ async def test_a_reader_goes_on_until_the_ends_it_is_told(cluster: FakeCluster) 
 
 async def test_one_by_one_has_a_latency_for_every_record(cluster: FakeCluster) -> None:
     cluster.create("orders", partitions=1)
-    answered = await OneByOne(cluster.addresses, "orders", 10, Acks.ALL, 0.2).run(AtOnce())
+    answered = await SequentialLoad(cluster.addresses, "orders", 10, Acks.ALL, 0.2).run(AtOnce())
     assert len(answered.samples) == len(answered.sync) == there(cluster) > 0
 
 
@@ -237,7 +237,7 @@ async def test_only_own_nodes_are_killed_and_only_visible_ones_looked_at(
 
 def test_pauses_are_told_apart_by_death_and_return() -> None:
     times = [0, 1, 1.5, 2, 2.1, 2.2, 3.2, 3.3]
-    produced = Produced(0, [Sample(0, at, 0, 1) for at in times])
+    produced = ProduceResults(0, [Sample(0, at, 0, 1) for at in times])
     at_kill, at_return = failover.pauses(produced, [Kill(killed_at=1.1, restarted_at=2.15, settled_at=3)])
     assert at_kill.maximum == 0.5
     assert at_return.maximum == 1.0
@@ -315,6 +315,6 @@ async def test_a_plain_program_counts_what_it_sends_and_reads(
     monkeypatch.setattr(PlainProgram, "_work", work)
     cluster.create("orders")
     measured = await PlainProgram(cluster.addresses, "orders", size=10, seconds=0.05).run(AtOnce())
-    assert measured.acknowledged == measured.read == there(cluster) > HANDED_IN + CALLERS
+    assert measured.acknowledged == measured.read == there(cluster) > BATCH_RECORDS + CALLERS
     assert measured.alone
     assert all(rate > 0 for rate in measured.rates.values())

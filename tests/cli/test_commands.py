@@ -15,7 +15,7 @@ import raftmq
 from raftmq import __version__
 from raftmq.cli.main import main
 from raftmq.cli.positions import explain_out_of_range
-from raftmq.cli.runtime import Waits
+from raftmq.cli.runtime import RetryNotifier
 from raftmq.errors import InvalidArgument, NotEnoughReplicas, OffsetOutOfRange, OverflowDropped, QueueFull, RaftmqError
 from tests.cli.conftest import Command
 from tests.client.fake_broker import FakeCluster, Fault
@@ -30,14 +30,14 @@ async def test_the_version(raftmq_command: Command) -> None:
 
 async def test_the_exit_codes_stand_in_the_help(raftmq_command: Command) -> None:
     ended = await raftmq_command("--help")
-    assert "3  the cluster cannot be reached" in ended.out
+    assert "3  the cluster is unreachable" in ended.out
 
 
 async def test_a_topic_is_created_listed_described_and_deleted(client_command: Command) -> None:
     created = await client_command("topic", "create", "orders", "--partitions", "2")
     assert (created.code, created.out) == (
         OK,
-        "created topic orders: 2 partitions, 2 replicas, min in sync 1, records kept for ever\n",
+        "created topic orders: 2 partitions, 2 replicas, min in sync 1, records kept forever\n",
     )
     again = await client_command("topic", "create", "orders", "--exist-ok")
     assert (again.code, again.out) == (OK, created.out.replace("created", "there is"))
@@ -60,7 +60,7 @@ async def test_several_topics_are_created_at_once(client_command: Command, clust
 
 async def test_a_topic_keeps_the_newest_of_each_key(client_command: Command) -> None:
     created = await client_command("topic", "create", "prices", "--compact")
-    kept = "the newest record of each key kept for ever, cleanup_policy=compact\n"
+    kept = "the newest record of each key kept forever, cleanup_policy=compact\n"
     assert created.out == f"created topic prices: 1 partition, 2 replicas, min in sync 1, {kept}"
     altered = await client_command("topic", "alter", "prices", "--compact", "cleanup_policy=compact_delete")
     assert altered.out.endswith("cleanup_policy=compact_delete\n"), "what is named counts"
@@ -142,7 +142,7 @@ async def test_without_a_cluster_it_ends_with_3_and_says_what_to_do(
         (("request", "quotes", "apple", "--reply-to", "quotes"), "is the topic that takes requests"),
         (("topic", "create", "orders", "--retention-ms", "9" * 20), "retention_ms is at most"),
         (("certs", "client", "a/b"), "'a/b' is no name for a file"),
-        (("topic", "delete", "orders"), "--yes does it without a question"),
+        (("topic", "delete", "orders"), "--yes skips the confirmation"),
         (("status",), "'raftmq cluster status' shows the state"),
         (("consume", "orders", "--from-beginning"), "'--from earliest' reads from the first record on"),
         (("produce", "-m", "hello"), "echo hello | raftmq produce NAME"),
@@ -356,7 +356,10 @@ async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(
 @pytest.mark.parametrize(
     ("refusal", "told"),
     [
-        (QueueFull("11 records, 10 allowed", retry_after_ms=1_100), "orders is full: waiting for room (11 records, 10"),
+        (
+            QueueFull("11 records, 10 allowed", retry_after_ms=1_100),
+            "orders is full: waiting for capacity (11 records, 10",
+        ),
         (NotEnoughReplicas("1 of 2", retry_after_ms=1_100), "orders takes nothing now: trying again (NOT_ENOUGH_REPL"),
     ],
 )
@@ -374,7 +377,7 @@ async def test_whoever_waits_is_told_once_why_nothing_happens(
 
 def test_a_long_wait_is_told_again_but_seldom(capsys: pytest.CaptureFixture[str]) -> None:
     now = 100.0
-    waits = Waits("orders", clock=lambda: now)
+    waits = RetryNotifier("orders", clock=lambda: now)
     said = []
     for second in range(62):
         now = 100.0 + second
@@ -441,7 +444,7 @@ async def test_whoever_asks_for_records_that_are_gone_is_told_how_to_go_on(
     gone = await client_command("consume", "orders", "--from", "0")
     assert (gone.code, gone.out) == (REFUSED, "")
     assert "the records before 2 are gone, removed by the topic's retention" in gone.err
-    assert "--from earliest goes on" in gone.err
+    assert "--from earliest continues" in gone.err
     assert (await client_command("consume", "orders", "--from", "earliest")).out == "2\n"
     beyond = await client_command("consume", "orders", "--from", "1797897600000", "--follow")
     assert (beyond.code, "which ends at 3" in beyond.err) == (REFUSED, True)
@@ -540,7 +543,7 @@ async def test_an_operation_can_be_checked_only(client_command: Command, cluster
     assert (await client_command("cluster", "add-node", "4", "--peer", "nowhere")).code == USAGE
     cluster.script("AddNode", Fault(refuse=InvalidArgument("a host is 1 to 253 characters", field="peer_host")))
     missing = await client_command("cluster", "add-node", "4")
-    assert (missing.code, "--peer has to say where the others reach it" in missing.err) == (USAGE, True)
+    assert (missing.code, "--peer must give the address at which other nodes reach it" in missing.err) == (USAGE, True)
     refused = await client_command("cluster", "operations", "cancel", "7")
     assert refused.code == REFUSED
     assert "UNKNOWN_OPERATION" in refused.err
@@ -574,8 +577,8 @@ async def test_an_upgrade_is_ended_by_whoever_knows_that_there_is_no_way_back(
     cluster.cluster_version.hold.away_node_ids.append(2)
     asked = await client_command("cluster", "upgrade", stdin=b"n\n")
     assert "all nodes understand 6, which brings:\n  6: a bound on what" in asked.out
-    assert "There is no way back from this" in asked.out
-    assert "node 2 is away" in asked.err
+    assert "This cannot be undone" in asked.out
+    assert "node 2 is down" in asked.err
     assert (asked.code, cluster.cluster_version.version) == (FAILED, 5)
     ended = await client_command("cluster", "upgrade", "--yes")
     assert (ended.code, cluster.cluster_version.version) == (OK, 6)

@@ -7,20 +7,20 @@ from collections.abc import Sequence
 import pytest
 
 from raftmq.cli.commands.demo import checks
-from raftmq.cli.commands.demo.checks import Read, Sent
+from raftmq.cli.commands.demo.checks import ReadRecord, SentRecord
 from raftmq.testing.history.history import Replica
 
 SENT = [
-    Sent(0, b"N1", b"d0", 0, 0),
-    Sent(1, b"N2", b"d1", 1, 0),
-    Sent(2, None, b"d2", 1, 1),
-    Sent(3, b"N1", b"d3", 0, 1),
+    SentRecord(0, b"N1", b"d0", 0, 0),
+    SentRecord(1, b"N2", b"d1", 1, 0),
+    SentRecord(2, None, b"d2", 1, 1),
+    SentRecord(3, b"N1", b"d3", 0, 1),
 ]
 READ = [
-    Read(0, 0, 0, b"N1", b"d0"),
-    Read(0, 1, 3, b"N1", b"d3"),
-    Read(1, 0, 1, b"N2", b"d1"),
-    Read(1, 1, 2, None, b"d2"),
+    ReadRecord(0, 0, 0, b"N1", b"d0"),
+    ReadRecord(0, 1, 3, b"N1", b"d3"),
+    ReadRecord(1, 0, 1, b"N2", b"d1"),
+    ReadRecord(1, 1, 2, None, b"d2"),
 ]
 EQUAL = [
     Replica(node, f"{partition}", 7 + partition, f"hash{partition}", 2) for node in (1, 2, 3) for partition in (0, 1)
@@ -28,7 +28,10 @@ EQUAL = [
 
 
 def failed(
-    sent: Sequence[Sent] = SENT, read: Sequence[Read] = READ, replicas: Sequence[Replica] = EQUAL, rows: int = 4
+    sent: Sequence[SentRecord] = SENT,
+    read: Sequence[ReadRecord] = READ,
+    replicas: Sequence[Replica] = EQUAL,
+    rows: int = 4,
 ) -> dict[str, str]:
     """Checks that do not hold, with their evidence."""
     found = checks.judge(rows, sent, read, replicas, [1, 2, 3])
@@ -50,9 +53,9 @@ def test_a_lost_record_is_found() -> None:
 
 
 @pytest.mark.parametrize(
-    "changed", [Read(0, 0, 0, b"N1", b"xx"), Read(0, 0, 0, b"N9", b"d0"), Read(0, 0, 0, None, b"d0")]
+    "changed", [ReadRecord(0, 0, 0, b"N1", b"xx"), ReadRecord(0, 0, 0, b"N9", b"d0"), ReadRecord(0, 0, 0, None, b"d0")]
 )
-def test_a_changed_value_or_key_is_found(changed: Read) -> None:
+def test_a_changed_value_or_key_is_found(changed: ReadRecord) -> None:
     assert "row 0 was acknowledged" in failed(read=[changed, *READ[1:]])["nothing lost"]
 
 
@@ -61,21 +64,24 @@ def test_a_row_that_came_twice_is_found() -> None:
 
 
 def test_an_offset_that_was_given_twice_is_found() -> None:
-    assert "nothing twice" in failed(read=[Read(0, 1, 9, None, b"d9"), *READ])
+    assert "nothing twice" in failed(read=[ReadRecord(0, 1, 9, None, b"d9"), *READ])
 
 
 def test_a_record_that_nobody_sent_is_found() -> None:
-    assert "1 offset 2" in failed(read=[*READ, Read(1, 2, -1, None, b"d9")])["nothing foreign"]
+    assert "1 offset 2" in failed(read=[*READ, ReadRecord(1, 2, -1, None, b"d9")])["nothing foreign"]
 
 
 def test_a_key_out_of_order_is_found() -> None:
-    sent = [Sent(0, b"N1", b"d0", 0, 1), *SENT[1:3], Sent(3, b"N1", b"d3", 0, 0)]
+    sent = [SentRecord(0, b"N1", b"d0", 0, 1), *SENT[1:3], SentRecord(3, b"N1", b"d3", 0, 0)]
     read = [READ[0]._replace(offset=1), READ[1]._replace(offset=0), *READ[2:]]
     assert [*failed(sent, read)] == ["each key in row order"]
 
 
 def test_a_key_in_two_partitions_is_found() -> None:
-    sent, read = [*SENT[:3], Sent(3, b"N1", b"d3", 1, 2)], [READ[0], *READ[2:], READ[1]._replace(partition=1, offset=2)]
+    sent, read = (
+        [*SENT[:3], SentRecord(3, b"N1", b"d3", 1, 2)],
+        [READ[0], *READ[2:], READ[1]._replace(partition=1, offset=2)],
+    )
     assert failed(sent, read)["each key in row order"] == "1: key N1 is in several partitions"
 
 

@@ -140,7 +140,7 @@ async def test_ctrl_c_says_what_is_waited_for_and_the_next_one_gives_up(cluster:
     assert told == b"waiting for 2 records to be acknowledged; Ctrl-C again gives up\n"
     producing.send_signal(signal.SIGINT)
     *_, last = (await producing.stderr.read()).splitlines()
-    assert last == b"interrupted: 0 records were acknowledged; 2 were not, and may be there all the same"
+    assert last == b"interrupted: 0 records were acknowledged; 2 were not, but may have been stored"
     assert await producing.wait() == INTERRUPTED
 
 
@@ -158,10 +158,10 @@ async def lines(tmp_path: Path) -> AsyncIterator[Path]:
 async def test_whoever_ends_it_does_not_wait_for_the_delivery_timeout(
     cluster: FakeCluster, lines: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(produce, "PATIENCE_S", 0)
+    monkeypatch.setattr(produce, "DRAIN_TIMEOUT_S", 0)
     cluster.create("orders")
     cluster.script("Produce", *[REFUSED] * 10_000)
-    sending = produce._Sending("orders", Acks.ALL, Extras([]))
+    sending = produce._Sender("orders", Acks.ALL, Extras([]))
     async with (
         raftmq.connect(cluster.addresses) as client,
         client.producer("orders", delivery_timeout_ms=2**31 - 1) as producer,

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.serving import plainly
+from raftmq.cli.serving import parse_simple_arguments
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.config import ClusterConfig
 from raftmq.testing.history import launcher
@@ -76,12 +76,12 @@ def test_only_a_plain_command_line_of_a_node_is_read_without_typer(
     monkeypatch.delenv("RAFTMQ_CONFIG", raising=False)
     for name in ("cluster.yml", "a.yml", "b.yml"):
         Path(name).touch()
-    assert plainly(["--node", "2"]) == (2, Path("cluster.yml"))
+    assert parse_simple_arguments(["--node", "2"]) == (2, Path("cluster.yml"))
     monkeypatch.setenv("RAFTMQ_CONFIG", "b.yml")
-    assert plainly(["--node", "2"]) == (2, Path("b.yml"))
-    assert plainly(["--config", "a.yml", "--node", "3"]) == (3, Path("a.yml"))
+    assert parse_simple_arguments(["--node", "2"]) == (2, Path("b.yml"))
+    assert parse_simple_arguments(["--config", "a.yml", "--node", "3"]) == (3, Path("a.yml"))
     others = (
         "", "--node", "--node 0", "--node -1", "--node x", "--node=1", "--node 1 --help", "--node 1 --node 2",
         "--node 1 --nodes 2", "--config a.yml", "--node 1 --config none.yml", "--node " + "9" * 5000,
     )  # fmt: skip
-    assert [line for line in others if plainly(line.split()) is not None] == []
+    assert [line for line in others if parse_simple_arguments(line.split()) is not None] == []

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.exits import CommandError
-from raftmq.cli.input.line_splitter import Reading
+from raftmq.cli.input.line_splitter import ReadOptions
 from raftmq.cli.input.lines import CHUNK_BYTES, chunks, read_lines
 
 
-async def lines(file: Path, reading: Reading | None = None) -> list[bytes]:
+async def lines(file: Path, reading: ReadOptions | None = None) -> list[bytes]:
     return [line async for some in read_lines([file], reading) for line in some]
 
 
@@ -26,8 +26,8 @@ async def test_packed_lines_are_unpacked_unless_they_are_to_stay(tmp_path: Path)
     for name in ("a.gz", "b"):
         (tmp_path / name).write_bytes(packed)
     assert await lines(tmp_path / "a.gz") == [b"one", b"two"]
-    assert await lines(tmp_path / "b", Reading(is_text=True)) == [b"one", b"two"]
-    for kept in (await lines(tmp_path / "b"), await lines(tmp_path / "a.gz", Reading(exact=True))):
+    assert await lines(tmp_path / "b", ReadOptions(is_text=True)) == [b"one", b"two"]
+    for kept in (await lines(tmp_path / "b"), await lines(tmp_path / "a.gz", ReadOptions(exact=True))):
         assert b"\n".join(kept) == packed.removesuffix(b"\n")
     (tmp_path / "a.gz").write_bytes(packed[:-4])
     with pytest.raises(CommandError, match=r"a\.gz cannot be read: Compressed file ended"):
@@ -44,10 +44,10 @@ def test_little_that_unpacks_to_much_does_not_fill_the_memory() -> None:
 async def test_a_wrong_encoding_is_found_before_anything_is_sent(tmp_path: Path) -> None:
     file = tmp_path / "a.csv"
     file.write_bytes(b"id,name\n" + b"1,x\n" * 50_000 + b"2,K\xf6ln\n")
-    reading = read_lines([file], Reading(is_text=True))
+    reading = read_lines([file], ReadOptions(is_text=True))
     with pytest.raises(CommandError, match=r"a\.csv, line 50002: no UTF-8\. With --encoding cp1252"):
         await anext(reading)
-    assert (await lines(file, Reading("cp1252", is_text=True)))[-1] == "2,Köln".encode()
+    assert (await lines(file, ReadOptions("cp1252", is_text=True)))[-1] == "2,Köln".encode()
 
 
 def test_whoever_has_enough_leaves_no_thread_and_no_traceback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from raftmq.cli.positions import RUNS_SHOWN, Places
+from raftmq.cli.positions import RUNS_SHOWN, OffsetRanges
 
 
 def test_offsets_that_follow_each_other_are_told_as_one_run_however_they_come() -> None:
-    places = Places()
+    places = OffsetRanges()
     for first, count in ((6, 2), (3, 1), (4, 2), (9, 1), (None, 5)):
         places.add("jobs", 1, first, count)
     places.add("jobs", 0, 7)
@@ -21,17 +21,17 @@ def test_offsets_that_follow_each_other_are_told_as_one_run_however_they_come() 
 
 
 def test_records_between_those_of_others_do_not_flood_a_terminal() -> None:
-    places = Places()
+    places = OffsetRanges()
     for offset in range(0, 4_000, 2):
         places.add("jobs", 0, offset)
     assert (
-        places.describe("jobs", 0) == " at offsets 0, 2, 4, 6, 8, 10, 12, 14, 16, 18 and 1,990 more, which --json tells"
+        places.describe("jobs", 0) == " at offsets 0, 2, 4, 6, 8, 10, 12, 14, 16, 18 and 1,990 more, which --json lists"
     )
     assert len(places.document()) == 2_000 > RUNS_SHOWN
 
 
 def test_a_single_run_of_thousands_is_short() -> None:
-    places = Places()
+    places = OffsetRanges()
     for offset in range(4_000):
         places.add("jobs", 0, offset)
     assert places.describe("jobs", 0) == " at offsets 0 to 3999"

@@ -294,9 +294,9 @@ async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) 
     assert [one["partition"] for one in left] == [0]
 
     unasked = await command("group", "delete", "readers")
-    assert (unasked.code, "without a terminal nobody can be asked" in unasked.err) == (2, True)
+    assert (unasked.code, "confirmation needs a terminal" in unasked.err) == (2, True)
     forgotten = await command("group", "delete", "readers", "--yes")
-    assert (forgotten.code, forgotten.err) == (OK, "group readers is forgotten\n")
+    assert (forgotten.code, forgotten.err) == (OK, "group readers is deleted\n")
     gone = await command("group", "describe", "readers")
     assert (gone.code, "UNKNOWN_GROUP" in gone.err, "'raftmq group list'" in gone.err) == (REFUSED, True, True)
 

@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from raftmq.cli.commands.queue_messages import Piping
+from raftmq.cli.commands.queue_messages import CommandPipe
 from raftmq.client.queue import QueueMessage
 
 
@@ -31,7 +31,7 @@ async def test_whoever_ends_it_waits_for_the_command_and_wastes_nothing(tmp_path
     """One whose command has met the same Ctrl-C goes back without a penalty."""
     message, end = Message(), tmp_path / "end"
     command = ["sh", "-c", f"until [ -e '{end}' ]; do sleep 0.01; done; exit {status}"]
-    piping = asyncio.create_task(Piping(command, "billing").to_its_end(cast(QueueMessage, message)))
+    piping = asyncio.create_task(CommandPipe(command, "billing").to_its_end(cast(QueueMessage, message)))
     await asyncio.sleep(0)  # it waits for the command
     piping.cancel()
     await asyncio.sleep(0)

@@ -10,7 +10,7 @@ OK, USAGE = 0, 2
 
 async def test_quotas_are_set_listed_and_deleted(client_command: Command, cluster: FakeCluster) -> None:
     none = await client_command("quota", "list")
-    assert (none.code, none.out, none.err) == (OK, "", "no quotas: every client may do what it likes\n")
+    assert (none.code, none.out, none.err) == (OK, "", "no quotas: clients are not limited\n")
     named = await client_command("quota", "set", "app", "--produce-bytes", "1000000", "--fetch-bytes", "7")
     assert (named.code, named.out) == (OK, "set the quota of app\n")
     default = await client_command("quota", "set", "--requests", "10")
@@ -47,5 +47,5 @@ async def test_wrong_usage(client_command: Command, cluster: FakeCluster) -> Non
     assert (
         told.code,
         "[CLIENT]" in told.out,
-        "of all that have none" in " ".join(told.out.replace("│", " ").split()),
+        "clients without their own" in " ".join(told.out.replace("│", " ").split()),
     ) == (OK, True, True)

@@ -95,7 +95,7 @@ async def test_a_topic_that_is_full_says_so_until_it_may_be_deeper(command: Comm
     assert (await command("produce", "jobs", stdin=b"1\n2\n3\n")).code == OK
     deeper = ("topic", "alter", "jobs", "--max-depth-records", "4", "--json")
     full, altered = await asyncio.gather(command("produce", "jobs", stdin=b"4\n"), _later(command, deeper))
-    assert (full.code, "jobs is full: waiting for room" in full.err) == (OK, True), full.err
+    assert (full.code, "jobs is full: waiting for capacity" in full.err) == (OK, True), full.err
     assert altered.document["max_depth_records"] == 4
     newest = await command("topic", "alter", "jobs", "--overflow", "drop-oldest")
     assert newest.code == OK, newest.err

@@ -253,8 +253,8 @@ def test_the_picture_begins_with_the_health_and_has_every_node_and_partition() -
     assert "3: 1,500" in picture(GOOD)
 
 
-BACK = "until it is used, nodes can be put back to the raftmq that they ran before"
-NOT_BACK = "no node can be put back to a raftmq that does not understand"
+BACK = "until it is used, nodes can be rolled back to their previous release"
+NOT_BACK = "no node can be rolled back to a release that does not support"
 
 
 @pytest.mark.parametrize(
@@ -267,11 +267,11 @@ NOT_BACK = "no node can be put back to a raftmq that does not understand"
         (ClusterVersion(2, 3), f"cluster version 2; version 3 waits for the controller; {BACK}"),
         (ClusterVersion(1, 2), ""),  # of a new cluster, which uses it in a moment
         (ClusterVersion(1, 2, hold=VersionHold(2, 90_000_000)), "cluster version 1; version 2 is held back by "
-         "timeouts.downgrade_window_ms for 25h more: until it is used, nodes can be put back to the raftmq that they "
-         "ran before; 'raftmq cluster upgrade' ends that"),
+         "timeouts.downgrade_window_ms for 25h more: until it is used, nodes can be rolled back to their previous "
+         "release; 'raftmq cluster upgrade' ends that"),
         (ClusterVersion(1, 2, hold=VersionHold(2, None, (1,), (3,))), "cluster version 1; version 2 is held back by "
-         "node 1 (timeouts.downgrade_window_ms is 0 there) and by node 3 being away: until it is used, nodes can be "
-         "put back to the raftmq that they ran before; 'raftmq cluster upgrade' ends that"),
+         "node 1 (timeouts.downgrade_window_ms is 0 there) and by node 3 being down: until it is used, nodes can be "
+         "rolled back to their previous release; 'raftmq cluster upgrade' ends that"),
         (ClusterVersion(2, 2, (), (3,)),
          f"cluster version 2; {NOT_BACK} 2; the next one would wait for node 3 (has yet to register)"),
     ],

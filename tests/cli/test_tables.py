@@ -11,7 +11,7 @@ from hypothesis import assume, given, seed, settings
 from hypothesis import strategies as st
 
 from raftmq.cli.input.csv_reader import CsvTable
-from raftmq.cli.input.line_splitter import Lines, Reading, RowError
+from raftmq.cli.input.line_splitter import Lines, ReadOptions, RowError
 
 ORDERS = [{"id": "1", "name": "Müller, Jörg"}, {"id": "2", "name": "Ana"}]
 
@@ -20,7 +20,7 @@ def table(
     data: str | bytes, key: str | None = "id", delimiter: str | None = None, *, exact: bool = False
 ) -> list[dict[str, str]]:
     reader = CsvTable(key, delimiter, exact=exact)
-    lines = Lines(Reading(is_text=True, exact=exact), lambda _: None)
+    lines = Lines(ReadOptions(is_text=True, exact=exact), lambda _: None)
     data = data.encode() if isinstance(data, str) else data
     found = [row for some in lines.feed(data) for line in some for row in reader.take(line)]
     return found + [row for some in lines.end() for line in some for row in reader.take(line)] + reader.end()

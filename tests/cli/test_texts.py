@@ -9,13 +9,13 @@ from hypothesis import example, given, seed, settings
 from hypothesis import strategies as st
 
 from raftmq.cli.input import line_splitter
-from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, Reading, RowError, check_utf8, encoding_of
+from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, ReadOptions, RowError, check_utf8, encoding_of
 
-PLAIN, TEXT, EXACT = Reading(), Reading(is_text=True), Reading(exact=True)
+PLAIN, TEXT, EXACT = ReadOptions(), ReadOptions(is_text=True), ReadOptions(exact=True)
 CITIES = ["Köln", "上海", "", "Dublin"]
 
 
-def lines(data: bytes, reading: Reading = PLAIN, size: int = 2**20) -> tuple[list[bytes], list[str]]:
+def lines(data: bytes, reading: ReadOptions = PLAIN, size: int = 2**20) -> tuple[list[bytes], list[str]]:
     """The lines of a file that comes in chunks of a size, and what was noted."""
     notes: list[str] = []
     reader = Lines(reading, notes.append)
@@ -26,7 +26,7 @@ def lines(data: bytes, reading: Reading = PLAIN, size: int = 2**20) -> tuple[lis
 @pytest.mark.parametrize("reading", [PLAIN, TEXT], ids=["plain", "text"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_marks_and_line_ends_of_text_are_no_part_of_it(reading: Reading, encoding: str, end: str) -> None:
+def test_marks_and_line_ends_of_text_are_no_part_of_it(reading: ReadOptions, encoding: str, end: str) -> None:
     mark = "\N{ZERO WIDTH NO-BREAK SPACE}" if encoding == "utf-16-be" else ""
     for size in (1, 2, 7, 1000):
         found, notes = lines((mark + end.join([*CITIES, "x"])).encode(encoding), reading, size)
@@ -89,7 +89,7 @@ def test_files_that_were_joined_have_a_mark_each() -> None:
 
 def test_what_a_program_pipes_in_keeps_its_cr_unless_it_is_marked_as_text() -> None:
     for reading, mark, expected in (
-        (PLAIN, b"", b"x\r"), (PLAIN, b"\xef\xbb\xbf", b"x"), (Reading("utf-8"), b"", b"x"), (EXACT, b"", b"x\r"),
+        (PLAIN, b"", b"x\r"), (PLAIN, b"\xef\xbb\xbf", b"x"), (ReadOptions("utf-8"), b"", b"x"), (EXACT, b"", b"x\r"),
     ):  # fmt: skip
         notes: list[str] = []
         reader = Lines(reading, notes.append, is_stream=True)
@@ -100,12 +100,12 @@ def test_what_a_program_pipes_in_keeps_its_cr_unless_it_is_marked_as_text() -> N
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le", "shift_jis", "utf-8"])
 def test_an_encoding_that_is_named_counts(encoding: str) -> None:
     text = "ひ" if encoding == "shift_jis" else "Köln"
-    reading = Reading(encoding_of(encoding))
+    reading = ReadOptions(encoding_of(encoding))
     assert lines(f"{text}\r\n{text}".encode(encoding), reading, 1)[0] == [text.encode()] * 2
 
 
 def test_text_that_is_none_is_told_with_its_line_after_those_before_it() -> None:
-    reader = Lines(Reading("utf-8"), lambda _: None)
+    reader = Lines(ReadOptions("utf-8"), lambda _: None)
     chunks = reader.feed(b"one\ntwo\n\xff\n")
     assert next(chunks) == [b"one", b"two"]
     with pytest.raises(RowError, match="no UTF-8") as fault:

@@ -27,7 +27,7 @@ async def test_a_program_that_hangs_is_found_and_its_transaction_ended(
                 ["billing", "open", "7.5", "s", "1001/0"],
             ]
             described = await client_command("transaction", "describe", "billing")
-            assert "billing: open for 7.5 s; if its program does not end it, it is aborted in 52 s" in described.out
+            assert "billing: open for 7.5 s; if its application does not end it, it is aborted in 52 s" in described.out
             assert "partitions: bills/3\noffsets of consumer groups: nightly\n" in described.out
             aborted = await client_command("transaction", "abort", "billing", "--yes")
             assert (aborted.code, aborted.out) == (OK, "aborted the transaction of billing\n")

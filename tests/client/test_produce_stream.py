@@ -124,10 +124,10 @@ async def test_who_waits_too_long_is_told_and_leaves_nothing_behind(cluster: Fak
     waiting = asyncio.ensure_future(stream.produce(request(b"gone"), timeout_ms=90_000))
     await asyncio.sleep(0)  # it has begun, whether or not the first has arrived
     await cluster.called("streamed", 1)
-    assert stream.under_way == 1
+    assert stream.in_flight == 1
     waiting.cancel()
     await asyncio.wait({waiting})
-    assert stream.under_way == 0
+    assert stream.in_flight == 0
     gate.set()
     answer = await stream.produce(request(b"on time"), timeout_ms=90_000)
     assert grpc_status.is_bare(caught.value) is (caught.value.outcome is Outcome.UNKNOWN)
@@ -135,7 +135,7 @@ async def test_who_waits_too_long_is_told_and_leaves_nothing_behind(cluster: Fak
     left = [b"late"] if caught.value.outcome is Outcome.UNKNOWN else []
     assert partition.values()[: len(left)] == left
     assert partition.values()[answer.receipt.base_offset] == b"on time"
-    assert stream.under_way == 0
+    assert stream.in_flight == 0
     await stream.close()
     await channel.close()
     await cluster.streams.ended()
@@ -259,12 +259,12 @@ async def test_what_leaves_for_a_partition_leaves_in_order_and_those_who_went_do
     for task in waiting[150:]:
         task.cancel()
     await passes()
-    assert stream.under_way == 150
+    assert stream.in_flight == 150
     node.settle_all()
     await asyncio.gather(*waiting[:150])
     assert [len(records) for _, records in node.taken] == list(range(1, 151))
     await stream.close()
-    assert stream.under_way == 0
+    assert stream.in_flight == 0
 
 
 def test_the_window_is_that_of_a_node() -> None:

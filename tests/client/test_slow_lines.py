@@ -17,7 +17,7 @@ from raftmq.client._consume import fetcher
 from raftmq.client._consume.fetcher import FetchSettings, PartitionFetcher
 from raftmq.client._net import connection, link
 from raftmq.client._net.connection import Address, Load, NodeChannel
-from raftmq.client._net.link import MOST_MS, SMALL_BYTES, Pace
+from raftmq.client._net.link import MOST_MS, SMALL_BYTES, ThroughputEstimator
 from raftmq.client._net.router import Router
 from raftmq.client.types import Isolation
 from raftmq.common import grpc_status
@@ -57,7 +57,7 @@ async def test_a_silent_node_is_given_up_long_before_its_calls_are_over(
     relay: Relay, channel: NodeChannel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await channel.call(channel.broker.GetMetadata, ASKED, timeout_ms=60_000)
-    monkeypatch.setattr(link, "ASK_S", 0.05)
+    monkeypatch.setattr(link, "PROBE_TIMEOUT_S", 0.05)
     relay.backward.clear()
     fetch = broker_pb2.FetchRequest(topic="t", partition=0, offset=0)
     polls = [
@@ -126,7 +126,7 @@ async def test_very_many_calls_are_spread_over_several_connections(
 
 @given(per_s=st.integers(1_000, 10**9), sizes=st.lists(st.integers(SMALL_BYTES, 8 * MIB), min_size=1, max_size=8))
 def test_what_is_under_way_has_the_time_that_the_line_needs(per_s: int, sizes: list[int]) -> None:
-    pace = Pace()
+    pace = ThroughputEstimator()
     for _ in range(100):
         pace.carried(SMALL_BYTES, SMALL_BYTES / per_s)
     for size in sizes:
@@ -134,7 +134,7 @@ def test_what_is_under_way_has_the_time_that_the_line_needs(per_s: int, sizes: l
     assert pace.load_ms >= min(1000 * sum(sizes) / per_s, MOST_MS) - 1
     for size in sizes:
         pace.end(size)
-    assert pace.under_way == pace.load_ms == 0
+    assert pace.in_flight == pace.load_ms == 0
 
 
 @pytest.mark.parametrize(("seconds", "last"), [(0.0, MIB), (0.7, fetcher.FIRST_BYTES), (20.0, fetcher.LEAST_BYTES)])

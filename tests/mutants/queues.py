@@ -200,7 +200,7 @@ def lease_counted_from_the_answer(patch: Patch) -> None:
 @mutant(AREA, SETTLING, "test_nobody_knows_of_a_verdict_that_is_late_only_when_it_is_repeated")
 def doubtful_verdict_told_refused(patch: Patch) -> None:
     """A client says that a verdict was surely not taken, of which an attempt before may have counted."""
-    patch.setattr(settling, "_refusal", lambda error, doubtful: status.from_message(error))
+    patch.setattr(settling, "_rejection", lambda error, doubtful: status.from_message(error))
 
 
 @mutant(AREA)

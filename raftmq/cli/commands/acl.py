@@ -1,4 +1,4 @@
-"""``raftmq acl``: the commands for rules of what users may do."""
+"""``raftmq acl`` manages access control lists (ACLs)."""
 
 from __future__ import annotations
 
@@ -14,50 +14,65 @@ from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client.access_rules import OPERATIONS, AccessRule, AccessRules, from_rule
 from raftmq.common.auth.roles import Role, rules_of
 
-app = typer.Typer(help="What users may do: allow, deny, revoke, grant, list, check.", no_args_is_help=True)
+app = typer.Typer(help="Manage access control lists (ACLs).", no_args_is_help=True)
 
 EVERYTHING = "all"
 UserArgument = Annotated[
     str,
-    typer.Argument(metavar="USER", help="A user, or a certificate's common name; '*': all users.", show_default=False),
+    typer.Argument(
+        metavar="USER", help="A user name or a certificate's common name. Use '*' for all users.", show_default=False
+    ),
 ]
 OperationsArgument = Annotated[
     str,
-    typer.Argument(metavar="OPERATION[,...]", help=f"{', '.join(OPERATIONS)}, or {EVERYTHING}.", show_default=False),
+    typer.Argument(
+        metavar="OPERATION[,...]",
+        help=f"Comma-separated operations: {', '.join(OPERATIONS)}, or {EVERYTHING}.",
+        show_default=False,
+    ),
 ]
 
 
 @dataclass(frozen=True)
 class Names:
-    """The options that say with what a user may do something."""
+    """These options name the topics, groups and exchanges that an ACL applies to."""
 
     topic: Annotated[
         list[str] | None,
-        typer.Option(
-            "--topic", metavar="NAME", help="A topic, or a prefix like 'orders.*'; more than one may be given."
-        ),
+        typer.Option("--topic", metavar="NAME", help="A topic name, or a prefix such as 'orders.*'. Can be repeated."),
     ] = None
     group: Annotated[
-        list[str] | None, typer.Option("--group", metavar="NAME", help="A consumer group or queue group, or a prefix.")
+        list[str] | None,
+        typer.Option(
+            "--group", metavar="NAME", help="A consumer group or queue group name, or a prefix. Can be repeated."
+        ),
     ] = None
     exchange: Annotated[
-        list[str] | None, typer.Option("--exchange", metavar="NAME", help="An exchange, or a prefix.")
+        list[str] | None,
+        typer.Option("--exchange", metavar="NAME", help="An exchange name, or a prefix. Can be repeated."),
     ] = None
 
 
 @dataclass(frozen=True)
 class Resources(Names):
+    """These options name the resources of an ACL, which may include the cluster itself."""
+
     cluster: Annotated[
-        bool, typer.Option("--cluster", help="Nodes and quotas (describe, alter); users, rules and backups (write).")
+        bool,
+        typer.Option(
+            "--cluster",
+            help="The cluster as a resource: describe and alter cover nodes and quotas; write covers users, ACLs and "
+            "backups.",
+        ),
     ] = False
 
     def named(self) -> list[tuple[str, str]]:
-        """(resource, name) of all that was named. Raises typer.BadParameter if nothing was."""
+        """Return (resource type, name) for every resource given. Raises typer.BadParameter if there is none."""
         names = {"topic": self.topic, "group": self.group, "exchange": self.exchange}
         found = [(resource, name) for resource, given in names.items() for name in given or ()]
         found += [("cluster", "*")] if self.cluster else []
         if not found:
-            raise typer.BadParameter("say with what: --topic, --group, --exchange or --cluster")
+            raise typer.BadParameter("specify a resource: --topic, --group, --exchange or --cluster")
         return found
 
 
@@ -70,7 +85,7 @@ async def allow(
     resources: Resources,
     as_json: JsonOption = False,
 ) -> None:
-    """Let a user do something, besides what the user may do already.
+    """Allow a user to perform operations, in addition to the user's existing permissions.
 
     \b
     raftmq acl allow billing read,write --topic 'invoices.*'
@@ -89,7 +104,8 @@ async def deny(
     resources: Resources,
     as_json: JsonOption = False,
 ) -> None:
-    """Forbid something, whatever other rules allow. Administrators of cluster.yml may do it all the same."""
+    """Deny operations to a user, even if other ACLs allow them. This does not affect the administrators in
+    cluster.yml."""
     words = _operations(operations)
     await _add(target, [AccessRule(user, *of, deny=words) for of in resources.named()], as_json=as_json)
 
@@ -101,12 +117,15 @@ async def grant(
     user: UserArgument,
     role: Annotated[
         Role,
-        typer.Argument(help="Producers need --topic or --exchange, consumers --topic or --group.", show_default=False),
+        typer.Argument(
+            help="The role to grant. A producer needs --topic or --exchange, and a consumer needs --topic or --group.",
+            show_default=False,
+        ),
     ],
     names: Names,
     as_json: JsonOption = False,
 ) -> None:
-    """Allow all that a role needs: ready-made rules, which 'acl list' shows like others.
+    """Grant a role by adding the ACLs that it needs. They appear in 'acl list' like any others.
 
     \b
     raftmq acl grant shop producer --topic orders
@@ -128,11 +147,13 @@ async def revoke(
     operations: OperationsArgument = EVERYTHING,
     *,
     resources: Resources,
-    denied: Annotated[bool, typer.Option("--denied", help="Take back what 'deny' said instead.")] = False,
-    every: Annotated[bool, typer.Option("--all", help="All rules of this user.")] = False,
+    denied: Annotated[bool, typer.Option("--denied", help="Remove deny rules instead of allow rules.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Remove all ACLs of the user.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Take back what 'allow' or 'grant' said, for exactly these names. Calls and streams that wait for records end.
+    """Remove permissions that 'allow' or 'grant' added, for exactly the given names.
+
+    Long polls and streams that are no longer allowed are ended.
 
     \b
     raftmq acl revoke billing write --topic 'invoices.*'
@@ -140,7 +161,9 @@ async def revoke(
     """
     words = _operations(operations)
     if every and (resources != Resources() or operations != EVERYTHING):
-        raise typer.BadParameter("stands alone: it takes back everything", param_hint="--all")
+        raise typer.BadParameter(
+            "cannot be combined with operations or resources: it removes all ACLs of the user", param_hint="--all"
+        )
     allowed, forbidden = ((), words) if denied else (words, ())
     rules = [] if every else [AccessRule(user, *of, allowed, forbidden) for of in resources.named()]
     async with target.client() as client:
@@ -154,10 +177,10 @@ async def revoke(
 @client_command
 async def list_rules(
     target: Target,
-    user: Annotated[str, typer.Argument(metavar="USER", help="Only rules that are about this user.")] = "",
+    user: Annotated[str, typer.Argument(metavar="USER", help="Show only the ACLs that apply to this user.")] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List the rules, those for all users ('*') first."""
+    """List ACLs, starting with those that apply to all users ('*')."""
     async with target.look_up() as client:
         found = await client.admin.list_rules(user)
     if as_json:
@@ -173,12 +196,15 @@ async def check(
     target: Target,
     user: UserArgument,
     operation: Annotated[
-        str, typer.Argument(metavar="OPERATION", help=", ".join(OPERATIONS) + ".", show_default=False)
+        str,
+        typer.Argument(
+            metavar="OPERATION", help=f"The operation to check: {', '.join(OPERATIONS)}.", show_default=False
+        ),
     ],
     resources: Resources,
     as_json: JsonOption = False,
 ) -> None:
-    """Say whether a user may do something now. Ends with 1 if any of it is not allowed."""
+    """Check whether a user is allowed to perform operations. Exits with code 1 if any of them is denied."""
     named, words = resources.named(), _operations(operation)
     async with target.look_up() as client:
         found = await client.admin.list_rules(user)

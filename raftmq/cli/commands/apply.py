@@ -1,4 +1,4 @@
-"""``raftmq apply`` carries out the plan that a command with ``--dry-run`` has made."""
+"""``raftmq apply`` runs a plan that a command created with ``--dry-run``."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from raftmq.errors import RaftmqError, Unimplemented
 
 @client_command
 async def apply(
-    target: Target, plan: Annotated[str, typer.Argument(metavar="PLAN", help="Its id, as --dry-run has told it.")]
+    target: Target, plan: Annotated[str, typer.Argument(metavar="PLAN", help="The plan id that --dry-run printed.")]
 ) -> None:
-    """Carry out just what a command with --dry-run has said, or nothing if things have changed since."""
+    """Run exactly the plan that --dry-run printed. Nothing is changed if the plan is out of date."""
     async with target.client() as client:
         output.say(await client.plans.apply(plan))
 
 
 async def offer(client: Client, **change: Any) -> None:
-    """After a dry run: make a plan of `change` (see ``Plans.make``), and say how it is carried out."""
+    """Create a plan for `change` after a dry run (see ``Plans.make``), and print how to apply it."""
     try:
         plan = await client.plans.make(**change)
     except Unimplemented:
@@ -32,4 +32,6 @@ async def offer(client: Client, **change: Any) -> None:
         return
     for line in (f"plan {plan.id}: {plan.summary}", *(f"  {detail}" for detail in plan.details)):
         output.notice(output.printable(line))
-    output.notice(f"'raftmq apply {plan.id}' does just that, within {plan.expires_in_ms // 60_000} minutes")
+    output.notice(
+        f"'raftmq apply {plan.id}' runs exactly this plan; it expires in {plan.expires_in_ms // 60_000} minutes"
+    )

@@ -1,4 +1,4 @@
-"""``raftmq backup`` writes everything that a running cluster holds to files; ``raftmq verify`` checks these files."""
+"""``raftmq backup`` writes the data of a running cluster to files, and ``raftmq verify`` checks those files."""
 
 from __future__ import annotations
 
@@ -31,24 +31,29 @@ COLUMNS = ("#group", "topic", "#partition", "offsets", "#bytes", "state")
 async def backup(
     target: Target,
     directory: Annotated[
-        Path, typer.Argument(metavar="DIRECTORY", help="Where to write it: new, or empty.", show_default=False)
+        Path,
+        typer.Argument(
+            metavar="DIRECTORY",
+            help="The directory to write the backup to. It must be empty or not exist yet.",
+            show_default=False,
+        ),
     ],
     data: Annotated[
         Path | None,
         typer.Option(
             "--data",
             metavar="DATADIR",
-            help="Take what this data directory of a node that does not run has, and ask no cluster.",
+            help="Back up this data directory of a stopped node, without contacting the cluster.",
             show_default=False,
         ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Back up a running cluster: topics, records, offsets of consumers, queues, exchanges, quotas.
+    """Back up a running cluster: topics, records, consumer offsets, queues, exchanges and quotas.
 
-    The cluster goes on serving. Everything that was acknowledged before the command began is in the backup; one that
-    was broken off is refused by 'raftmq restore' and 'raftmq verify'. Where partitions cannot be read, as their disks
-    are lost, the others are backed up, and the exit code is 1.
+    The cluster stays available. The backup contains everything that was acknowledged before the command started.
+    'raftmq restore' and 'raftmq verify' reject a backup that was interrupted. If some partitions cannot be read because
+    their disks are lost, the others are backed up and the exit code is 1.
     """
     with refusals(), output.notices.status(escape(f"backing up to {directory}")) as status:
         # Imported here: the other commands start sooner without the storage.
@@ -108,7 +113,7 @@ def transactions_document(outcomes: Outcomes) -> dict[str, object]:
 
 
 def missing_lines(missing: Sequence[MissingPartition]) -> list[str]:
-    """A line for each topic and cause with the partitions that a backup lacks."""
+    """Return one line per topic and cause, listing the partitions that are missing from a backup."""
     found: dict[tuple[str, str], list[int]] = {}
     for one in missing:
         found.setdefault((one.topic, one.problem), []).append(one.partition)
@@ -120,7 +125,7 @@ def missing_lines(missing: Sequence[MissingPartition]) -> list[str]:
 
 @contextmanager
 def refusals() -> Iterator[None]:
-    """Turn errors of backups and of storage that are raised within this context into CommandError."""
+    """Convert backup and storage errors that are raised in this context to CommandError."""
     from raftmq.node.backup.files import DamagedBackup, NoBackup
     from raftmq.node.interfaces import StorageError, StorageRefused
 
@@ -157,12 +162,15 @@ def verify(directory: Path, *, as_json: bool) -> None:
 def _show(verdict: BackupCheck, outcomes: Outcomes, directory: Path) -> None:
     rows = [
         (
-            result.held.partition.group, escape(result.held.topic.name), result.held.partition.partition,
-            output.span(result.first_offset, result.next_offset), f"{result.held.file.bytes:,}",
+            result.held.partition.group,
+            escape(result.held.topic.name),
+            result.held.partition.partition,
+            output.span(result.first_offset, result.next_offset),
+            f"{result.held.file.bytes:,}",
             "[red]damaged[/]" if result.problem else "[green]whole[/]",
         )
         for result in verdict.partitions
-    ]  # fmt: skip
+    ]
     manifest = verdict.manifest
     title = f"backup of cluster {manifest.cluster_name}, {when(manifest.began_ms)}"
     output.show(output.table(title, COLUMNS, rows, markup=True))

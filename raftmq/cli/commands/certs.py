@@ -1,4 +1,4 @@
-"""``raftmq certs``: a private authority for one cluster, and the certificates of its nodes and clients."""
+"""``raftmq certs`` manages a private certificate authority (CA), and the certificates of nodes and clients."""
 
 from __future__ import annotations
 
@@ -18,9 +18,11 @@ from raftmq.common.tls.certificates import Certificate, parse
 from raftmq.common.tls.pem import CertificateError, blocks, read
 from raftmq.config.certificates import CertificateDirectory, make, write
 
-app = typer.Typer(help="Certificates for TLS: make, renew and look at them.", no_args_is_help=True)
+app = typer.Typer(help="Create, renew and list TLS certificates.", no_args_is_help=True)
 
-DaysOption = Annotated[int, typer.Option(min=1, max=36500, metavar="N", help="How long they are valid, in days.")]
+DaysOption = Annotated[
+    int, typer.Option(min=1, max=36500, metavar="N", help="Validity period of the new certificates, in days.")
+]
 
 
 @contextmanager
@@ -29,7 +31,7 @@ def signing() -> Iterator[None]:
     try:
         yield
     except CertificateError as error:
-        hint = "'raftmq certs create' makes an authority; certificates are signed where its key is"
+        hint = "'raftmq certs create' creates a certificate authority; run this command where its key is"
         raise CommandError(str(error), hint=hint, code=ExitCode.USAGE) from None
 
 
@@ -41,10 +43,9 @@ def _authority(folder: CertificateDirectory) -> Authority:
 @app.command()
 @edge()
 def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_CONFIG) -> None:
-    """Make an authority for the cluster, a certificate for each node and for you, and the seed of access keys. What is
-    there already stays.
+    """Create a certificate authority (CA), certificates for the nodes and the administrator, and the access key seed.
 
-    The nodes use them once 'tls:' stands in the configuration file.
+    Existing files are kept. The nodes use the certificates once the configuration file has a 'tls:' section.
     """
     folder = CertificateDirectory.of(config)
     with signing():
@@ -52,11 +53,12 @@ def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_C
     for file in written:
         output.notice(f"wrote {_shown(file)}")
     if not written:
-        output.notice("all of them are there already; 'raftmq certs renew' makes new ones")
+        output.notice("all certificates exist already; 'raftmq certs renew' issues new ones")
     if folder.config.tls is None:
         output.notice(
-            f"Next: write this into {config}, and restart the nodes one after the other. They accept plain text, too, "
-            "until all clients have certificates and rules. Then 'raftmq cluster status' says what closes the cluster"
+            f"Next: write this into {config}, and restart the nodes one at a time. They also accept plain text until "
+            f"all clients have certificates and ACLs. Then 'raftmq cluster status' shows the remaining steps to secure "
+            f"the cluster"
             "\n\ntls:\n  allow_plain_text: true"
         )
     if len({node.host for node in folder.config.nodes}) > 1:
@@ -69,8 +71,10 @@ def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_C
 @app.command()
 @edge()
 def renew(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_CONFIG) -> None:
-    """New certificates for all nodes and for the administrator, by the newest authority. Running nodes take new files
-    into use within seconds, once they are copied to their hosts."""
+    """Issue new certificates for all nodes and the administrator, signed by the newest CA.
+
+    Running nodes load the new files within seconds after you copy them to their hosts.
+    """
     folder = CertificateDirectory.of(config)
     for file in folder.issue(_authority(folder), days=days, replace=True):
         output.notice(f"wrote {_shown(file)}")
@@ -79,14 +83,24 @@ def renew(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_CO
 @app.command()
 @edge()
 def client(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Who the client is.", show_default=False)],
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME",
+            help="The client's user name, which becomes the certificate's common name.",
+            show_default=False,
+        ),
+    ],
     out: Annotated[
-        Path | None, typer.Option("--out", metavar="FILE", help="NAME.pem beside the others if not given.")
+        Path | None,
+        typer.Option(
+            "--out", metavar="FILE", help="The file to write. Default: NAME.pem, next to the other certificates."
+        ),
     ] = None,
     days: DaysOption = CERTIFICATE_DAYS,
     config: ConfigOption = DEFAULT_CONFIG,
 ) -> None:
-    """One file with everything that a client needs: raftmq.connect(..., tls="NAME.pem")."""
+    """Issue a client certificate, as one file for raftmq.connect(..., tls="NAME.pem")."""
     if not re.fullmatch(r"[\w][\w.@-]{0,62}", name):
         raise typer.BadParameter(
             f"'{name}' is no name for a file: letters, digits, '.', '_', '@', '-'", param_hint="NAME"
@@ -98,16 +112,20 @@ def client(
 @app.command()
 @edge()
 def authority(
-    drop_old: Annotated[bool, typer.Option("--drop-old", help="Trust the newest authority alone.")] = False,
+    drop_old: Annotated[
+        bool, typer.Option("--drop-old", help="Stop trusting all certificate authorities except the newest.")
+    ] = False,
     config: ConfigOption = DEFAULT_CONFIG,
 ) -> None:
-    """Replace the authority, while everything runs, in three steps. After each, copy the files to all hosts and wait
-    until 'raftmq certs list' there shows them.
+    """Rotate the certificate authority (CA) without downtime.
+
+    This takes three steps. After each one, copy the files to all hosts and wait until 'raftmq certs list' shows them
+    there.
 
     \b
-    raftmq certs authority               # a new one is trusted beside the old one
-    raftmq certs renew                   # nodes and the administrator get certificates of the new one; then all clients
-    raftmq certs authority --drop-old    # the old one is trusted no more
+    raftmq certs authority               # trust a new CA in addition to the old one
+    raftmq certs renew                   # reissue node and administrator certificates; then reissue those of clients
+    raftmq certs authority --drop-old    # stop trusting the old CA
     """
     folder = CertificateDirectory.of(config)
     newest = _authority(folder)
@@ -127,7 +145,7 @@ def authority(
 @app.command("list")
 @edge()
 def list_certificates(as_json: JsonOption = False, config: ConfigOption = DEFAULT_CONFIG) -> None:
-    """The certificates beside the cluster's authority, and until when they are valid. Exit code 1 if one is not."""
+    """List the certificates in the CA's directory with their expiry dates. Exits with code 1 if any is invalid."""
     folder = CertificateDirectory.of(config)
     found = list(_found(folder.tls.ca.parent))
     rows = [
@@ -154,10 +172,14 @@ def _found(directory: Path) -> Iterator[tuple[Path, Certificate]]:
 
 def _document(file: Path, certificate: Certificate) -> dict[str, object]:
     return {
-        "file": str(file), "for": certificate.subject, "names": list(certificate.names), "issuer": certificate.issuer,
-        "not_before": certificate.not_before.isoformat(), "not_after": certificate.not_after.isoformat(),
+        "file": str(file),
+        "for": certificate.subject,
+        "names": list(certificate.names),
+        "issuer": certificate.issuer,
+        "not_before": certificate.not_before.isoformat(),
+        "not_after": certificate.not_after.isoformat(),
         "problem": certificate.problem() or None,
-    }  # fmt: skip
+    }
 
 
 def _shown(file: Path) -> str:

@@ -1,4 +1,4 @@
-"""``raftmq chaos``: the commands that list, run and check experiments."""
+"""``raftmq chaos`` lists, runs and checks chaos experiments."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ RUNS = Path("data/chaos")
 
 
 class ChaosExit(IntEnum):
-    """Exit codes of chaos runs, besides those of all commands."""
+    """These exit codes of chaos runs come in addition to those of all commands."""
 
     PASS = 0
     FAIL = 1
@@ -51,11 +51,13 @@ Exit codes:
 """
 _EXIT = {level: ChaosExit[level.name] for level in Level}
 
-app = typer.Typer(help="Experiments on real processes that end in a verdict.", epilog=EXITS_HELP, no_args_is_help=True)
+app = typer.Typer(
+    help="Run chaos experiments on real processes, and check the results.", epilog=EXITS_HELP, no_args_is_help=True
+)
 
 
 @contextmanager
-def _refusing() -> Iterator[None]:
+def _usage_errors() -> Iterator[None]:
     """Turn what is wrong about an experiment into wrong usage."""
     try:
         yield
@@ -65,9 +67,9 @@ def _refusing() -> Iterator[None]:
 
 @app.command("list")
 @edge()
-@_refusing()
+@_usage_errors()
 def list_experiments(as_json: JsonOption = False) -> None:
-    """List the experiments, how long their load lasts, and what a PASS of each shows."""
+    """List the experiments, with their duration and what a PASS demonstrates."""
     found = [experiment.load(path) for _, path in sorted(experiment.available().items())]
     if as_json:
         output.show_json([listed.model_dump(mode="json") for listed in found])
@@ -80,21 +82,33 @@ def list_experiments(as_json: JsonOption = False) -> None:
 
 @app.command("run", epilog=EXITS_HELP)
 def run_experiment(
-    name: Annotated[str, typer.Argument(metavar="NAME|FILE", help="An experiment's name, or its file.")],
-    seed: Annotated[int | None, typer.Option(help="Decides the random schedule; drawn and shown without it.")] = None,
-    duration: Annotated[float | None, typer.Option(min=1, metavar="SECONDS", help="Of the load with faults.")] = None,
+    name: Annotated[
+        str, typer.Argument(metavar="NAME|FILE", help="The name of an experiment, or the path of an experiment file.")
+    ],
+    seed: Annotated[
+        int | None, typer.Option(help="Seed for the random fault schedule. By default, one is chosen and printed.")
+    ] = None,
+    duration: Annotated[
+        float | None,
+        typer.Option(min=1, metavar="SECONDS", help="How long to run the workload with faults, in seconds."),
+    ] = None,
     directory: Annotated[
-        Path | None, typer.Option("--directory", metavar="DIR", help="The run's folder; it must not exist.")
+        Path | None,
+        typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
     ] = None,
     config: Annotated[
         Path | None,
-        typer.Option("--config", metavar="FILE", help="Nodes, timeouts, limits and defaults of this cluster.yml."),
+        typer.Option(
+            "--config", metavar="FILE", help="Take the nodes, timeouts, limits and defaults from this cluster.yml."
+        ),
     ] = None,
-    tls: Annotated[bool, typer.Option("--tls", help="Of a closed cluster: with certificates and permissions.")] = False,
-    keep_data: Annotated[bool, typer.Option("--keep-data", help="Keep the nodes' data after a PASS, too.")] = False,
+    tls: Annotated[bool, typer.Option("--tls", help="Run on a secured cluster, with TLS and ACLs.")] = False,
+    keep_data: Annotated[
+        bool, typer.Option("--keep-data", help="Keep the nodes' data directories even after a PASS.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Run an experiment on nodes of its own, and judge it."""
+    """Run an experiment on a temporary cluster, and report the verdict."""
 
     async def command() -> None:
         plan = _plan(name, config, duration, tls=tls)
@@ -108,7 +122,9 @@ def run_experiment(
             with view.shown():
                 found, events = await engine.run(plan, settings, view)
         except asyncio.CancelledError:
-            output.notice(f"interrupted; all is healed and stopped, and what was written is in {folder}")
+            output.notice(
+                f"interrupted; all faults are healed and all nodes are stopped; the run's files are in {folder}"
+            )
             raise
         page.write(folder / REPORT_FILE, plan, found, events, seed=chosen)
         if found.level is Level.PASS and not keep_data:
@@ -121,10 +137,10 @@ def run_experiment(
 @app.command("check", epilog=EXITS_HELP)
 @edge()
 def check_folder(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="What an earlier run left.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The directory of an earlier run.")],
     as_json: JsonOption = False,
 ) -> None:
-    """Judge an earlier run again, with the checks of today, and draw its report anew."""
+    """Evaluate an earlier run again with the current checks, and regenerate its report."""
     try:
         plan = Experiment.model_validate_json((folder / verdict.EXPERIMENT_FILE).read_text())
         seed = json.loads((folder / verdict.RUN_FILE).read_text())["seed"]
@@ -136,7 +152,7 @@ def check_folder(
     _show(found, folder, as_json=as_json)
 
 
-@_refusing()
+@_usage_errors()
 def _plan(name: str, config: Path | None, duration: float | None, *, tls: bool) -> Experiment:
     """Return the experiment of a name or file with what the user wants otherwise."""
     plan = experiment.load(experiment.find(name))

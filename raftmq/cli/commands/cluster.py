@@ -1,4 +1,4 @@
-"""``raftmq cluster``: status and transfer-leader. The other commands for clusters are in ``operations``."""
+"""``raftmq cluster`` has the status and transfer-leader commands. The others are in ``operations``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftmq.client import Client
 from raftmq.client.types import ClusterNodeDescription
 from raftmq.errors import RaftmqError, Unavailable
 
-app = typer.Typer(help="The cluster: its state, who leads, and who holds what.", no_args_is_help=True)
+app = typer.Typer(help="Show the cluster's status, and manage nodes, replicas and leaders.", no_args_is_help=True)
 app.command("add-node")(operations.add_node)
 app.command("drain")(operations.drain)
 app.command("remove-node")(operations.remove_node)
@@ -31,9 +31,11 @@ app.command("upgrade")(operations.upgrade)
 @app.command("status")
 @client_command
 async def show_status(target: Target, as_json: JsonOption = False) -> None:
-    """Show nodes, controller, leaders, in-sync sets and lag, as all nodes together see them. Exit code 1 unless
-    everything is healthy."""
-    snapshot = await _look(target)
+    """Show nodes, the controller, leaders, in-sync replicas and lag, combined from all nodes.
+
+    Exits with code 1 unless the cluster is healthy.
+    """
+    snapshot = await _query_status(target)
     if as_json:
         output.show_json(status.as_json(snapshot))
     else:
@@ -46,13 +48,26 @@ async def show_status(target: Target, as_json: JsonOption = False) -> None:
 @client_command
 async def transfer_leader(
     target: Target,
-    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="Without a topic: the controller.")] = "",
-    partition: Annotated[int, typer.Option("--partition", "-p", min=0)] = 0,
-    to: Annotated[int, typer.Option("--to", min=0, metavar="NODE", help="0: as the present leader likes.")] = 0,
+    topic: Annotated[
+        str,
+        typer.Argument(
+            metavar="TOPIC", help="The partition's topic. Omit it to transfer the leadership of the controller."
+        ),
+    ] = "",
+    partition: Annotated[
+        int, typer.Option("--partition", "-p", min=0, help="The partition whose leadership is transferred.")
+    ] = 0,
+    to: Annotated[
+        int,
+        typer.Option(
+            "--to", min=0, metavar="NODE", help="The node id of the new leader. With 0, the current leader chooses."
+        ),
+    ] = 0,
 ) -> None:
-    """Move the leadership of a partition, or of the controller, to another replica that is in sync.
+    """Transfer the leadership of a partition, or of the controller, to another in-sync replica.
 
-    For the time being: a partition goes back to the first of its replicas when that has been up for half a minute.
+    The change is temporary: leadership of a partition returns to its first replica once that has been up for 30
+    seconds.
     """
     async with target.client() as client:
         await client.cluster.transfer_leader(topic, partition, to)
@@ -60,15 +75,15 @@ async def transfer_leader(
     output.say(f"{what} has handed its leadership over")
 
 
-async def _look(target: Target) -> status.Snapshot:
+async def _query_status(target: Target) -> status.Snapshot:
     """Ask without having learnt from any node which topics there are: one that the controller's leader does not reach
     cannot tell, and still knows the other nodes. If none answers at once, give them the usual time."""
     client = target.client()
     try:
         return await take_snapshot(client, target.named)
     except Unavailable:
-        async with target.look_up() as patient:
-            return await take_snapshot(patient, target.named)
+        async with target.look_up() as retrying_client:
+            return await take_snapshot(retrying_client, target.named)
     finally:
         await client.close()
 

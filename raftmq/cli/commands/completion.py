@@ -1,4 +1,4 @@
-"""``raftmq completion``: the script that lets a shell complete raftmq's commands and options."""
+"""``raftmq completion`` prints a shell completion script."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ import typer
 
 
 def completion(
-    shell: Annotated[Literal["bash", "zsh", "fish"], typer.Argument(help="The shell that is to complete.")],
+    shell: Annotated[
+        Literal["bash", "zsh", "fish"], typer.Argument(help="The shell to generate the completion script for.")
+    ],
 ) -> None:
-    """Print what makes a shell complete commands and options.
+    """Print a shell completion script.
 
-    bash: eval "$(raftmq completion bash)" in ~/.bashrc. zsh: the same in ~/.zshrc, after compinit. fish: raftmq
-    completion fish > ~/.config/fish/completions/raftmq.fish
+    For bash, add eval "$(raftmq completion bash)" to ~/.bashrc. For zsh, add the same with zsh to ~/.zshrc, after
+    compinit. For fish, run: raftmq completion fish > ~/.config/fish/completions/raftmq.fish
     """
     from raftmq.cli.main import COMPLETING, build  # which imports this module
 

@@ -1,4 +1,4 @@
-"""``raftmq config``: the command that checks a cluster.yml."""
+"""``raftmq config`` validates a cluster.yml."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftmq.cli.runtime import DEFAULT_CONFIG, JsonOption, edge
 from raftmq.config import CONFIG_VARIABLE
 from raftmq.config.checking import Finding, Severity, check
 
-app = typer.Typer(help="The configuration file: check it for mistakes.", no_args_is_help=True)
+app = typer.Typer(help="Validate a configuration file.", no_args_is_help=True)
 _COLOURS = {Severity.ERROR: "bold red", Severity.WARNING: "yellow"}
 
 
@@ -31,9 +31,9 @@ def check_file(
     ] = DEFAULT_CONFIG,
     as_json: JsonOption = False,
 ) -> None:
-    """Read a cluster.yml as a node does, and say what is wrong or unwise in it, with its lines. Asks no node.
+    """Validate a cluster.yml as a node would, and print errors and warnings with their line numbers.
 
-    Exit code 0 if nodes can use it, whatever the warnings; 2 if they cannot.
+    No node is contacted. The exit code is 0 if nodes can use the file, even with warnings, and 2 if they cannot.
     """
     config, findings = check(file)
     if as_json:
@@ -61,5 +61,8 @@ def _line(file: Path, finding: Finding) -> str:
 
 def _document(finding: Finding) -> dict[str, object]:
     return {
-        "severity": finding.severity.value, "line": finding.line, "key": finding.key or None, "text": finding.text,
-    }  # fmt: skip
+        "severity": finding.severity.value,
+        "line": finding.line,
+        "key": finding.key or None,
+        "text": finding.text,
+    }

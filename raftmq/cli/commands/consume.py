@@ -1,4 +1,4 @@
-"""``raftmq consume`` prints the records of topics, a line for each record."""
+"""``raftmq consume`` prints the records of topics, one per line."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftmq.cli import output
 from raftmq.cli.input.rows import separator_of
 from raftmq.cli.piping import write_taken
 from raftmq.cli.positions import Position, check_reached, explain_out_of_range, now_of, start_of
-from raftmq.cli.runtime import PartitionsOption, Target, Waits, client_command, while_read
+from raftmq.cli.runtime import PartitionsOption, RetryNotifier, Target, client_command, while_read
 from raftmq.client import Client, ConsumedRecord, Consumer, GroupConsumer
 from raftmq.client._consume.commits import CommitMode
 from raftmq.client.groups import AssignorName, GroupOptions
@@ -27,42 +27,44 @@ from raftmq.client.queue import QueueMessage
 from raftmq.errors import OffsetOutOfRange, RaftmqError
 
 IDLE_NOTICE_AFTER_S = 5
-TELL_WITHIN_MS = 5_000
+NOTICE_TIMEOUT_MS = 5_000
 
 
 @dataclass(frozen=True)
 class Membership:
-    """The options of a member of a group."""
+    """These options apply when the command joins a consumer group."""
 
     group: Annotated[
         str,
         typer.Option(
             metavar="GROUP",
-            help="Share the topics with the other members of this group, and go on where it has come to; what is "
-            "printed is committed. --from (earliest or latest) counts where nothing is. Waits for more, as --follow.",
+            help="Join this consumer group, resume from its committed offsets, and commit what is printed. --from "
+            "(earliest or latest) applies to partitions without a committed offset. Implies --follow.",
         ),
     ] = ""
     instance: Annotated[
         str,
         typer.Option(
             metavar="NAME",
-            help="In a group: who comes next under this name gets the same partitions, which are kept for it for 30 s.",
+            help="Static member name in the group. The next consumer that joins with this name gets the same "
+            "partitions, which are reserved for 30 s.",
         ),
     ] = ""
     assignor: Annotated[
         AssignorName | None,
         typer.Option(
-            help="In a group: how partitions are dealt, to all members from now on. sticky: moves as few as it can; "
-            "rack_aware: to members whose --rack has a replica; uniform: by number alone. Unset: as the group has it."
+            help="Set how the group assigns partitions to all of its members. sticky moves as few partitions as "
+            "possible, rack_aware prefers members whose --rack has a replica, and uniform only balances the "
+            "counts. Default: the group's current assignor."
         ),
     ] = None
     commit: Annotated[
         CommitMode,
         typer.Option(
-            help="In a group, when records are committed. after: once they are printed; each is printed at least once, "
-            "and a crash may repeat some. before: first; each is printed at most once, and a crash may lose some. "
-            "manual: by 'raftmq group commit', once this has ended, which says how far it came; what is not committed "
-            "comes again. none: never, and every run begins at --from."
+            help="When a group member commits offsets. after: once records are printed (at least once; a crash may "
+            "repeat some). before: before they are printed (at most once; a crash may lose some). manual: the "
+            "command prints its final offsets for 'raftmq group commit', and uncommitted records are delivered "
+            "again. none: never, so every run starts at --from."
         ),
     ] = "after"
 
@@ -88,43 +90,57 @@ async def consume(
     target: Target,
     names: Annotated[
         list[str],
-        typer.Argument(metavar="NAME", help="The topic's name; in a group also several.", show_default=False),
+        typer.Argument(
+            metavar="NAME", help="The topic to read. With --group, you can give several.", show_default=False
+        ),
     ],
     start: Annotated[
         str,
         typer.Option(
             "--from",
             metavar="earliest|latest|OFFSET|TIME",
-            help="Where to begin, in every partition read. A time is when records were appended: 2026-01-31, "
-            "2026-01-31T08:00 (local unless it ends with Z or +01:00), or so long ago: 90s, 15m, 2h, 7d.",
+            help="Where to start reading in each partition. A time refers to when records were appended: 2026-01-31, "
+            "2026-01-31T08:00 (local time unless it ends with Z or +01:00), or an age such as 90s, 15m, 2h or 7d.",
         ),
     ] = "earliest",
-    maximum: Annotated[int | None, typer.Option("--max", min=1, metavar="N", help="End after so many records.")] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for more at the end.")] = False,
+    maximum: Annotated[
+        int | None, typer.Option("--max", min=1, metavar="N", help="Stop after this many records.")
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep waiting for new records after reaching the end.")
+    ] = False,
     partition: PartitionsOption = None,
     form: Annotated[
         Literal["text", "json"],
-        typer.Option("--format", help="text: values, a line each. json: an object with everything a line."),
+        typer.Option(
+            "--format",
+            help="Output format. text prints one value per line, and json prints one object per line with all fields.",
+        ),
     ] = "text",
     key_separator: Annotated[
-        str, typer.Option(metavar="TEXT", help="In text, print the key and this before each value; '\\t' is a tab.")
+        str,
+        typer.Option(
+            metavar="TEXT",
+            help="In text format, print the key and this separator before each value. Use '\\t' for a tab.",
+        ),
     ] = "",
     rack: Annotated[
-        str, typer.Option(help="Read from replicas in this rack, where they are in sync; may be a moment behind.")
+        str, typer.Option(help="Read from in-sync replicas in this rack, which may lag slightly behind the leader.")
     ] = "",
     *,
     member: Membership,
 ) -> None:
-    """Print records: those that are there when it starts, or with --follow also all that come.
+    """Print the records of a topic. With --follow, keep printing new ones.
 
-    Order holds within each partition.
+    Without --follow, the command stops at the records that existed when it started. Records are ordered within each
+    partition.
     """
     begin = start_of(start, datetime.now(UTC))
     member.check(names, is_placed=bool(partition) or begin not in ("earliest", "latest"))
     line = _json_line if form == "json" else _text_line(separator_of(key_separator))
-    printing = _Printing(line, maximum, write_taken if member.group else _write)
+    printer = _Printer(line, maximum, write_taken if member.group else _write)
     try:
-        async with target.client(Waits(", ".join(names), reads=True)) as client:
+        async with target.client(RetryNotifier(", ".join(names), reads=True)) as client:
             if member.group:
                 consumer: Consumer | GroupConsumer = member.consumer(client, names, begin, rack)
             else:
@@ -132,15 +148,15 @@ async def consume(
                 position = start_of(start, now_of(client))
                 consumer = client.consumer(names[0], partitions=partition, start=position, until=until, rack=rack)
             async with _committed_notice(client, member), consumer, while_read():
-                await printing.run(consumer)
-            if not printing.printed:
+                await printer.run(consumer)
+            if not printer.printed:
                 await check_reached(client, names[0], begin, partition, "--from")
     except OffsetOutOfRange as error:
         raise explain_out_of_range(error, begin, names, member.group) from error
     finally:
-        if member.commit == "manual" and printing.positions:
-            output.notice(f"not committed yet: raftmq group commit {quote(member.group)} {printing.positions}")
-    if not printing.printed and output.notices.is_terminal:
+        if member.commit == "manual" and printer.positions:
+            output.notice(f"not committed yet: raftmq group commit {quote(member.group)} {printer.positions}")
+    if not printer.printed and output.notices.is_terminal:
         output.notice("no records there; --follow waits for some")
 
 
@@ -167,13 +183,13 @@ async def _committed_notice(client: Client, member: Membership) -> AsyncIterator
         if member.group and member.commit in ("after", "before"):
             with suppress(RaftmqError):
                 committed = await client.groups.committed(
-                    member.group, despite_transactions=True, timeout_ms=TELL_WITHIN_MS
+                    member.group, despite_transactions=True, timeout_ms=NOTICE_TIMEOUT_MS
                 )
                 entries = sorted(committed.items())
                 positions = " ".join(f"{topic}/{number}={entry.offset}" for (topic, number), entry in entries)
                 output.notice(
-                    f"nobody reads the output any more; group {member.group} goes on at {positions}. "
-                    "--max N prints so many records, and commits no others"
+                    f"the output was closed; group {member.group} goes on at {positions}. "
+                    "--max N prints exactly N records, and commits no others"
                 )
         raise
 
@@ -184,7 +200,7 @@ async def _write(lines: bytes) -> None:
 
 
 @dataclass
-class _Printing:
+class _Printer:
     """Prints records, at most `maximum`."""
 
     line: Callable[[ConsumedRecord], bytes]

@@ -1,4 +1,4 @@
-"""``raftmq exchange``: the commands for exchanges: declare, delete, bind, unbind, list, trace."""
+"""``raftmq exchange`` manages exchanges and their bindings."""
 
 from __future__ import annotations
 
@@ -21,21 +21,29 @@ from raftmq.client.exchanges import (
 )
 from raftmq.errors import AlreadyExists
 
-app = typer.Typer(help="Exchanges: declare, delete, bind, unbind, list, trace.", no_args_is_help=True)
+app = typer.Typer(help="Manage exchanges and bindings, and trace routes.", no_args_is_help=True)
 
 ExchangeArgument = Annotated[str, typer.Argument(metavar="EXCHANGE", help="The exchange's name.", show_default=False)]
-RoutingKeyOption = Annotated[str, typer.Option("--routing-key", "-k", metavar="KEY", help="Words between dots.")]
-LabelOption = Annotated[str, typer.Option(metavar="TEXT", help="Any text, which is kept and told again.")]
+RoutingKeyOption = Annotated[
+    str, typer.Option("--routing-key", "-k", metavar="KEY", help="The routing key, as words separated by dots.")
+]
+LabelOption = Annotated[
+    str, typer.Option(metavar="TEXT", help="Free-form text that is stored with the exchange or binding.")
+]
 
 
 @dataclass(frozen=True)
 class Binding:
-    """The options that name a binding."""
+    """These options identify a binding."""
 
-    topic: Annotated[str, typer.Option("--topic", "-t", metavar="TOPIC", help="The topic that it leads to.")] = ""
+    topic: Annotated[
+        str, typer.Option("--topic", "-t", metavar="TOPIC", help="The destination topic of the binding.")
+    ] = ""
     to_exchange: Annotated[
         str,
-        typer.Option("--to-exchange", metavar="EXCHANGE", help="The exchange that it leads to, instead of a topic."),
+        typer.Option(
+            "--to-exchange", metavar="EXCHANGE", help="The destination exchange of the binding, instead of a topic."
+        ),
     ] = ""
     routing_key: Annotated[
         str,
@@ -43,11 +51,14 @@ class Binding:
             "--routing-key",
             "-k",
             metavar="KEY",
-            help="Of topic exchanges a pattern: * is one word, # any number of them.",
+            help="The routing key to match. On a topic exchange it is a pattern: * matches one word, and # matches any"
+            " number of words.",
         ),
     ] = ""
     header: HeaderOption = None
-    match: Annotated[HeaderMatchName, typer.Option(help="How many of the headers a record must have.")] = "all"
+    match: Annotated[
+        HeaderMatchName, typer.Option(help="Whether a record must match all of the binding's headers, or any of them.")
+    ] = "all"
     label: LabelOption = ""
 
 
@@ -58,19 +69,28 @@ async def declare(
     name: ExchangeArgument,
     kind: Annotated[
         ExchangeKindName,
-        typer.Option(help="What it looks at: equal keys, nothing, patterns of keys, or headers.", show_default=False),
+        typer.Option(
+            help="The exchange type. direct matches equal routing keys, fanout matches everything, topic matches "
+            "routing key patterns, and headers matches headers.",
+            show_default=False,
+        ),
     ],
-    alternate: Annotated[str, typer.Option(metavar="EXCHANGE", help="Gets what no binding fits.")] = "",
+    alternate: Annotated[
+        str,
+        typer.Option(
+            metavar="EXCHANGE", help="The alternate exchange, which receives the records that match no binding."
+        ),
+    ] = "",
     label: LabelOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Declare an exchange; done already where there is an equal one."""
+    """Declare an exchange. Nothing changes if an identical one exists."""
     async with target.client() as client:
         try:
             declared = await client.exchanges.declare(name, kind, alternate=alternate, label=label)
         except AlreadyExists as error:
             explained = explain(error)
-            hint = f"'raftmq exchange list' shows it; 'raftmq exchange delete {name}' makes way for another"
+            hint = f"'raftmq exchange list' shows it; 'raftmq exchange delete {name}' frees the name"
             raise CommandError(explained.message, hint=hint, code=explained.code) from error
     _show_change("declared", declared, as_json)
 
@@ -80,9 +100,11 @@ async def declare(
 async def delete(
     target: Target,
     name: ExchangeArgument,
-    force: Annotated[bool, typer.Option("--force", help="Also end bindings of others that lead to it.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Also delete the bindings from other exchanges to this one.")
+    ] = False,
 ) -> None:
-    """Delete an exchange and its bindings. Topics and their records stay."""
+    """Delete an exchange and its bindings. Topics and their records are kept."""
     async with target.client() as client:
         await client.exchanges.delete(name, force=force)
     output.say(f"deleted exchange {name}")
@@ -91,14 +113,14 @@ async def delete(
 @app.command()
 @client_command
 async def bind(target: Target, name: ExchangeArgument, binding: Binding, as_json: JsonOption = False) -> None:
-    """Let an exchange lead to a topic, or to another exchange. An empty header stands for any value."""
+    """Bind a topic or another exchange to an exchange. An empty header value matches any value."""
     await _change(target, name, binding, as_json, ends=False)
 
 
 @app.command()
 @client_command
 async def unbind(target: Target, name: ExchangeArgument, binding: Binding, as_json: JsonOption = False) -> None:
-    """End a binding: named as it was bound; its label may be left out."""
+    """Remove a binding. Give the same options as for 'bind'; the label is optional."""
     await _change(target, name, binding, as_json, ends=True)
 
 
@@ -128,7 +150,7 @@ async def list_exchanges(target: Target, as_json: JsonOption = False) -> None:
         output.show_json([_plain(asdict(exchange)) for exchange in exchanges])
         return
     if not exchanges:
-        output.notice("no exchanges yet; 'raftmq exchange declare NAME --kind KIND' makes one")
+        output.notice("no exchanges yet; 'raftmq exchange declare NAME --kind KIND' creates one")
         return
     rows = [
         (exchange.name, exchange.kind, exchange.alternate, *row)
@@ -147,7 +169,7 @@ async def trace(
     header: HeaderOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Where would this go, and why? Nothing is sent."""
+    """Show which topics a record would be routed to, and why. Nothing is sent."""
     headers = parse_headers(header)
     async with target.look_up() as client:
         route = await client.exchanges.trace(name, routing_key=routing_key, headers=headers)

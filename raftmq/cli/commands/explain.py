@@ -1,4 +1,4 @@
-"""``raftmq explain``: why something is as it is, on what evidence, and what to do."""
+"""``raftmq explain`` prints a diagnosis with its evidence and suggested next steps."""
 
 from __future__ import annotations
 
@@ -16,11 +16,9 @@ from raftmq.cli.exits import ExitCode
 from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client.monitoring import Explanation, Monitoring, RecordTrace
 
-app = typer.Typer(
-    help="Why something is as it is: the cluster, a partition, a group, a node, a record.", no_args_is_help=True
-)
+app = typer.Typer(help="Diagnose the cluster, a partition, a group, a node or a record.", no_args_is_help=True)
 TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.")]
-PartitionArgument = Annotated[int, typer.Argument(metavar="PARTITION", min=0)]
+PartitionArgument = Annotated[int, typer.Argument(metavar="PARTITION", min=0, help="The partition's number.")]
 _COLOURS = {"healthy": "green", "degraded": "yellow", "unavailable": "red"}
 
 
@@ -52,7 +50,7 @@ async def explain_cluster(target: Target, as_json: JsonOption = False) -> None:
 async def explain_partition(
     target: Target, topic: TopicArgument, partition: PartitionArgument, as_json: JsonOption = False
 ) -> None:
-    """Explain whether a partition takes records, and what it lacks."""
+    """Explain whether a partition accepts records, and if not, why."""
     await _explain(target, as_json, lambda monitoring: monitoring.explain_partition(topic, partition))
 
 
@@ -60,10 +58,10 @@ async def explain_partition(
 @client_command
 async def explain_group(
     target: Target,
-    group: Annotated[str, typer.Argument(metavar="GROUP", help="A consumer group.")],
+    group: Annotated[str, typer.Argument(metavar="GROUP", help="The consumer group's name.")],
     as_json: JsonOption = False,
 ) -> None:
-    """Explain why a consumer group is behind."""
+    """Explain why a consumer group is lagging."""
     await _explain(target, as_json, lambda monitoring: monitoring.explain_group(group))
 
 
@@ -72,17 +70,19 @@ async def explain_group(
 async def explain_queue(
     target: Target,
     topic: TopicArgument,
-    group: Annotated[str, typer.Argument(metavar="GROUP", help="A queue group of the topic.")],
+    group: Annotated[str, typer.Argument(metavar="GROUP", help="The queue group's name.")],
     as_json: JsonOption = False,
 ) -> None:
-    """Explain why messages of a queue group wait."""
+    """Explain why messages are waiting in a queue group."""
     await _explain(target, as_json, lambda monitoring: monitoring.explain_queue(topic_of(topic, group), group))
 
 
 @app.command("node")
 @client_command
 async def explain_node(
-    target: Target, node: Annotated[int, typer.Argument(metavar="NODE", min=1)], as_json: JsonOption = False
+    target: Target,
+    node: Annotated[int, typer.Argument(metavar="NODE", min=1, help="The node's id.")],
+    as_json: JsonOption = False,
 ) -> None:
     """Explain what is wrong with a node."""
     await _explain(target, as_json, lambda monitoring: monitoring.explain_node(node))
@@ -91,9 +91,11 @@ async def explain_node(
 @app.command("operation")
 @client_command
 async def explain_operation(
-    target: Target, operation: Annotated[int, typer.Argument(metavar="ID", min=1)], as_json: JsonOption = False
+    target: Target,
+    operation: Annotated[int, typer.Argument(metavar="ID", min=1, help="The operation's id.")],
+    as_json: JsonOption = False,
 ) -> None:
-    """Explain what an operation waits for."""
+    """Explain what a cluster operation is waiting for."""
     await _explain(target, as_json, lambda monitoring: monitoring.explain_operation(operation))
 
 
@@ -103,10 +105,10 @@ async def explain_record(
     target: Target,
     topic: TopicArgument,
     partition: PartitionArgument,
-    offset: Annotated[int, typer.Argument(metavar="OFFSET", min=0)],
+    offset: Annotated[int, typer.Argument(metavar="OFFSET", min=0, help="The record's offset.")],
     as_json: JsonOption = False,
 ) -> None:
-    """Tell what became of a record: who received it, which attempts failed, who is done with it."""
+    """Show the history of a record: who received it, which attempts failed, and who acknowledged it."""
     async with target.look_up() as client:
         trace = await client.monitoring.trace_record(topic, partition, offset)
     if as_json:

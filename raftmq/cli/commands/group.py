@@ -1,4 +1,4 @@
-"""``raftmq group``: the commands for consumer groups: list, describe, commit, reset, delete."""
+"""``raftmq group`` manages consumer groups and their offsets."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from raftmq.cli.times import moment
 from raftmq.client.groups import GroupDescription, GroupSummary
 from raftmq.errors import InvalidArgument
 
-app = typer.Typer(help="Consumer groups: list, describe, commit, reset, delete.", no_args_is_help=True)
+app = typer.Typer(help="Manage consumer groups and their offsets.", no_args_is_help=True)
 
 METADATA_SHOWN = 40
 """Characters of a commit's metadata that the table shows; --json prints all of them."""
 _POSITION = re.compile(r"(.+)/(\d+)=(\d+)")
 
-GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The group's name.", show_default=False)]
+GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The consumer group's name.", show_default=False)]
 
 
 @app.command("list")
 @client_command
 async def list_groups(target: Target, as_json: JsonOption = False) -> None:
-    """Groups that have members or committed offsets."""
+    """List the consumer groups that have members or committed offsets."""
     async with target.look_up() as client:
         groups = await client.groups.list()
 
@@ -43,8 +43,7 @@ async def list_groups(target: Target, as_json: JsonOption = False) -> None:
 @app.command()
 @client_command
 async def describe(target: Target, group: GroupArgument, as_json: JsonOption = False) -> None:
-    """Members, what each of them reads, what is committed since when, and how far behind that is, in records and in
-    time."""
+    """Show a group's members, assignments, committed offsets, and lag in records and in time."""
     async with target.look_up() as client:
         described = await client.groups.describe(group)
     output.show_result(asdict(described), _tables(described), as_json=as_json)
@@ -101,14 +100,18 @@ async def commit(
     positions: Annotated[
         list[str],
         typer.Argument(
-            metavar="TOPIC/PARTITION=OFFSET...", help="The next offset that the group is to read.", show_default=False
+            metavar="TOPIC/PARTITION=OFFSET...",
+            help="The next offset that the group should read in each partition.",
+            show_default=False,
         ),
     ],
-    metadata: Annotated[str, typer.Option(metavar="TEXT", help="Kept beside them: at most 4,096 bytes.")] = "",
+    metadata: Annotated[
+        str, typer.Option(metavar="TEXT", help="Text to store with the offsets, up to 4,096 bytes.")
+    ] = "",
 ) -> None:
-    """Commit how far a program has come that reads without being a member, or that has ended.
+    """Commit offsets on behalf of an application that is not a member of the group, or has exited.
 
-    Only forwards; 'reset' goes back. Members that read meanwhile go on where they are.
+    Offsets can only move forward; use 'reset' to go back. Active members keep reading from their own positions.
     """
     offsets = dict(_position(text) for text in positions)
     async with target.client() as client:
@@ -132,27 +135,30 @@ def _position(text: str) -> tuple[tuple[str, int], int]:
 async def reset(
     target: Target,
     group: GroupArgument,
-    topic: Annotated[str, typer.Option("--topic", "-t", metavar="TOPIC", help="Its offsets are set.")],
+    topic: Annotated[str, typer.Option("--topic", "-t", metavar="TOPIC", help="The topic whose offsets are reset.")],
     to: Annotated[
         str,
         typer.Option(
             metavar="earliest|latest|OFFSET|TIME",
-            help="Where to. A time is when records were appended: 2026-01-31, 2026-01-31T08:00, or so long ago: 15m.",
+            help="The position to reset to. A time refers to when records were appended: 2026-01-31, 2026-01-31T08:00,"
+            " or an age such as 15m.",
         ),
     ] = "",
-    shift: Annotated[int | None, typer.Option(help="So many records on; back if negative.")] = None,
+    shift: Annotated[
+        int | None, typer.Option(help="Move the offsets forward by this many records, or back if negative.")
+    ] = None,
     partition: PartitionsOption = None,
     metadata: Annotated[
         str,
         typer.Option(
             metavar="TEXT",
-            help="Kept beside the offsets, instead of what the group's program has there: who reset them and why, say.",
+            help="Text to store with the offsets, such as who reset them and why. It replaces the existing metadata.",
         ),
     ] = "",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what it would be.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the new offsets without changing them.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Set the committed offsets of a group without members, within the bounds of each partition."""
+    """Reset the committed offsets of a group that has no members. Offsets are clamped to each partition's range."""
     if bool(to) == (shift is not None):
         raise typer.BadParameter("give either --to or --shift", param_hint="--to")
     if to:
@@ -190,30 +196,33 @@ def delete(
     target: Target,
     group: GroupArgument,
     topic: Annotated[
-        str, typer.Option("--topic", "-t", metavar="TOPIC", help="Forget only what is committed for this topic.")
+        str, typer.Option("--topic", "-t", metavar="TOPIC", help="Delete only the committed offsets for this topic.")
     ] = "",
     partition: Annotated[
-        list[int] | None, typer.Option("--partition", "-p", min=0, help="Of --topic only this one; may be repeated.")
+        list[int] | None,
+        typer.Option(
+            "--partition", "-p", min=0, help="Delete only the offset of this partition of --topic. Can be repeated."
+        ),
     ] = None,
     yes: YesOption = False,
 ) -> Work:
-    """Forget a group without members, and its committed offsets; or with --topic only those.
+    """Delete a group that has no members, with its committed offsets. With --topic, delete only that topic's offsets.
 
-    Asks first, unless --yes.
+    Asks for confirmation unless --yes is given.
     """
     if partition and not topic:
         raise typer.BadParameter("needs --topic", param_hint="--partition")
     if not yes:
         where = f" in topic '{topic}'" if topic else ""
-        confirm(f"Forget how far group '{group}' has read{where}?")
+        confirm(f"Delete the committed offsets of group '{group}'{where}?")
 
     async def work() -> None:
         async with target.client() as client:
             if topic:
                 await client.groups.delete_offsets(group, topic, partition or ())
-                output.notice(f"offsets of group {group} in topic {topic} are forgotten")
+                output.notice(f"offsets of group {group} in topic {topic} are deleted")
             else:
                 await client.groups.delete(group)
-                output.notice(f"group {group} is forgotten")
+                output.notice(f"group {group} is deleted")
 
     return work()

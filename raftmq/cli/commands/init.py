@@ -28,36 +28,47 @@ DATA_OF_HOSTS = "/var/lib/raftmq"
 
 
 def init(
-    directory: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="Where to write cluster.yml.")] = Path(),
+    directory: Annotated[
+        Path, typer.Argument(metavar="DIRECTORY", help="The directory to write cluster.yml to.")
+    ] = Path(),
     nodes: Annotated[
-        int | None, typer.Option(min=1, max=NODES_MAX, metavar="N", help="Nodes on this machine; 3 without it.")
+        int | None,
+        typer.Option(min=1, max=NODES_MAX, metavar="N", help="Number of nodes to run on this machine. Default: 3."),
     ] = None,
     hosts: Annotated[
-        str | None, typer.Option(metavar="HOST[,...]", help="A node on each of these machines, by names or addresses.")
+        str | None,
+        typer.Option(metavar="HOST[,...]", help="Comma-separated host names or addresses. Each host runs one node."),
     ] = None,
     first_port: Annotated[
         int,
         typer.Option(
-            min=1, max=PORT_MAX, metavar="PORT", help="Of the first node, for clients; other ports follow from it."
+            min=1,
+            max=PORT_MAX,
+            metavar="PORT",
+            help="The client port of the first node. All other ports are derived from it.",
         ),
     ] = FIRST_PORT,
     data: Annotated[
         str | None,
-        typer.Option(metavar="DIR", help=f"Where nodes keep their data; {DATA}, or {DATA_OF_HOSTS} with --hosts."),
+        typer.Option(
+            metavar="DIR", help=f"The data directory of the nodes. Default: {DATA}, or {DATA_OF_HOSTS} with --hosts."
+        ),
     ] = None,
     cluster: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME", help=f"The cluster's name, chosen once; {CLUSTER}, or {CLUSTER_OF_HOSTS} with --hosts."
+            metavar="NAME",
+            help=f"The cluster's name, which cannot be changed later. Default: {CLUSTER}, or {CLUSTER_OF_HOSTS} with "
+            "--hosts.",
         ),
     ] = None,
     tls: Annotated[
         bool,
-        typer.Option("--tls", help="A closed cluster: encrypted connections, and users who may do what rules allow."),
+        typer.Option("--tls", help="Create a secured cluster, with TLS, authentication and ACLs."),
     ] = False,
-    force: Annotated[bool, typer.Option("--force", help="Replace a cluster.yml that is there.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing cluster.yml.")] = False,
 ) -> None:
-    """Write a cluster.yml with a comment for every key: three nodes on this machine, unless told otherwise.
+    """Write a commented cluster.yml, by default for three nodes on this machine.
 
     \b
     raftmq init && raftmq up
@@ -80,7 +91,7 @@ def init(
 
 
 def write(file: Path, layout: Layout, *, replace: bool = False) -> ClusterConfig:
-    """Raises CommandError if nodes could not use the file, or if it exists and `replace` is not set."""
+    """Write the configuration file. Raises CommandError if it is invalid, or exists and `replace` is not set."""
     text = render(layout)
     try:
         made = parse(text, source=str(file), base=file.resolve().parent)
@@ -118,7 +129,7 @@ def offer(file: Path) -> None:
 
 
 PROGRAMS = (
-    "Each program needs a certificate and rules: 'raftmq certs client NAME', and for example "
+    "Each application needs a certificate and ACLs: 'raftmq certs client NAME', and for example "
     "'raftmq acl grant NAME producer --topic TOPIC'"
 )
 
@@ -146,6 +157,6 @@ def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
         output.notice(PROGRAMS)
     else:
         output.notice(
-            "Nothing is encrypted, and whoever reaches the nodes' ports may read and change everything: let a firewall "
-            "keep others away, or begin with --tls"
+            "Nothing is encrypted, and whoever reaches the nodes' ports may read and change everything: restrict "
+            "access with a firewall, or use --tls"
         )

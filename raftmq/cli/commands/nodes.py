@@ -27,19 +27,24 @@ from raftmq.config import load
 from raftmq.errors import RaftmqError
 
 REFRESH_SECONDS = 1.0
-PATIENCE_SECONDS = {status.Level.UNAVAILABLE: 30.0, status.Level.DEGRADED: 5.0, status.Level.HEALTHY: 0.0}
+SETTLE_SECONDS = {status.Level.UNAVAILABLE: 30.0, status.Level.DEGRADED: 5.0, status.Level.HEALTHY: 0.0}
 """How long `up --detach` waits for the cluster to leave each level for a better one before it shows the state."""
 
 
 def up(
     config: ConfigOption = DEFAULT_CONFIG,
     detach: Annotated[
-        bool, typer.Option("--detach", "-d", help="Return once they run; 'raftmq down' stops them.")
+        bool,
+        typer.Option(
+            "--detach",
+            "-d",
+            help="Return once the nodes are running, and leave them in the background. Stop them with 'raftmq down'.",
+        ),
     ] = False,
 ) -> None:
-    """Start all nodes of the configuration on this machine and show how they are, until Ctrl-C stops them.
+    """Start all configured nodes on this machine, and show their status until Ctrl-C stops them.
 
-    Where there is no cluster.yml, it offers to write one.
+    If there is no cluster.yml, the command offers to write one.
     """
     if config == DEFAULT_CONFIG and not config.exists():
         with edge():
@@ -50,10 +55,11 @@ def up(
 def down(
     config: ConfigOption = DEFAULT_CONFIG,
     node: Annotated[
-        int | None, typer.Option("--node", min=1, metavar="ID", help="Only this one; 'raftmq up -d' starts it again.")
+        int | None,
+        typer.Option("--node", min=1, metavar="ID", help="Stop only this node. Restart it with 'raftmq up -d'."),
     ] = None,
 ) -> None:
-    """Stop the nodes that 'raftmq up' started, one after the other."""
+    """Stop the nodes that 'raftmq up' started, one at a time."""
     run(lambda: _down(config, node))
 
 
@@ -119,7 +125,7 @@ async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
     if killed:
         raise CommandError(
             f"{output.nodes(killed)} did not end in time and had to be killed",
-            hint=f"nothing acknowledged is lost by that; the reason may stand in {cluster.log_file(killed[0])}",
+            hint=f"nothing acknowledged is lost by that; the reason may be in {cluster.log_file(killed[0])}",
             code=ExitCode.FAILED,
         )
 
@@ -130,7 +136,7 @@ async def _announce(cluster: LocalCluster, problem: CommandError | None) -> None
     began = loop.time()
     async with raftmq.connect(cluster.bootstrap, tls=certificates(cluster.config)) as client:
         snapshot = await take_snapshot(client)
-        while loop.time() < began + PATIENCE_SECONDS[level := status.health(snapshot).level]:
+        while loop.time() < began + SETTLE_SECONDS[level := status.health(snapshot).level]:
             await asyncio.sleep(REFRESH_SECONDS / 4)
             snapshot = await take_snapshot(client)
     output.show(status.render(snapshot))
@@ -149,9 +155,9 @@ async def _watch(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap, tls=certificates(cluster.config)) as client:
         with _display() as show:
             while cluster.running:
-                show(*await _look(cluster, client))
+                show(*await _current_status(cluster, client))
                 await asyncio.sleep(REFRESH_SECONDS)
-    raise CommandError("all nodes have ended", hint=f"their logs lie in {cluster.log_file(cluster.nodes[0]).parent}")
+    raise CommandError("all nodes have ended", hint=f"their logs are in {cluster.log_file(cluster.nodes[0]).parent}")
 
 
 @contextmanager
@@ -173,7 +179,7 @@ def _display() -> Iterator[Callable[[RenderableType, str], None]]:
     yield show_line
 
 
-async def _look(cluster: LocalCluster, client: Client) -> tuple[RenderableType, str]:
+async def _current_status(cluster: LocalCluster, client: Client) -> tuple[RenderableType, str]:
     """Return the state of the cluster as tables for a terminal, and as one line."""
     ended = [node for node in cluster.nodes if node not in cluster.running]
     try:

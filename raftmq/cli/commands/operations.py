@@ -1,4 +1,4 @@
-"""``raftmq cluster``: operations (nodes and replicas that are added, drained, moved, repaired), recovery, upgrade."""
+"""Implements the ``raftmq cluster`` commands that change nodes and replicas, recover a cluster, or upgrade it."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ Begin = Callable[[Cluster], Awaitable[OperationDescription]]
 
 @dataclass(frozen=True)
 class Mode:
-    """The options that say how far to follow an operation."""
+    """These options choose whether an operation is only validated, started, or awaited."""
 
     check: Annotated[
-        bool, typer.Option("--check", help="Only say whether it could be done, and what would move: nothing is begun.")
+        bool, typer.Option("--check", help="Only check whether the operation is possible, and show what would move.")
     ] = False
-    no_wait: Annotated[bool, typer.Option("--no-wait", help="Return when it is begun.")] = False
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Return as soon as the operation has started.")] = False
 
 
 @client_command
@@ -45,14 +45,14 @@ async def add_node(
         str,
         typer.Option(
             metavar="HOST:PORT",
-            help="Where other nodes reach it (its peer_port). Not needed to take back a node that was drained.",
+            help="The address at which other nodes reach the new node (its peer_port). Not needed for a drained node.",
         ),
     ] = "",
     *,
     mode: Mode,
     as_json: JsonOption = False,
 ) -> None:
-    """Admit a node that runs ('raftmq serve') but is not in the cluster yet, or take back one that was drained."""
+    """Add a running node ('raftmq serve') to the cluster, or return a drained node to service."""
     try:
         address = Address.parse(peer) if peer else Address("", 0)
     except ValueError as error:
@@ -64,7 +64,9 @@ async def add_node(
         except InvalidArgument as error:
             if peer or error.field != "peer_host":
                 raise
-            missing = f"node {node} is not one that was drained: --peer has to say where the others reach it"
+            missing = (
+                f"node {node} is not one that was drained: --peer must give the address at which other nodes reach it"
+            )
             raise CommandError(missing, code=ExitCode.USAGE) from error
 
     await _operate(target, mode, as_json, begin)
@@ -72,27 +74,34 @@ async def add_node(
 
 @client_command
 async def drain(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
-    """Move every replica off a node, and its vote on the metadata. The node may be dead: others have the data."""
+    """Move all replicas and the controller vote off a node. This also works if the node is down."""
     await _operate(target, mode, as_json, lambda cluster: cluster.drain_node(node, validate_only=mode.check))
 
 
 @client_command
 async def remove_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
-    """Take a drained node out of the cluster, for good: its data directory is not admitted again."""
+    """Remove a drained node from the cluster permanently. Its data directory can never rejoin."""
     await _operate(target, mode, as_json, lambda cluster: cluster.remove_node(node, validate_only=mode.check))
 
 
 @client_command
 async def move_replica(
     target: Target,
-    topic: Annotated[str, typer.Argument(metavar="TOPIC", show_default=False)],
-    partition: Annotated[int, typer.Argument(metavar="PARTITION", min=0, show_default=False)],
-    source: Annotated[int, typer.Option("--from", min=1, metavar="NODE", show_default=False)],
-    to: Annotated[int, typer.Option("--to", min=1, metavar="NODE", show_default=False)],
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)],
+    partition: Annotated[
+        int, typer.Argument(metavar="PARTITION", min=0, help="The partition's number.", show_default=False)
+    ],
+    source: Annotated[
+        int,
+        typer.Option("--from", min=1, metavar="NODE", help="The node that has the replica now.", show_default=False),
+    ],
+    to: Annotated[
+        int, typer.Option("--to", min=1, metavar="NODE", help="The node to move the replica to.", show_default=False)
+    ],
     mode: Mode,
     as_json: JsonOption = False,
 ) -> None:
-    """Move one replica of a partition from node to node."""
+    """Move one replica of a partition to another node."""
 
     def begin(cluster: Cluster) -> Awaitable[OperationDescription]:
         return cluster.move_replica(topic, partition, source, to, validate_only=mode.check)
@@ -102,15 +111,15 @@ async def move_replica(
 
 @client_command
 async def repair_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
-    """Put the new, empty disk that a node was started with in the place of the one that it lost."""
+    """Rebuild a node's replicas after it lost its disk and was restarted with an empty one."""
     await _operate(target, mode, as_json, lambda cluster: cluster.repair_node(node, validate_only=mode.check))
 
 
 @client_command
 async def balance(target: Target, mode: Mode, as_json: JsonOption = False) -> None:
-    """Give every node its share of replicas and leaders, by the room on disks and by load, with racks kept apart.
+    """Balance replicas and leaders across nodes by free disk space and load, keeping replicas in different racks.
 
-    Shows first what moves where. A node that was added, or taken back, gets its share by this.
+    The planned moves are shown first. Run this to give a new or returning node its share.
     """
     async with target.client() as client:
         try:
@@ -130,11 +139,16 @@ async def balance(target: Target, mode: Mode, as_json: JsonOption = False) -> No
 @client_command
 async def operations(
     target: Target,
-    action: Annotated[Literal["cancel"] | None, typer.Argument(metavar="[cancel]", show_default=False)] = None,
-    operation_id: Annotated[int, typer.Argument(metavar="[ID]", min=0, show_default=False)] = 0,
+    action: Annotated[
+        Literal["cancel"] | None,
+        typer.Argument(metavar="[cancel]", help="Cancel an operation instead of listing all.", show_default=False),
+    ] = None,
+    operation_id: Annotated[
+        int, typer.Argument(metavar="[ID]", min=0, help="The id of the operation to cancel.", show_default=False)
+    ] = 0,
     as_json: JsonOption = False,
 ) -> None:
-    """Show operations, what they wait for and how they ended; or cancel one that runs."""
+    """List cluster operations with their progress and results, or cancel a running one."""
     if action is not None and not operation_id:
         raise typer.BadParameter("says which operation is to be cancelled", param_hint="ID")
     async with target.client() as client:
@@ -152,7 +166,7 @@ async def _cancel(client: Client, operation_id: int) -> OperationDescription:
     try:
         return await client.cluster.wait(operation_id, timeout_ms=CANCEL_WAIT_MS, told=_Progress().update)
     except DeadlineExceeded:
-        output.notice("what is under way has yet to be taken back, or brought to its end: 'raftmq cluster operations'")
+        output.notice("moves in progress are still being rolled back or completed: 'raftmq cluster operations'")
         return cancelled
 
 
@@ -225,9 +239,10 @@ def _row(operation: OperationDescription) -> tuple[object, ...]:
 
 @client_command
 def upgrade(target: Target, yes: YesOption = False) -> Work:
-    """End an upgrade: say what the cluster version waits for and what the next one brings, ask, and raise it.
+    """Finalize an upgrade by raising the cluster version.
 
-    Until then every node can be put back to the version of raftmq that it ran before; afterwards none can.
+    The command shows what the version is waiting for and what the next one adds, then asks for confirmation. Until the
+    version is raised, every node can be rolled back to its previous release. Afterwards, none can.
     """
     seen: list[ClusterVersion] = []
 
@@ -248,9 +263,9 @@ def upgrade(target: Target, yes: YesOption = False) -> Work:
         raise typer.Exit(ExitCode.FAILED if standing.behind or standing.unheard else ExitCode.OK)
     output.say("\n".join(brings(standing.version, hold.version)))
     if hold.away:
-        output.notice(f"{nodes(hold.away)} is away: put back to the version before, it will not be let in any more")
+        output.notice(f"{nodes(hold.away)} is down: if it was rolled back to the previous release, it cannot rejoin")
     if not yes:
-        confirm("There is no way back from this. Raise the cluster version?")
+        confirm("This cannot be undone. Raise the cluster version?")
     return finish(hold.version)
 
 
@@ -260,12 +275,12 @@ def held_back(hold: VersionHold) -> str:
     if hold.held_by:
         causes.append(f"{nodes(hold.held_by)} (timeouts.downgrade_window_ms is 0 there)")
     if hold.away:
-        causes.append(f"{nodes(hold.away)} being away")
+        causes.append(f"{nodes(hold.away)} being down")
     if hold.rises_in_ms is not None:
         causes.append(f"timeouts.downgrade_window_ms for {_about(hold.rises_in_ms)} more")
     return (
-        f"version {hold.version} is held back by {' and by '.join(causes)}: until it is used, nodes can be put back to "
-        "the raftmq that they ran before; 'raftmq cluster upgrade' ends that"
+        f"version {hold.version} is held back by {' and by '.join(causes)}: until it is used, nodes can be rolled back "
+        f"to their previous release; 'raftmq cluster upgrade' ends that"
     )
 
 
@@ -293,7 +308,9 @@ def _about(milliseconds: int) -> str:
 
 def _known(cluster: ClusterDescription) -> ClusterVersion:
     if cluster.version is None:
-        raise CommandError("the node that answers is too old to tell: upgrade it first", code=ExitCode.FAILED)
+        raise CommandError(
+            "the node that answers is too old to report the cluster version: upgrade it first", code=ExitCode.FAILED
+        )
     return cluster.version
 
 
@@ -315,7 +332,8 @@ _MISSING = (
 )
 _INSTEAD = (
     "If one of these disks can still be read, start its node with it instead: then nothing is missing. If these nodes "
-    "are only cut off from here, mend the network: two histories would go on after the next command. A backup can be "
+    "are only cut off from here, repair the network instead: the next command would cause a split brain. A backup can "
+    "be "
     "restored to a new cluster."
 )
 _NEVER_AGAIN = (
@@ -329,13 +347,16 @@ async def recover(
     target: Target,
     confirm: Annotated[
         str,
-        typer.Option(metavar="PLAN", help="Carry out the plan of this id: what the lost disks alone had is given up."),
+        typer.Option(
+            metavar="PLAN",
+            help="Run the recovery plan with this id. Data that existed only on the lost disks is given up.",
+        ),
     ] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Go on with the replicas that are left, where the majority of the disks is lost for good.
+    """Recover from the surviving replicas after a majority of disks is permanently lost.
 
-    Without --confirm it changes nothing: it shows what is left, what may be missing, and the command that does it.
+    Without --confirm, nothing is changed. The command shows what survives, what may be missing, and how to proceed.
     """
     async with target.client() as client:
         plan = await client.cluster.recover(confirm)
@@ -355,7 +376,7 @@ def _planned(plan: RecoveryPlan) -> Iterable[object]:
     yield ""
     lost = output.nodes(disk.node_id for disk in plan.given_up)
     if plan.given_up:
-        yield f"To go on with what is left would give up, for good, the disks of {lost}:"
+        yield f"To go on with what is left would permanently give up the disks of {lost}:"
         for disk in plan.given_up:
             yield f"  node {disk.node_id} {'runs, with another disk' if disk.replaced else 'does not answer'}"
         yield _MISSING
@@ -384,7 +405,7 @@ def _group_row(group: GroupRecovery) -> tuple[str, ...]:
     uncommitted = group.log_end_offset - group.high_watermark
     return (
         f"{group.topic}/{group.partition}" if group.topic else "metadata",
-        f"node {group.leader}" if group.leader else "nothing: it begins anew, empty",
+        f"node {group.leader}" if group.leader else "nothing: it restarts empty",
         ", ".join(map(str, group.left)) or "-",
         ", ".join(map(str, group.lost)) or "-",
         f"records before offset {group.high_watermark}" if group.topic and group.high_watermark else "-",

@@ -18,18 +18,20 @@ from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.input import lines, options
 from raftmq.cli.input.line_splitter import RowError
 from raftmq.cli.input.rows import Input, InputFormat, Row, separator_of
-from raftmq.cli.positions import Places
-from raftmq.cli.runtime import JsonOption, Target, TopicArgument, Waits, client_command
+from raftmq.cli.positions import OffsetRanges
+from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, TopicArgument, client_command
 from raftmq.client import Acks, Client, NewRecord, Producer, RecordReceipt
 from raftmq.errors import OverflowDropped, RaftmqError
 
 ONCE_MAX = 10_000
 """Most records that can be sent under one message id."""
-PATIENCE_S = 5
+DRAIN_TIMEOUT_S = 5
 """How long an interrupted command waits for records that are not acknowledged yet."""
 
 
 class AcksName(Enum):
+    """The values of ``--acks``."""
+
     ALL = "all"
     QUORUM = "quorum"
     LEADER = "leader"
@@ -38,7 +40,10 @@ class AcksName(Enum):
 
 AcksOption = Annotated[
     AcksName,
-    typer.Option(help="When a record counts as sent: on all in-sync replicas, a quorum, the leader, or at once."),
+    typer.Option(
+        help="When a record is acknowledged: once it is on all in-sync replicas, on a quorum, on the leader, or "
+        "immediately."
+    ),
 ]
 
 
@@ -49,67 +54,77 @@ async def produce(
     files: options.FilesArgument = None,
     form: Annotated[
         InputFormat,
-        typer.Option("--format", help="Of the files: lines of text, JSON objects a line, or CSV with a header."),
+        typer.Option(
+            "--format", help="Input format: lines of text, one JSON object per line, or CSV with a header row."
+        ),
     ] = "text",
     key: Annotated[
         str | None,
-        typer.Option("--key", metavar="NAME", help="With json and csv: the field or column that is the key."),
+        typer.Option("--key", metavar="NAME", help="The JSON field or CSV column to use as the record key."),
     ] = None,
     key_separator: options.KeySeparatorOption = "",
     delimiter: options.DelimiterOption = None,
     encoding: options.EncodingOption = None,
     exact: options.ExactOption = False,
     acks: AcksOption = AcksName.ALL,
-    partition: Annotated[int | None, typer.Option("--partition", "-p", min=0, help="Instead of the key's.")] = None,
+    partition: Annotated[
+        int | None,
+        typer.Option(
+            "--partition", "-p", min=0, help="Send all records to this partition instead of choosing one by key."
+        ),
+    ] = None,
     compression: Annotated[
         Literal["none", "zstd", "lz4"],
-        typer.Option(help="Of each batch, undone by consumers: zstd is smaller, lz4 faster."),
+        typer.Option(
+            help="Compression codec for batches. zstd is smaller, and lz4 is faster. Consumers decompress "
+            "automatically."
+        ),
     ] = "none",
     message_id: Annotated[
         str | None,
         typer.Option(
             metavar="ID",
-            help="Send everything under this id: run again with the same input and ID, nothing is appended twice. At "
-            "most 10,000 records.",
+            help="Deduplicate by this id: running the command again with the same input and id appends nothing twice. "
+            "Limited to 10,000 records.",
         ),
     ] = None,
     deletions: Annotated[
         bool,
         typer.Option(
-            "--deletions", help="Each line is a key: delete it from a topic that keeps the newest of each key."
+            "--deletions", help="Treat each line as a key, and send a tombstone that deletes it from a compacted topic."
         ),
     ] = False,
     *,
     extras: options.ExtrasOptions,
     as_json: JsonOption = False,
 ) -> None:
-    """Send each line as a record, and end when all are acknowledged.
+    """Send each input line as a record, and wait until all are acknowledged.
 
-    With --key-separator, a line without the separator is a record without a key. A JSON object is sent as it stands in
-    its line; a CSV row is sent as a JSON object with the header's names. Where --deliver-at is given, the end tells
-    the offset of each record as well, for 'queue cancel'; in a partition they stand in the order of the lines.
+    With --key-separator, a line without the separator becomes a record without a key. A JSON object is sent unchanged.
+    A CSV row is sent as a JSON object with the column names as fields. With --deliver-at, the summary lists each
+    record's offset for 'queue cancel'; within a partition, offsets follow the order of the lines.
 
-    Files are read as Windows, spreadsheets and gzip leave them; what was taken for what is told on standard error.
+    Encodings, Windows line endings, spreadsheet exports and gzip are detected, and reported on standard error.
     """
     sources = files or [lines.STDIN]
     _check_format(form, key, key_separator, delimiter, deletions)
-    sending = _Sending(name, Acks[acks.name], extras.parsed())
+    sender = _Sender(name, Acks[acks.name], extras.parsed())
     reading = options.reading_of(encoding, exact=exact, is_text=form != "text")
     given = Input(form, key, separator_of(key_separator), options.delimiter_of(delimiter), reading, deletions)
     if message_id is not None and compression != "none":
         raise typer.BadParameter("not with --message-id: the node makes the batch", param_hint="--compression")
     try:
-        async with target.client(Waits(name)) as client:
+        async with target.client(RetryNotifier(name)) as client:
             if message_id is not None:
-                await sending.send_once(client, sources, given, partition, message_id)
+                await sender.send_once(client, sources, given, partition, message_id)
             else:
-                async with client.producer(name, acks=sending.acks, compression=compression) as producer:
-                    await sending.send_all(producer, sources, given, partition, client.time_ms)
-                sending.raise_failure()
+                async with client.producer(name, acks=sender.acks, compression=compression) as producer:
+                    await sender.send_all(producer, sources, given, partition, client.time_ms)
+                sender.raise_failure()
     except (asyncio.CancelledError, RaftmqError, CommandError) as end:
-        output.notice(sending.describe_unsent(end))
+        output.notice(sender.describe_unsent(end))
         raise
-    sending.report(as_json)
+    sender.report(as_json)
 
 
 def _check_format(
@@ -125,19 +140,19 @@ def _check_format(
         raise typer.BadParameter("it is for --format csv", param_hint="--delimiter")
 
 
-class _Sending:
+class _Sender:
     """Sends records, and counts those that were acknowledged, dropped or duplicates."""
 
     def __init__(self, topic: str, acks: Acks, extras: options.Extras) -> None:
         self.acks = acks
         self._topic = topic
         self._extras = extras
-        self.handed_in = 0
+        self.enqueued = 0
         self.acknowledged = 0
         self._per_partition: Counter[int] = Counter()
         self._offsets: dict[int, tuple[int, int]] = {}
         """Lowest and highest acknowledged offset, by partition."""
-        self._scheduled = Places()
+        self._scheduled = OffsetRanges()
         self._duplicates = 0
         self._dropped = 0
         self._failure: RaftmqError | None = None
@@ -155,7 +170,7 @@ class _Sending:
                 message = f"waiting for {self.unsettled:,} records to be acknowledged; Ctrl-C again gives up"
                 asyncio.get_running_loop().call_soon(output.notice, message)
             with suppress(TimeoutError):
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(DRAIN_TIMEOUT_S):
                     await producer.close()
             raise
 
@@ -171,10 +186,15 @@ class _Sending:
                 deliver_at_ms, expires_at_ms = extras.times(now_ms())
                 for key, value in chunk:
                     receipt = await producer.enqueue(
-                        value, key, partition, extras.headers, deliver_at_ms=deliver_at_ms,
-                        expires_at_ms=expires_at_ms, priority=extras.priority,
-                    )  # fmt: skip
-                    self.handed_in += 1
+                        value,
+                        key,
+                        partition,
+                        extras.headers,
+                        deliver_at_ms=deliver_at_ms,
+                        expires_at_ms=expires_at_ms,
+                        priority=extras.priority,
+                    )
+                    self.enqueued += 1
                     receipt.add_done_callback(self._settled)
                 self.raise_failure()
                 progress.update(task, completed=self.acknowledged)
@@ -189,7 +209,7 @@ class _Sending:
             records += [self._extras.record(value, key, client.time_ms()) for key, value in chunk]
             if len(records) > ONCE_MAX:
                 raise CommandError(f"--message-id is for at most {ONCE_MAX:,} records", code=ExitCode.USAGE)
-        self.handed_in = len(records)
+        self.enqueued = len(records)
         for receipt in await client.send_once(
             self._topic, records, message_id=message_id, partition=partition, acks=self.acks
         ):
@@ -201,12 +221,12 @@ class _Sending:
     @property
     def unsettled(self) -> int:
         """Number of records that the producer took, and that are neither acknowledged nor dropped."""
-        return self.handed_in - self.acknowledged - self._dropped
+        return self.enqueued - self.acknowledged - self._dropped
 
     def describe_unsent(self, end: BaseException) -> str:
         """Say how many records were acknowledged, in words that stand before the error `end`."""
         if isinstance(end, asyncio.CancelledError):
-            others = f"; {self.unsettled:,} were not, and may be there all the same" if self.unsettled else ""
+            others = f"; {self.unsettled:,} were not, but may have been stored" if self.unsettled else ""
             return f"interrupted: {self.acknowledged:,} records were acknowledged{others}"
         scheduled = f" ({self.spread()})" if self.acknowledged and self._extras.deliver_at else ""
         return f"{self.acknowledged:,} records were acknowledged before{scheduled}:"
@@ -232,7 +252,9 @@ class _Sending:
                 f"{output.plural(self.acknowledged, 'record')} acknowledged{': ' if spread else ''}{spread}{known}"
             )
             if self._dropped:
-                output.notice(f"{self._dropped:,} were dropped: a partition is full, and the topic wants it so")
+                output.notice(
+                    f"{self._dropped:,} were dropped: a partition is full, and the overflow policy drops records"
+                )
 
     def spread(self) -> str:
         """Say how many records each partition took, and at which offsets if the records are scheduled."""

@@ -15,10 +15,10 @@ from raftmq.cli import output
 from raftmq.cli.commands.exchange import ExchangeArgument, RoutingKeyOption
 from raftmq.cli.commands.produce import AcksName, AcksOption
 from raftmq.cli.input import lines, options
-from raftmq.cli.input.line_splitter import Reading, bytes_of
+from raftmq.cli.input.line_splitter import ReadOptions, bytes_of
 from raftmq.cli.input.rows import separator_of, split
-from raftmq.cli.positions import Places
-from raftmq.cli.runtime import JsonOption, Target, Waits, client_command
+from raftmq.cli.positions import OffsetRanges
+from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, client_command
 from raftmq.client import Acks, Client, NewRecord, Published
 
 GROUP_LINES_MAX = 500
@@ -36,34 +36,37 @@ async def publish(
     key_separator: options.KeySeparatorOption = "",
     encoding: options.EncodingOption = None,
     exact: options.ExactOption = False,
-    mandatory: Annotated[bool, typer.Option("--mandatory", help="Refuse what reaches no topic.")] = False,
+    mandatory: Annotated[
+        bool, typer.Option("--mandatory", help="Fail if a record is not routed to any topic.")
+    ] = False,
     acks: AcksOption = AcksName.ALL,
     message_id: Annotated[
         str,
         typer.Option(
             metavar="ID",
-            help="Run again with the same input and ID, no topic gets anything twice. Topics remember ID/1, ID/2, ..., "
-            "one for every 500 lines.",
+            help="Deduplicate by this id: running the command again with the same input and id appends nothing twice "
+            "to any topic. Topics remember ID/1, ID/2 and so on, one for every 500 lines.",
         ),
     ] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Send each line to every topic that the exchange leads to, under one routing key.
+    """Publish each input line to an exchange, which routes it to topics.
 
-    Each topic takes the lines or refuses them by itself, and the end tells of each. Where one refuses, nothing more is
-    sent. Where --deliver-at is given, the end tells the offset of each record as well, for 'queue cancel'.
+    All lines use the same routing key. Each topic accepts or rejects them independently, and the summary reports on
+    each. The command stops at the first rejection. With --deliver-at, the summary lists each record's offset for 'queue
+    cancel'.
     """
-    sending = _Sending(name, routing_key, extras.parsed(), mandatory, Acks[acks.name], message_id)
+    sender = _Sender(name, routing_key, extras.parsed(), mandatory, Acks[acks.name], message_id)
     reading = options.reading_of(encoding, exact=exact)
     try:
-        async with target.client(Waits(f"a topic behind {name}")) as client:
-            await sending.send_all(client, files or [lines.STDIN], reading, separator_of(key_separator))
+        async with target.client(RetryNotifier(f"a topic behind {name}")) as client:
+            await sender.send_all(client, files or [lines.STDIN], reading, separator_of(key_separator))
     finally:
-        sending.report(as_json)
+        sender.report(as_json)
 
 
 @dataclass
-class _Sending:
+class _Sender:
     """Sends lines to an exchange, and counts the records that each topic took or refused."""
 
     exchange: str
@@ -76,9 +79,9 @@ class _Sending:
     unroutable: int = 0
     appended: Counter[str] = field(default_factory=Counter)
     refused_by: set[str] = field(default_factory=set)
-    scheduled: Places = field(default_factory=Places)
+    scheduled: OffsetRanges = field(default_factory=OffsetRanges)
 
-    async def send_all(self, client: Client, sources: list[Path], reading: Reading, separator: bytes) -> None:
+    async def send_all(self, client: Client, sources: list[Path], reading: ReadOptions, separator: bytes) -> None:
         """Send all lines, in groups. Raises the first error of a topic, after the group with that error was sent."""
         number = 0
         async for group in _groups(sources, reading, steady=bool(self.message_id)):
@@ -136,7 +139,7 @@ class _Sending:
             output.notice(f"{output.plural(self.unroutable, 'record')} reached no topic")
 
 
-async def _groups(sources: list[Path], reading: Reading, *, steady: bool) -> AsyncIterator[list[bytes]]:
+async def _groups(sources: list[Path], reading: ReadOptions, *, steady: bool) -> AsyncIterator[list[bytes]]:
     """Yield the lines in groups of at most 500 lines and 256 KiB; a longer line is a group alone.
 
     `steady`: the groups depend on the lines alone, because a second run with the same message id must form the same
@@ -161,20 +164,32 @@ async def _groups(sources: list[Path], reading: Reading, *, steady: bool) -> Asy
 @client_command
 async def request(
     target: Target,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The topic that takes requests.", show_default=False)],
-    value: Annotated[str, typer.Argument(metavar="VALUE", help="What is asked.", show_default=False)],
-    reply_to: Annotated[
-        str, typer.Option("--reply-to", metavar="TOPIC", help="Where the reply is expected.", show_default=False)
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME",
+            help="The topic to send the request to, or the exchange with --exchange.",
+            show_default=False,
+        ),
     ],
-    by_exchange: Annotated[bool, typer.Option("--exchange", help="NAME is that of an exchange.")] = False,
+    value: Annotated[str, typer.Argument(metavar="VALUE", help="The body of the request.", show_default=False)],
+    reply_to: Annotated[
+        str,
+        typer.Option(
+            "--reply-to", metavar="TOPIC", help="The topic on which to wait for the reply.", show_default=False
+        ),
+    ],
+    by_exchange: Annotated[
+        bool, typer.Option("--exchange", help="Treat NAME as an exchange instead of a topic.")
+    ] = False,
     routing_key: RoutingKeyOption = "",
-    key: Annotated[str, typer.Option(metavar="KEY", help="The request's key.")] = "",
-    timeout_ms: Annotated[int, typer.Option(min=1, help="How long to wait for the reply.")] = 30_000,
+    key: Annotated[str, typer.Option(metavar="KEY", help="The record key of the request.")] = "",
+    timeout_ms: Annotated[int, typer.Option(min=1, help="How long to wait for the reply, in milliseconds.")] = 30_000,
 ) -> None:
     """Send a request, and print the first reply to it.
 
-    Both are records. The request has headers raftmq-reply-to and raftmq-correlation-id; the reply is the record in
-    TOPIC with the same raftmq-correlation-id.
+    Both are ordinary records. The request has the headers raftmq-reply-to and raftmq-correlation-id. The reply is the
+    record in TOPIC with the same raftmq-correlation-id.
     """
     if name == reply_to and not by_exchange:
         raise typer.BadParameter(

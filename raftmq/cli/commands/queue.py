@@ -1,4 +1,4 @@
-"""``raftmq queue``: the commands for queue groups, their messages and their dead letters."""
+"""``raftmq queue`` manages queue groups, their messages and their dead letters."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp.declarations import GROUP, Declared, from_label
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
-app = typer.Typer(help="Topics as queues: receive, look at, redrive, settings.", no_args_is_help=True)
+app = typer.Typer(
+    help="Use topics as queues: receive messages, and manage queue groups and dead letters.", no_args_is_help=True
+)
 
 for command in (receive, ack, release, retry, park, extend, peek, pipe, processed):
     app.command()(command)
@@ -61,11 +63,13 @@ async def set_group(
     name: TopicArgument,
     group: GroupArgument,
     settings: SettingsArgument = None,
-    if_version: Annotated[int, typer.Option(min=0, help="Only if the group is of this version; 0: whatever.")] = 0,
-    dry_run: Annotated[bool, typer.Option(help="Only tell whether it could be done.")] = False,
+    if_version: Annotated[
+        int, typer.Option(min=0, help="Apply the change only if the group has this version. 0 accepts any version.")
+    ] = 0,
+    dry_run: Annotated[bool, typer.Option(help="Validate the change without applying it.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Make a group, or alter it. What is not named stays as it is; a new group gets the defaults."""
+    """Create or alter a queue group. Omitted settings stay unchanged, or get their defaults in a new group."""
     changes: dict[str, Any] = changes_of(QUEUE_GROUP_SETTINGS, settings or ())
     async with target.client() as client:
         known = [found for found in await client.queues.list_groups(name) if found.group == group]
@@ -91,11 +95,19 @@ async def set_group(
 @client_command
 async def show_group_settings(
     target: Target,
-    name: Annotated[str, typer.Argument(metavar="TOPIC", help="With what a group of it has.", show_default=False)] = "",
-    group: Annotated[str, typer.Argument(metavar="GROUP", help="The group.", show_default=False)] = "",
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="TOPIC", help="The topic of a queue group whose current values are shown too.", show_default=False
+        ),
+    ] = "",
+    group: Annotated[
+        str,
+        typer.Argument(metavar="GROUP", help="The queue group whose current values are shown too.", show_default=False),
+    ] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List the settings of queue groups: their defaults, and what each may be and means."""
+    """List the queue group settings, with their defaults, allowed values and meanings."""
     if name and not group:
         raise typer.BadParameter("name a group of the topic, too")
     present = None
@@ -109,10 +121,12 @@ async def show_group_settings(
 @client_command
 async def list_groups(
     target: Target,
-    name: Annotated[str, typer.Argument(metavar="TOPIC", help="Of this topic only.", show_default=False)] = "",
+    name: Annotated[
+        str, typer.Argument(metavar="TOPIC", help="List only the queue groups of this topic.", show_default=False)
+    ] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List queue groups; of those that RabbitMQ's clients have declared also the name and the arguments."""
+    """List queue groups. For queues that AMQP clients declared, also show the declared name and arguments."""
     async with target.look_up() as client:
         groups = await client.queues.list_groups(name)
         topics = await client.admin.list_topics() if any(found.group == GROUP for found in groups) else ()
@@ -127,19 +141,26 @@ async def list_groups(
 
     columns = ["topic", "group", "#version", "paused", *["declared as"] * any(map(declared, groups))]
     output.show_list(
-        groups, columns, row, as_json=as_json, nothing="no queue groups",
+        groups,
+        columns,
+        row,
+        as_json=as_json,
+        nothing="no queue groups",
         document=lambda found: asdict(found) | declaration_field(declared(found)),
-    )  # fmt: skip
+    )
 
 
 @app.command()
 @client_command
 async def temporary(
     target: Target,
-    text: Annotated[str, typer.Argument(metavar="TEXT", help="Those whose names have it.", show_default=False)] = "",
+    text: Annotated[
+        str,
+        typer.Argument(metavar="TEXT", help="List only the queues whose names contain this text.", show_default=False),
+    ] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List the queues that RabbitMQ's clients keep in the memory of nodes, the fullest first."""
+    """List the temporary AMQP queues in the nodes' memory, starting with the longest."""
     async with target.look_up() as client:
         found = await client.queues.list_temporary(text)
 
@@ -158,7 +179,7 @@ async def temporary(
 @app.command()
 @client_command
 async def describe(target: Target, name: TopicArgument, group: GroupArgument, as_json: JsonOption = False) -> None:
-    """Show how many of a group's messages are in which state, by partition; and its circuit breaker, if it has one."""
+    """Show a queue group's message counts by state and partition, and its circuit breaker if it has one."""
     name = topic_of(name, group)
     async with target.look_up() as client:
         described, counts = await client.queues.describe_group(name, group)
@@ -186,9 +207,9 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
 @app.command()
 @client_command
 def delete(target: Target, name: TopicArgument, group: GroupArgument, yes: YesOption = False) -> Work:
-    """Delete a group and its state; the records stay. Asks first, unless --yes."""
+    """Delete a queue group and its state, but keep the records. Asks for confirmation unless --yes is given."""
     if not yes:
-        confirm(f"Delete group '{group}' of topic '{name}', and what it knows of every message?")
+        confirm(f"Delete group '{group}' of topic '{name}', and the state of all its messages?")
 
     async def work() -> None:
         async with target.client() as client:
@@ -203,12 +224,17 @@ def delete(target: Target, name: TopicArgument, group: GroupArgument, yes: YesOp
 
 @dataclass(frozen=True)
 class DeadLetters:
-    """The options that choose dead letters."""
+    """These options select dead letters."""
 
     partition: PartitionOption = None
-    offset: Annotated[list[int] | None, typer.Option(min=0, help="Only this one; needs --partition.")] = None
-    reason: Annotated[str, typer.Option(help="Only those parked for this reason.")] = ""
-    error_contains: Annotated[str, typer.Option(help="Only those whose last error has this in it.")] = ""
+    offset: Annotated[
+        list[int] | None,
+        typer.Option(min=0, help="Select only the dead letter at this offset. Requires --partition. Can be repeated."),
+    ] = None
+    reason: Annotated[str, typer.Option(help="Select only dead letters that were parked for this reason.")] = ""
+    error_contains: Annotated[
+        str, typer.Option(help="Select only dead letters whose last error contains this text.")
+    ] = ""
 
     def check(self) -> None:
         if self.offset and self.partition is None:
@@ -220,7 +246,9 @@ class DeadLetters:
         return {"topic": topic, "group": group, "partition": self.partition, "filter": chosen, "max_messages": maximum}
 
 
-MaximumOption = Annotated[int, typer.Option("--max", min=1, max=100_000, help="Of each partition.")]
+MaximumOption = Annotated[
+    int, typer.Option("--max", min=1, max=100_000, help="Maximum number of dead letters to select per partition.")
+]
 
 
 @app.command()
@@ -229,33 +257,60 @@ async def redrive(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
-    letters: DeadLetters,
+    dead_letters: DeadLetters,
     parked_after: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Only those parked since 2026-01-31T08:00, or 15m, 2h, 7d ago.")
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Select only dead letters parked since this time: 2026-01-31T08:00, or an age such as 15m, 2h or 7d.",
+        ),
     ] = None,
-    parked_before: Annotated[str | None, typer.Option(metavar="TIME", help="Only those parked before that.")] = None,
+    parked_before: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Select only dead letters parked before this time, in the same format as --parked-after.",
+        ),
+    ] = None,
     maximum: MaximumOption = 1_000,
-    rate_per_s: Annotated[int, typer.Option(min=0, help="Of each partition; 0: all at once.")] = 0,
+    rate_per_s: Annotated[
+        int,
+        typer.Option(
+            min=0, help="Maximum number of messages to redrive per second and partition. 0 redrives all at once."
+        ),
+    ] = 0,
     timeout_ms: Annotated[
-        int, typer.Option(min=1, max=300_000, help="What is not redriven by then is told as remaining.")
+        int,
+        typer.Option(min=1, max=300_000, help="Stop after this many milliseconds, and report the rest as remaining."),
     ] = 30_000,
-    dry_run: Annotated[bool, typer.Option(help="Only tell how many there are.")] = False,
+    dry_run: Annotated[bool, typer.Option(help="Count the matching dead letters without redriving them.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Let dead letters be delivered again."""
-    letters.check()
+    """Return dead letters to the queue, so that they are delivered again."""
+    dead_letters.check()
     for text, option in ((parked_after, "--parked-after"), (parked_before, "--parked-before")):
         time_option(text, option)  # a wrong time is an error before any request to the cluster
     async with target.client() as client:
         now = now_of(client)
         after, before = time_option(parked_after, "", now=now), time_option(parked_before, "", now=now)
         results = await client.queues.redrive(
-            name, group, partition=letters.partition, offsets=letters.offset or [], reason=letters.reason,
-            error_contains=letters.error_contains, parked_after=after, parked_before=before, max_messages=maximum,
-            rate_per_s=rate_per_s, dry_run=dry_run, timeout_ms=timeout_ms,
-        )  # fmt: skip
+            name,
+            group,
+            partition=dead_letters.partition,
+            offsets=dead_letters.offset or [],
+            reason=dead_letters.reason,
+            error_contains=dead_letters.error_contains,
+            parked_after=after,
+            parked_before=before,
+            max_messages=maximum,
+            rate_per_s=rate_per_s,
+            dry_run=dry_run,
+            timeout_ms=timeout_ms,
+        )
         if dry_run and not rate_per_s:  # a plan delivers all at once
-            await offer(client, redrive=letters.change(name, group, maximum, parked_after=after, parked_before=before))
+            await offer(
+                client, redrive=dead_letters.change(name, group, maximum, parked_after=after, parked_before=before)
+            )
     columns = ("partition", "matched", "redriven", "looping", "remaining")
     rows = [[getattr(result, column) for column in columns] for result in results]
     document = [dict(zip(columns, row, strict=True)) for row in rows]
@@ -269,25 +324,35 @@ def drop(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
-    letters: DeadLetters,
+    dead_letters: DeadLetters,
     maximum: MaximumOption = 1_000,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only tell how many there are.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Count the matching dead letters without dropping them.")
+    ] = False,
     yes: YesOption = False,
 ) -> Work:
-    """Give dead letters up: the group is done with them, and the records stay in the topic. Asks first, unless
-    --yes."""
-    letters.check()
+    """Discard dead letters from a queue group. The records stay in the topic.
+
+    Asks for confirmation unless --yes is given.
+    """
+    dead_letters.check()
     if not (yes or dry_run):
-        confirm(f"Give up what group '{group}' of topic '{name}' has parked, and the filter chooses?")
+        confirm(f"Drop the matching dead letters of group '{group}' of topic '{name}'?")
 
     async def work() -> None:
         async with target.client() as client:
             results = await client.queues.drop_parked(
-                name, group, partition=letters.partition, offsets=letters.offset or [], reason=letters.reason,
-                error_contains=letters.error_contains, max_messages=maximum, dry_run=dry_run,
-            )  # fmt: skip
+                name,
+                group,
+                partition=dead_letters.partition,
+                offsets=dead_letters.offset or [],
+                reason=dead_letters.reason,
+                error_contains=dead_letters.error_contains,
+                max_messages=maximum,
+                dry_run=dry_run,
+            )
             if dry_run:
-                await offer(client, drop=letters.change(name, group, maximum))
+                await offer(client, drop=dead_letters.change(name, group, maximum))
         rows = [(result.partition, result.matched, result.dropped) for result in results]
         output.show(output.table("", ("#partition", "#matched", "#dropped"), rows))
         _raise_first(result.error for result in results)
@@ -311,10 +376,12 @@ def purge(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> Work:
-    """Give up all messages of a group that are neither leased nor parked; the records stay in the topic. Asks first,
-    unless --yes."""
+    """Discard all messages of a queue group that are neither leased nor parked. The records stay in the topic.
+
+    Asks for confirmation unless --yes is given.
+    """
     if not yes:
-        confirm(f"Give up all messages that group '{group}' of topic '{name}' has yet to get?")
+        confirm(f"Purge all undelivered messages of group '{group}' of topic '{name}'?")
 
     async def work() -> None:
         async with target.client() as client:
@@ -331,12 +398,20 @@ def seek(
     name: TopicArgument,
     group: GroupArgument,
     position: Annotated[
-        str, typer.Argument(metavar="earliest|latest|OFFSET|TIME", help="As in 'consume --from'.", show_default=False)
+        str,
+        typer.Argument(
+            metavar="earliest|latest|OFFSET|TIME",
+            help="The position to restart from, in the same format as 'consume --from'.",
+            show_default=False,
+        ),
     ],
     partition: PartitionsOption = None,
     yes: YesOption = False,
 ) -> Work:
-    """Let a group start over: its leases end, and it forgets what is parked. Asks first, unless --yes."""
+    """Restart a queue group at a position. This ends its leases and discards its dead letters.
+
+    Asks for confirmation unless --yes is given.
+    """
     # A wrong position is an error before the command asks the user.
     start_of(position, datetime.now(UTC), "the position")
     if not yes:
@@ -355,7 +430,7 @@ def seek(
 @app.command()
 @client_command
 async def resume(target: Target, name: TopicArgument, group: GroupArgument, partition: PartitionOption = None) -> None:
-    """Close the circuit breaker before its pause is over. (A group that is paused: 'queue set ... paused=false'.)"""
+    """Close a queue group's circuit breaker early. To unpause a group, use 'queue set TOPIC GROUP paused=false'."""
     async with target.client() as client:
         await client.queues.resume(name, group, partitions=[] if partition is None else [partition])
     where = "every partition" if partition is None else f"partition {partition}"
@@ -367,11 +442,13 @@ async def resume(target: Target, name: TopicArgument, group: GroupArgument, part
 async def cancel(
     target: Target,
     name: TopicArgument,
-    partition: Annotated[int, typer.Argument(min=0, help="Where the record is.", show_default=False)],
-    offset: Annotated[int, typer.Argument(min=0, help="And which it is.", show_default=False)],
-    group: Annotated[str, typer.Option(help="Only for this group; empty: for all.")] = "",
+    partition: Annotated[int, typer.Argument(min=0, help="The partition of the scheduled record.", show_default=False)],
+    offset: Annotated[int, typer.Argument(min=0, help="The offset of the scheduled record.", show_default=False)],
+    group: Annotated[
+        str, typer.Option(help="Cancel the delivery only for this queue group. Default: all groups.")
+    ] = "",
 ) -> None:
-    """Do not deliver a scheduled record that is not due yet."""
+    """Cancel the delivery of a scheduled record that is not due yet."""
     async with target.client() as client:
         cancelled, too_late = await client.queues.cancel_scheduled(name, partition, offset, group=group)
     for group_name in cancelled:

@@ -1,4 +1,4 @@
-"""``raftmq queue``: the commands for single messages."""
+"""Implements the ``raftmq queue`` commands that receive, settle and inspect individual messages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,15 @@ from raftmq.cli.amqp_queues import envelope_field, envelope_in, topic_of
 from raftmq.cli.commands.consume import bytes_field, json_line
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.input.line_splitter import bytes_of
-from raftmq.cli.runtime import LOOK_UP_S, GroupArgument, JsonOption, Target, TopicArgument, Waits, client_command
+from raftmq.cli.runtime import (
+    LOOK_UP_S,
+    GroupArgument,
+    JsonOption,
+    RetryNotifier,
+    Target,
+    TopicArgument,
+    client_command,
+)
 from raftmq.cli.times import moment
 from raftmq.client import Client
 from raftmq.client.publishing import REPLY_TO, header
@@ -31,10 +39,14 @@ from raftmq.client.queue_admin import PeekedMessage, ProcessedKey, SettledTokens
 from raftmq.client.queue_message import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.client.types import NewRecord
 
-ErrorOption = Annotated[str, typer.Option(help="What went wrong, for whoever looks at dead letters.")]
-PartitionOption = Annotated[int | None, typer.Option("--partition", "-p", min=0, help="Only this one.")]
-Verdict = Literal["ack", "release", "retry", "park"]
-Then = Literal[Verdict, "hold"]
+ErrorOption = Annotated[
+    str, typer.Option(help="An error description to store with the message. It is shown with dead letters.")
+]
+PartitionOption = Annotated[
+    int | None, typer.Option("--partition", "-p", min=0, help="Limit the command to this partition.")
+]
+Settlement = Literal["ack", "release", "retry", "park"]
+Then = Literal[Settlement, "hold"]
 
 
 @client_command
@@ -42,28 +54,35 @@ async def receive(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
-    maximum: Annotated[int, typer.Option("--max", min=1, metavar="N", help="End after so many messages.")] = 1,
-    wait_ms: Annotated[int, typer.Option(min=0, help="How long to wait for each.")] = 1_000,
+    maximum: Annotated[int, typer.Option("--max", min=1, metavar="N", help="Stop after this many messages.")] = 1,
+    wait_ms: Annotated[int, typer.Option(min=0, help="How long to wait for each message, in milliseconds.")] = 1_000,
     then: Annotated[
         Then,
         typer.Option(
-            help="What is done with each message once it is printed. hold: nothing; its token, which stands before the "
-            "value, is for 'queue ack', 'release', 'retry', 'park' and 'extend' until its lease is over."
+            help="What to do with each message after printing it. hold keeps it leased and prints its token before the"
+            " value. Until the lease expires, you can pass the token to 'queue ack', 'release', 'retry', 'park' "
+            "or 'extend'."
         ),
     ] = "ack",
     lease_ms: Annotated[
         int | None,
-        typer.Option(min=LEASE_MS_MIN, max=LEASE_MS_MAX, help="How long it is held. Unset: as the group says."),
+        typer.Option(
+            min=LEASE_MS_MIN, max=LEASE_MS_MAX, help="Lease duration in milliseconds. Default: the group's setting."
+        ),
     ] = None,
-    partition: Annotated[int | None, typer.Option("--partition", "-p", min=0, help="Only from this one.")] = None,
-    worker: Annotated[str, typer.Option(metavar="NAME", help="Who has them, for 'peek --state leased'.")] = "",
-    as_json: Annotated[bool, typer.Option("--json", help="Print an object with everything a line.")] = False,
+    partition: Annotated[
+        int | None, typer.Option("--partition", "-p", min=0, help="Receive only from this partition.")
+    ] = None,
+    worker: Annotated[
+        str, typer.Option(metavar="NAME", help="The worker name that 'peek --state leased' shows for these messages.")
+    ] = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per line, with all fields.")] = False,
 ) -> None:
-    """Take messages: print each, and acknowledge it (or what --then says). Values, a line each, unless --json."""
+    """Receive messages, print one value per line, and acknowledge them. Use --then to settle them differently."""
     partitions = None if partition is None else [partition]
     taken = 0
     async with (
-        target.client(Waits(name, reads=True)) as client,
+        target.client(RetryNotifier(name, reads=True)) as client,
         client.queue(name, group, prefetch=1, lease_ms=lease_ms, partitions=partitions, worker=worker) as queue,
     ):
         while taken < maximum and (message := await next_message(queue, wait_ms)) is not None:
@@ -118,25 +137,27 @@ async def why_nothing_comes(client: Client, topic: str, group: str) -> str:
 
 
 @dataclass(frozen=True)
-class Held:
-    """The arguments that name messages which somebody holds."""
+class LeasedMessages:
+    """These arguments identify leased messages by their tokens."""
 
     name: TopicArgument
     group: GroupArgument
     tokens: Annotated[
-        list[str], typer.Argument(metavar="TOKEN", help="Of messages, as 'queue receive --then hold' printed them.")
+        list[str], typer.Argument(metavar="TOKEN", help="The message tokens that 'queue receive --then hold' printed.")
     ]
 
     def decoded(self) -> list[bytes]:
         try:
             return [base64.b64decode(token, validate=True) for token in self.tokens]
         except ValueError:  # no base64, or not even ASCII
-            raise typer.BadParameter("is none that 'queue receive --then hold' printed", param_hint="TOKEN") from None
+            raise typer.BadParameter(
+                "is not a token that 'queue receive --then hold' printed", param_hint="TOKEN"
+            ) from None
 
     async def settle(
         self,
         target: Target,
-        verdict: Verdict,
+        settlement: Settlement,
         *,
         delay_ms: int | None = None,
         reason: str = "",
@@ -147,9 +168,15 @@ class Held:
         known, processed = self.decoded(), [bytes_of(key) for key in keys]
         async with target.client() as client:
             settled = await client.queues.settle(
-                self.name, self.group, known, verdict,
-                delay_ms=delay_ms, reason=reason, error=error, processed_keys=processed,
-            )  # fmt: skip
+                self.name,
+                self.group,
+                known,
+                settlement,
+                delay_ms=delay_ms,
+                reason=reason,
+                error=error,
+                processed_keys=processed,
+            )
         if settled.at_end:
             output.notice(f"{len(settled.at_end)} had failed too often, and are parked or dropped")
         if settled.already_processed:
@@ -168,17 +195,17 @@ class Held:
 @client_command
 async def ack(
     target: Target,
-    held: Held,
+    held: LeasedMessages,
     processed_key: Annotated[
         list[str] | None,
         typer.Option(
             metavar="KEY",
-            help="What the work is known by, remembered in the same step: 'queue processed' finds it. Given once for "
-            "each token, in their order; '': none.",
+            help="A deduplication key to record atomically with the acknowledgement; 'queue processed' looks it up. "
+            "Give one per token, in the same order, and '' for none.",
         ),
     ] = None,
 ) -> None:
-    """Messages that are held are done. Exit code 1 where the lease of one of them was over."""
+    """Acknowledge leased messages. Exits with code 1 if any lease has expired."""
     keys = processed_key or []
     if keys and len(keys) != len(held.tokens):
         raise typer.BadParameter(f"{len(keys)} for {len(held.tokens)} tokens", param_hint="--processed-key")
@@ -186,47 +213,60 @@ async def ack(
 
 
 @client_command
-async def release(target: Target, held: Held) -> None:
-    """Give messages that are held back to the queue at once, without a penalty."""
+async def release(target: Target, held: LeasedMessages) -> None:
+    """Release leased messages for immediate redelivery, without counting a failure."""
     await held.settle(target, "release")
 
 
 @client_command
 async def retry(
     target: Target,
-    held: Held,
+    held: LeasedMessages,
     delay_ms: Annotated[
-        int | None, typer.Option(min=0, help="When it comes again. Unset: as the group's back-off says.")
+        int | None, typer.Option(min=0, help="Delay before redelivery, in milliseconds. Default: the group's back-off.")
     ] = None,
     error: ErrorOption = "",
 ) -> None:
-    """Messages that are held have failed, and come again; the last time they do, they are at their end."""
+    """Mark leased messages as failed. They are redelivered after a delay, and parked or dropped after the last
+    attempt."""
     await held.settle(target, "retry", delay_ms=delay_ms, error=error)
 
 
 @client_command
 async def park(
     target: Target,
-    held: Held,
-    reason: Annotated[str, typer.Option(help="A word to find it by.")] = "",
+    held: LeasedMessages,
+    reason: Annotated[
+        str, typer.Option(help="A short reason for parking, by which you can filter dead letters later.")
+    ] = "",
     error: ErrorOption = "",
 ) -> None:
-    """Make dead letters of messages that are held; see 'queue peek' and 'queue redrive'."""
+    """Park leased messages as dead letters. See 'queue peek' and 'queue redrive'."""
     await held.settle(target, "park", reason=reason, error=error)
 
 
 @client_command
 async def extend(
     target: Target,
-    held: Held,
+    held: LeasedMessages,
     lease_ms: Annotated[
-        int | None, typer.Option(min=0, max=LEASE_MS_MAX, help="From now on. Unset: as the group says.")
+        int | None,
+        typer.Option(
+            min=0,
+            max=LEASE_MS_MAX,
+            help="New lease duration in milliseconds, counted from now. Default: the group's setting.",
+        ),
     ] = None,
     alone: Annotated[
-        bool, typer.Option("--alone", help="Not the others of their leases; and also for less long, down to 0.")
+        bool,
+        typer.Option(
+            "--alone",
+            help="Change only these messages, and not others that share their leases. This can also shorten the lease,"
+            " down to 0.",
+        ),
     ] = False,
 ) -> None:
-    """Hold messages for longer."""
+    """Extend the leases of messages."""
     if lease_ms is not None and lease_ms < LEASE_MS_MIN and not alone:
         raise typer.BadParameter(f"is at least {LEASE_MS_MIN}, unless --alone", param_hint="--lease-ms")
     known = held.decoded()
@@ -252,13 +292,15 @@ async def peek(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
-    state: Annotated[State, typer.Option(help="Which messages.")] = "parked",
+    state: Annotated[State, typer.Option(help="Show the messages that are in this state.")] = "parked",
     partition: PartitionOption = None,
-    maximum: Annotated[int, typer.Option("--max", min=1, max=100_000, help="Of each partition.")] = 100,
-    offset: Annotated[int, typer.Option(min=0, help="From this one on.")] = 0,
+    maximum: Annotated[
+        int, typer.Option("--max", min=1, max=100_000, help="Maximum number of messages to show per partition.")
+    ] = 100,
+    offset: Annotated[int, typer.Option(min=0, help="Show messages starting at this offset.")] = 0,
     as_json: JsonOption = False,
 ) -> None:
-    """Look at messages in one state, the dead letters unless said otherwise. Changes nothing."""
+    """Show the messages in one state without changing them. By default, it shows the dead letters."""
     name = topic_of(name, group)
     found: list[PeekedMessage] = []
     more: list[str] = []
@@ -276,9 +318,13 @@ async def peek(
         at = columns.index("key")
         columns[at : at + 1] = ["key"] * any(item.key is not None for item in found) + ["exchange", "routing key"]
     output.show_list(
-        found, columns, lambda item: [_cell(item, column) for column in columns],
-        as_json=as_json, nothing=f"no messages are {state}", document=_peeked_document,
-    )  # fmt: skip
+        found,
+        columns,
+        lambda item: [_cell(item, column) for column in columns],
+        as_json=as_json,
+        nothing=f"no messages are {state}",
+        document=_peeked_document,
+    )
 
 
 async def _peek(
@@ -342,61 +388,82 @@ async def pipe(
     name: TopicArgument,
     group: GroupArgument,
     words: Annotated[
-        list[str], typer.Argument(metavar="-- COMMAND...", help="Is given a message's value on its standard input.")
+        list[str],
+        typer.Argument(
+            metavar="-- COMMAND...", help="The command to run. It receives the message's value on standard input."
+        ),
     ],
-    maximum: Annotated[int, typer.Option("--max", min=0, metavar="N", help="End after so many; 0: never.")] = 0,
-    wait_ms: Annotated[int, typer.Option(min=0, help="End when none has come for so long.")] = 1_000,
+    maximum: Annotated[
+        int, typer.Option("--max", min=0, metavar="N", help="Stop after this many messages. 0 means no limit.")
+    ] = 0,
+    wait_ms: Annotated[
+        int, typer.Option(min=0, help="Stop when no message has arrived for this many milliseconds.")
+    ] = 1_000,
     reply: Annotated[
-        bool, typer.Option("--reply", help="Send all that it prints as the reply to whoever asked: 'raftmq request'.")
+        bool,
+        typer.Option(
+            "--reply", help="Send the command's whole output as the reply to a request (see 'raftmq request')."
+        ),
     ] = False,
     processed_key: Annotated[
         str,
         typer.Option(
             metavar="key|header:NAME",
-            help="What the work is known by: the message's key, or a header. The command runs for each of several "
-            "messages with the same, and the lines of one are published. 'queue processed' finds it.",
+            help="Deduplicate by the message's key or by a header. The command still runs for every message, but only "
+            "one output per key is published. 'queue processed' looks the key up.",
         ),
     ] = "",
 ) -> None:
-    """Run a command for each message. The lines that it prints are published, with the message's key, to the message's
-    partition, and the message is acknowledged: both or neither. With --reply they go to whoever asked, and only there.
-    Where the command fails, the message is retried. It is held for as long as the command runs: Ctrl-C and SIGTERM wait
-    for that."""
+    """Run a command for each message, and publish its output.
+
+    Each output line is published to the message's partition with the message's key, atomically with the
+    acknowledgement. With --reply, the output goes only to the requester.
+
+    If the command fails, the message is retried. The lease is extended while the command runs, and Ctrl-C and SIGTERM
+    wait for it to finish.
+    """
     if shutil.which(words[0]) is None:
         raise typer.BadParameter(f"there is no command '{words[0]}'")
     if not re.fullmatch("|key|header:.+", processed_key, re.DOTALL):
         raise typer.BadParameter("is neither key nor header:NAME", param_hint="--processed-key")
-    ended: Counter[Ended] = Counter()
-    async with target.client(Waits(name, reads=True)) as client, client.queue(name, group, prefetch=1) as worker:
-        piping = Piping(words, group, processed_key, client if reply else None)
+    ended: Counter[PipeResult] = Counter()
+    async with (
+        target.client(RetryNotifier(name, reads=True)) as client,
+        client.queue(name, group, prefetch=1) as worker,
+    ):
+        command_pipe = CommandPipe(words, group, processed_key, client if reply else None)
         while (not maximum or ended.total() < maximum) and (message := await next_message(worker, wait_ms)) is not None:
             if (PIPED_BY, group.encode()) in message.headers:
                 await message.ack()
             else:
-                ended[await piping.to_its_end(message)] += 1
+                ended[await command_pipe.to_its_end(message)] += 1
     before = ended["processed before"]
     repeated = f"; {before} of them had been processed before, under other messages" if before else ""
     output.notice(f"{ended['done'] + before} messages done{repeated}")
     if failed := ended["failed"]:
-        raise CommandError(f"the command failed {failed} times; those messages come again", code=ExitCode.FAILED)
+        raise CommandError(
+            f"the command failed {failed} times; those messages will be redelivered", code=ExitCode.FAILED
+        )
 
 
-Ended = Literal["done", "processed before", "failed"]
+PipeResult = Literal["done", "processed before", "failed"]
 """How the work on a message ended. "processed before": the group remembered its processed key already, so that it was
 acknowledged, and nothing was published."""
 
 
 @dataclass(frozen=True)
-class Piping:
+class CommandPipe:
+    """Runs the command of ``raftmq queue pipe`` for each message, and settles the message."""
+
     words: Sequence[str]
     """The command and its arguments."""
     group: str
     source: str = ""
-    """Of processed keys: ``key``, the message's key; ``header:NAME``, the header of that name; empty: there is none."""
+    """The source of processed keys: ``key`` for the message's key, ``header:NAME`` for a header, or empty for none."""
     replies: Client | None = None
     """Sends the command's output as the reply to a request; None: the output is published."""
 
-    async def to_its_end(self, message: QueueMessage) -> Ended:
+    async def to_its_end(self, message: QueueMessage) -> PipeResult:
         """Run the command and settle the message, even if this task is cancelled (by Ctrl-C or SIGTERM).
 
         The command runs on after a cancellation. If its message were given up then, another worker would do the same
@@ -414,7 +481,7 @@ class Piping:
             await step
             raise
 
-    async def _step(self, message: QueueMessage, is_ending: asyncio.Event) -> Ended:
+    async def _step(self, message: QueueMessage, is_ending: asyncio.Event) -> PipeResult:
         # A thread starts the process, not the event loop: gRPC complains about each process that the event loop starts.
         ended = await asyncio.to_thread(
             subprocess.run, self.words, input=message.value or b"", stdout=PIPE, check=False
@@ -448,11 +515,13 @@ async def processed(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
-    keys: Annotated[list[str], typer.Argument(metavar="KEY", help="What the work is known by.")],
+    keys: Annotated[list[str], typer.Argument(metavar="KEY", help="The deduplication keys to look up.")],
     as_json: JsonOption = False,
 ) -> None:
-    """Tell which work a group remembers as done, by the keys that it was acknowledged with. Exit code 1 where one of
-    them is not known (any more)."""
+    """Look up the deduplication keys that a queue group has recorded as processed.
+
+    Exits with code 1 if any key is unknown or has been forgotten.
+    """
     async with target.client() as client:
         found = await client.queues.find_processed(name, group, [bytes_of(key) for key in keys])
     known = [entry.key.decode(errors="surrogateescape") for entry in found]

@@ -1,4 +1,4 @@
-"""``raftmq quota``: the commands for quotas, which limit the bytes and requests of clients in a second."""
+"""``raftmq quota`` manages quotas, which limit the bytes and requests per second of clients."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from raftmq.cli import output
 from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client.types import QuotaDescription
 
-app = typer.Typer(help="Quotas of clients: set, list, delete.", no_args_is_help=True)
+app = typer.Typer(help="Manage client quotas.", no_args_is_help=True)
 
 ClientArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="CLIENT",
-        help="Client id; left out: the default, of all that have none of their own.",
+        help="The client id. Omit it for the default quota, which applies to clients without their own.",
         show_default=False,
     ),
 ]
@@ -27,16 +27,22 @@ ClientArgument = Annotated[
 async def set_quota(
     target: Target,
     client: ClientArgument = None,
-    produce_bytes: Annotated[int | None, typer.Option(min=0, help="Bytes produced in a second; 0: no limit.")] = None,
-    fetch_bytes: Annotated[int | None, typer.Option(min=0, help="Bytes fetched in a second; 0: no limit.")] = None,
-    requests: Annotated[int | None, typer.Option(min=0, help="Requests in a second; 0: no limit.")] = None,
+    produce_bytes: Annotated[
+        int | None, typer.Option(min=0, help="Maximum bytes produced per second. 0 means no limit.")
+    ] = None,
+    fetch_bytes: Annotated[
+        int | None, typer.Option(min=0, help="Maximum bytes fetched per second. 0 means no limit.")
+    ] = None,
+    requests: Annotated[int | None, typer.Option(min=0, help="Maximum requests per second. 0 means no limit.")] = None,
 ) -> None:
-    """Say what a client may do in a second, over all nodes: each node allows its share. It holds at once. What is not
-    named stays as it is."""
+    """Set a client's cluster-wide rate limits.
+
+    Each node enforces its share. The change applies immediately, and omitted limits stay unchanged.
+    """
     if client == "":
         raise typer.BadParameter("is empty; leave it out to set the default", param_hint="CLIENT")
     if produce_bytes is None and fetch_bytes is None and requests is None:
-        raise typer.BadParameter("say what is limited: --produce-bytes, --fetch-bytes or --requests")
+        raise typer.BadParameter("specify a limit: --produce-bytes, --fetch-bytes or --requests")
     wanted = {"produce_bytes_per_s": produce_bytes, "fetch_bytes_per_s": fetch_bytes, "requests_per_s": requests}
     async with target.client() as connected:
         present = {quota.client_id: quota for quota in await connected.admin.list_quotas()}.get(client or "")
@@ -57,13 +63,13 @@ async def list_quotas(target: Target, as_json: JsonOption = False) -> None:
         return _who(quota.client_id), *(f"{limit:,}" if limit else "-" for limit in limits)
 
     columns = ("client", "#produce bytes/s", "#fetch bytes/s", "#requests/s")
-    output.show_list(quotas, columns, row, as_json=as_json, nothing="no quotas: every client may do what it likes")
+    output.show_list(quotas, columns, row, as_json=as_json, nothing="no quotas: clients are not limited")
 
 
 @app.command()
 @client_command
 async def delete(target: Target, client: ClientArgument = None) -> None:
-    """Delete a quota: the client has what the default allows."""
+    """Delete a client's quota, so that the default quota applies to it."""
     async with target.client() as connected:
         await connected.admin.delete_quota(client or "")
     output.say(f"deleted the quota of {_who(client)}")

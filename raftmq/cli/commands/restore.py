@@ -1,4 +1,4 @@
-"""``raftmq restore`` makes the data directories for the nodes of a new cluster from a backup."""
+"""``raftmq restore`` creates the data directories of a new cluster from a backup."""
 
 from __future__ import annotations
 
@@ -27,27 +27,32 @@ if TYPE_CHECKING:
 
 @edge()
 def restore(
-    backup: Annotated[Path, typer.Argument(metavar="BACKUP", help="What 'raftmq backup' wrote.", show_default=False)],
+    backup: Annotated[
+        Path, typer.Argument(metavar="BACKUP", help="The directory that 'raftmq backup' wrote.", show_default=False)
+    ],
     node: Annotated[
         int | None,
-        typer.Option("--node", min=1, metavar="ID", help="Only this node: the one of this host.", show_default=False),
+        typer.Option(
+            "--node", min=1, metavar="ID", help="Restore only this node, which runs on this host.", show_default=False
+        ),
     ] = None,
     restore_id: Annotated[
         str,
         typer.Option(
             "--restore-id",
             metavar="ID",
-            help="What the first host printed, on all others: their nodes are one cluster.",
+            help="The id that the restore on the first host printed. Pass it on all other hosts, so that their nodes "
+            "form one cluster.",
             show_default=False,
         ),
     ] = "",
     config: ConfigOption = DEFAULT_CONFIG,
     as_json: JsonOption = False,
 ) -> None:
-    """Make the data directories of a new cluster out of a backup. No node needs to run, and none is asked.
+    """Create the data directories of a new cluster from a backup. No node needs to be running.
 
-    The nodes are those of cluster.yml, in other numbers and at other addresses than before if need be. Nothing is
-    overwritten: their directories must be empty, or not there yet.
+    The nodes are those in cluster.yml. Their number and addresses can differ from the original cluster. Nothing is
+    overwritten: the data directories must be empty or not exist yet.
     """
     cluster = load(config)
     with refusals(), output.notices.status(escape(f"reading {backup}")) as status:
@@ -110,7 +115,7 @@ def _show(backup: Backup, done: list[RestoredNode]) -> None:
             soft_wrap=True,
         )
     for topic in backup.left_out:
-        output.notice(f"topic {topic.name} is left out: it was made while the backup was")
+        output.notice(f"topic {topic.name} is left out: it was created during the backup")
     for line in missing_lines(backup.missing):
         output.notice(f"{line}. Restored without records")
     for line in _retained(backup):
@@ -128,7 +133,7 @@ def _retained(backup: Backup) -> Iterator[str]:
         keeps = f"topic {names[0]} keeps" if len(names) == 1 else f"topics {', '.join(names)} keep"
         yield (
             f"{keeps} what is restored for {span(age_ms)} from now on, which is the retention set there; "
-            "'raftmq topic alter NAME retention=0' keeps it for ever"
+            "'raftmq topic alter NAME retention=0' keeps it forever"
         )
 
 

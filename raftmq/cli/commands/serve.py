@@ -1,4 +1,4 @@
-"""``raftmq serve``, apart from other commands so that a node starts without importing the client."""
+"""``raftmq serve`` runs one node. It has its own module, so that a node starts without importing the client."""
 
 from __future__ import annotations
 
@@ -11,16 +11,19 @@ from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, fail
 
 
 def serve(
-    node: Annotated[int, typer.Option("--node", min=1, metavar="ID", help="Which node of the file to be.")],
+    node: Annotated[
+        int,
+        typer.Option("--node", min=1, metavar="ID", help="The id of the node to run, as in the configuration file."),
+    ],
     config: ConfigOption = DEFAULT_CONFIG,
 ) -> None:
-    """Run one node in the foreground. SIGTERM hands its leaderships over before it ends.
+    """Run one node in the foreground. On SIGTERM, it transfers its leaderships before it exits.
 
     \b
-    Exit codes, for whatever starts it:
-      70  a write or sync failed; somebody has to look first
-      75  the network is not there yet; start it again
-      78  it must not start like this; somebody has to look first
+    Exit codes for service managers:
+    70  a write or sync failed; investigate before restarting
+    75  the network is not available yet; restart the node
+    78  the node must not start in this state; investigate before restarting
     """
     try:
         exit_status = serving.run(node, config)

@@ -1,4 +1,4 @@
-"""``raftmq sim`` simulates whole clusters in virtual time, one for each seed. The seed decides all faults."""
+"""``raftmq sim`` simulates one whole cluster per seed in virtual time. The seed determines all faults."""
 
 from __future__ import annotations
 
@@ -22,32 +22,46 @@ from raftmq.testing.sim.simulation import STORY_EVENTS, Result, run_seed
 
 @edge()
 def sim(
-    seeds: Annotated[int, typer.Option("--seeds", min=1, metavar="N", help="How many seeds to run.")] = 100,
+    seeds: Annotated[int, typer.Option("--seeds", min=1, metavar="N", help="Number of seeds to run.")] = 100,
     start: Annotated[
         int | None,
-        typer.Option(metavar="S", help="The first seed; else those that have not run on this code yet, from 0 on."),
+        typer.Option(
+            metavar="S",
+            help="The first seed to run. Default: the lowest seeds that have not yet run on this source code.",
+        ),
     ] = None,
     resume: Annotated[
         bool,
         typer.Option(
             "--resume",
-            help="Of N seeds from S (else 0) on, leave out those that have run on this code, and sum up all.",
+            help="Skip those of the N seeds from S (default 0) that have already run on this source code, and "
+            "summarize all runs.",
         ),
     ] = False,
-    seed: Annotated[int | None, typer.Option("--seed", metavar="X", help="Run this one seed only.")] = None,
-    trace: Annotated[bool, typer.Option("--trace", help="With --seed: print every event.")] = False,
+    seed: Annotated[int | None, typer.Option("--seed", metavar="X", help="Run only this seed.")] = None,
+    trace: Annotated[bool, typer.Option("--trace", help="Print every event of the run. Use with --seed.")] = False,
     shrunk: Annotated[
-        bool, typer.Option("--shrink", help="With --seed: leave out faults for as long as it still fails.")
+        bool,
+        typer.Option(
+            "--shrink",
+            help="Minimize a failure by removing faults for as long as the run still fails. Use with --seed.",
+        ),
     ] = False,
-    jobs: Annotated[int | None, typer.Option(min=1, metavar="J", help="Processes; else one for each core.")] = None,
+    jobs: Annotated[
+        int | None, typer.Option(min=1, metavar="J", help="Number of parallel processes. Default: one per core.")
+    ] = None,
     results: Annotated[
-        Path, typer.Option(metavar="FILE", help="Where clean seeds add up while the code is the same.")
+        Path,
+        typer.Option(
+            metavar="FILE", help="The file that accumulates passed seeds for as long as the source code is unchanged."
+        ),
     ] = Path("data/sim.json"),
     as_json: JsonOption = False,
 ) -> None:
-    """Simulate clusters under faults, and check that nothing acknowledged is lost. Exit code 1 if a seed fails.
+    """Simulate clusters under faults, and check that no acknowledged data is lost.
 
-    Ctrl-C ends a batch after the seeds that are running, with a summary; what has run is in FILE, and --resume goes on.
+    Exits with code 1 if a seed fails. Ctrl-C waits for the running seeds and prints a summary. Finished seeds are
+    recorded in FILE, and --resume continues from there.
     """
     if seed is not None:
         _one(seed, trace=trace, shrunk=shrunk, as_json=as_json)

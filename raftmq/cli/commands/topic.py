@@ -1,4 +1,4 @@
-"""``raftmq topic``: the commands for topics, their records and producers."""
+"""``raftmq topic`` manages topics, and inspects their records and producers."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ from raftmq.client.admin import NewTopic
 from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 
-app = typer.Typer(help="Topics: create, alter, list, describe, delete; who produces to them.", no_args_is_help=True)
+app = typer.Typer(help="Manage topics, search their records, and list their producers.", no_args_is_help=True)
 OfPartitionsOption = Annotated[
-    list[int] | None, typer.Option("--partition", "-p", min=0, help="Only of this partition; may be repeated.")
+    list[int] | None,
+    typer.Option("--partition", "-p", min=0, help="Limit the command to this partition. Can be repeated."),
 ]
 
 
@@ -41,16 +42,26 @@ OfPartitionsOption = Annotated[
 async def search(
     target: Target,
     name: TopicArgument,
-    text: Annotated[str, typer.Argument(metavar="TEXT", help="A part of the key, the value or a header's value.")] = "",
-    key: Annotated[str | None, typer.Option(help="Only records with just this key; its partition first.")] = None,
+    text: Annotated[
+        str, typer.Argument(metavar="TEXT", help="The text to find in keys, values and header values.")
+    ] = "",
+    key: Annotated[
+        str | None,
+        typer.Option(help="Match only records with exactly this key. The key's partition is searched first."),
+    ] = None,
     partition: PartitionsOption = None,
     newest: Annotated[
-        int, typer.Option(min=1, max=100_000, help="Of each partition, how many are looked at.")
+        int, typer.Option(min=1, max=100_000, help="Number of recent records to search per partition.")
     ] = 10_000,
-    limit: Annotated[int, typer.Option("--max", min=1, max=1_000, help="Show at most so many.")] = 100,
+    limit: Annotated[
+        int, typer.Option("--max", min=1, max=1_000, help="Maximum number of matching records to show.")
+    ] = 100,
 ) -> None:
-    """Find records by a text in them, the newest first: a JSON object a line, as 'consume --format json' has it. Nodes
-    look, and send only what they find."""
+    """Search recent records for a text, and print the matches, newest first.
+
+    Each match is one JSON object per line, as in 'consume --format json'. The search runs on the nodes, which send only
+    the matches.
+    """
     async with target.look_up() as client:
         found = await client.monitoring.search_records(
             name,
@@ -73,15 +84,19 @@ async def search(
 async def create(
     target: Target,
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help="The topic's name; or several, with commas.", show_default=False)
+        str,
+        typer.Argument(metavar="NAME", help="The topic's name, or several comma-separated names.", show_default=False),
     ],
-    partitions: Annotated[int, typer.Option(min=0, help="0: the cluster's default.")] = 0,
-    replicas: Annotated[int, typer.Option(min=0, help="Copies of each partition; 0: the cluster's default.")] = 0,
+    partitions: Annotated[int, typer.Option(min=0, help="Number of partitions. 0 uses the cluster's default.")] = 0,
+    replicas: Annotated[
+        int, typer.Option(min=0, help="Number of replicas per partition. 0 uses the cluster's default.")
+    ] = 0,
     exist_ok: Annotated[
-        bool, typer.Option("--exist-ok", help="A topic of this name that is there already stays as it is.")
+        bool, typer.Option("--exist-ok", help="Succeed if the topic already exists, and leave it unchanged.")
     ] = False,
     queue: Annotated[
-        list[str] | None, typer.Option(metavar="GROUP", help="With this queue group from the start; may be repeated.")
+        list[str] | None,
+        typer.Option(metavar="GROUP", help="Create this queue group together with the topic. Can be repeated."),
     ] = None,
     *,
     changes: dict[str, Any],
@@ -109,20 +124,24 @@ async def alter(
     target: Target,
     name: TopicArgument,
     partitions: Annotated[
-        int | None, typer.Option(min=1, help="More partitions than the topic has; 'partitions=NUMBER' says the same.")
+        int | None,
+        typer.Option(min=1, help="Increase the number of partitions to this value. Same as 'partitions=NUMBER'."),
     ] = None,
     if_version: Annotated[
-        int, typer.Option(min=0, help="Only if the topic is of this version ('topic describe --json' shows it).")
+        int,
+        typer.Option(
+            min=0, help="Apply the change only if the topic has this version, which 'topic describe --json' shows."
+        ),
     ] = 0,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only tell whether it could be done.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Validate the change without applying it.")] = False,
     *,
     changes: dict[str, Any],
     as_json: JsonOption = False,
 ) -> None:
-    """Give a topic other settings, or more partitions, while it is in use. What is not named stays as it is.
+    """Change a topic's settings or add partitions while it is in use. Omitted settings stay unchanged.
 
-    Records stay in their partitions. Keys are spread over all partitions from then on, so that a key's new records may
-    go to another partition than its earlier ones. The number of replicas is that with which the topic was created.
+    Existing records stay in their partitions. After partitions are added, keys are spread over all of them, so a key's
+    new records may go to a different partition than its old ones. The number of replicas cannot be changed.
     """
     if not changes and partitions is None:
         raise typer.BadParameter("name at least one setting, or partitions=NUMBER; 'raftmq topic settings' lists them")
@@ -147,10 +166,12 @@ async def alter(
 @client_command
 async def settings(
     target: Target,
-    name: Annotated[str, typer.Argument(metavar="TOPIC", help="With what this topic has.", show_default=False)] = "",
+    name: Annotated[
+        str, typer.Argument(metavar="TOPIC", help="A topic whose current values are shown too.", show_default=False)
+    ] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List the settings of topics: their defaults, and what each may be and means."""
+    """List the topic settings, with their defaults, allowed values and meanings."""
     present = None
     if name:
         async with target.look_up() as client:
@@ -170,7 +191,7 @@ async def list_topics(target: Target, as_json: JsonOption = False) -> None:
         return topic.name, len(topic.partitions), topic.replication_factor, topic.min_in_sync_replicas, leaderless
 
     columns = ("topic", "#partitions", "#replicas", "#min in sync", "#leaderless")
-    nothing = "no topics yet; 'raftmq topic create NAME' makes one"
+    nothing = "no topics yet; 'raftmq topic create NAME' creates one"
     output.show_list(topics, columns, row, as_json=as_json, nothing=nothing)
 
 
@@ -179,10 +200,16 @@ async def list_topics(target: Target, as_json: JsonOption = False) -> None:
 async def describe(
     target: Target,
     name: TopicArgument,
-    touch: Annotated[bool, typer.Option("--touch", help="Count this as a use: see the setting 'unused'.")] = False,
+    touch: Annotated[
+        bool,
+        typer.Option(
+            "--touch",
+            help="Count this request as a use of the topic, which restarts the timer of its 'unused' setting.",
+        ),
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show a topic's partitions: leaders, replicas, who is in sync, offsets."""
+    """Show a topic's partitions, with their leaders, replicas, in-sync replicas and offsets."""
     async with target.look_up() as client:
         topic = await client.admin.describe_topic(name, touch=touch)
         snapshot = await take_snapshot(client)
@@ -210,23 +237,25 @@ async def producers(
     target: Target,
     name: TopicArgument,
     partition: OfPartitionsOption = None,
-    producer_id: Annotated[int, typer.Option("--producer", min=0, help="Only this producer's id; 0: all.")] = 0,
-    limit: Annotated[int, typer.Option("--max", min=1, help="At most so many rows.")] = 1_000,
+    producer_id: Annotated[
+        int, typer.Option("--producer", min=0, help="Show only the producer with this id. 0 shows all.")
+    ] = 0,
+    limit: Annotated[int, typer.Option("--max", min=1, help="Maximum number of rows to show.")] = 1_000,
     as_json: JsonOption = False,
 ) -> None:
-    """Show what each partition remembers of idempotent producers, to tell duplicates from news."""
+    """Show the state that each partition keeps about idempotent producers in order to detect duplicates."""
     async with target.client() as client:
         found = await client.admin.describe_producers(name, partition or (), producer_id=producer_id, limit=limit + 1)
     nothing = f"no partition of {name} remembers an idempotent producer"
     output.show_list(found[:limit], PRODUCER_COLUMNS, _producer_row, as_json=as_json, nothing=nothing)
     if len(found) > limit:
-        output.notice(f"there are more than {limit}; --max or --partition tells others")
+        output.notice(f"there are more than {limit}; use --max or --partition to see the others")
 
 
 @app.command()
 @client_command
 def delete(target: Target, name: TopicArgument, yes: YesOption = False) -> Work:
-    """Delete a topic and all its records. Asks first, unless --yes."""
+    """Delete a topic and all its records. Asks for confirmation unless --yes is given."""
     if not yes:
         confirm(f"Delete topic '{name}' and all its records?")
 
@@ -247,15 +276,15 @@ def delete_records(
         str,
         typer.Option(
             metavar="OFFSET|TIME|latest",
-            help="The first that stays. A time is when records were appended: 2026-01-31, or so long ago: 7d. "
-            "latest: none stays.",
+            help="Delete the records before this position. A time refers to when records were appended: 2026-01-31, or"
+            " an age such as 7d. latest deletes all records.",
         ),
     ],
     partition: OfPartitionsOption = None,
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> Work:
-    """Delete the oldest records of a topic. Asks first, unless --yes."""
+    """Delete the oldest records of a topic. Asks for confirmation unless --yes is given."""
     if start_of(before, datetime.now(UTC), "--before") == "earliest":
         raise typer.BadParameter("nothing is before the earliest record", param_hint="--before")
     if not yes:
@@ -312,7 +341,7 @@ def _summary(topic: TopicDescription) -> str:
     ]
     is_limited = topic.deletes and (topic.retention_ms or topic.retention_bytes)
     what = "the newest record of each key" if topic.compacts else "records"
-    kept = [f"{what} kept{'' if is_limited else ' for ever'}"] if topic.compacts or not is_limited else []
+    kept = [f"{what} kept{'' if is_limited else ' forever'}"] if topic.compacts or not is_limited else []
     partitions, replicas = len(topic.partitions), topic.replication_factor
     counts = f"{output.plural(partitions, 'partition')}, {output.plural(replicas, 'replica')}"
     return f"topic {topic.name}: {', '.join((counts, f'min in sync {topic.min_in_sync_replicas}', *kept, *words))}"

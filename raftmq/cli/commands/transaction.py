@@ -1,4 +1,4 @@
-"""``raftmq transaction``: the commands for transactions: list, describe, abort."""
+"""``raftmq transaction`` lists, describes and aborts transactions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftmq.cli.runtime import JsonOption, Target, Work, YesOption, client_comma
 from raftmq.cli.times import moment
 from raftmq.client.transaction_admin import TransactionState, TransactionSummary
 
-app = typer.Typer(help="Transactions: list, describe, abort.", no_args_is_help=True)
+app = typer.Typer(help="List, describe and abort transactions.", no_args_is_help=True)
 
 IdArgument = Annotated[str, typer.Argument(metavar="ID", help="The transactional id.", show_default=False)]
 
@@ -21,10 +21,10 @@ IdArgument = Annotated[str, typer.Argument(metavar="ID", help="The transactional
 @client_command
 async def list_transactions(
     target: Target,
-    state: Annotated[TransactionState | None, typer.Option(help="Only those in this state.")] = None,
+    state: Annotated[TransactionState | None, typer.Option(help="List only the transactions in this state.")] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """List the transactional ids, those first that are open for longest."""
+    """List the transactional ids, starting with the transaction that has been open longest."""
     async with target.look_up() as client:
         found = await client.transactions.list(*[state] if state else [])
 
@@ -38,13 +38,15 @@ async def list_transactions(
 @app.command()
 @client_command
 async def describe(target: Target, id: IdArgument, as_json: JsonOption = False) -> None:
-    """Show what belongs to the open transaction of an id, and when it is aborted."""
+    """Show the partitions and consumer groups of an open transaction, and when it times out."""
     async with target.look_up() as client:
         found = await client.transactions.describe(id)
     lines = [f"{found.id}: {found.state}"]
     if found.open_ms is not None:
         left_s = max(0, found.timeout_ms - found.open_ms) / 1000
-        lines[0] += f" for {_open_for(found.open_ms)}; if its program does not end it, it is aborted in {left_s:,.0f} s"
+        lines[0] += (
+            f" for {_open_for(found.open_ms)}; if its application does not end it, it is aborted in {left_s:,.0f} s"
+        )
     if found.started_at_ms is not None:
         lines.append(f"begun at {moment(found.started_at_ms)}, by producer {found.producer_id}/{found.producer_epoch}")
     if found.partitions:
@@ -57,9 +59,10 @@ async def describe(target: Target, id: IdArgument, as_json: JsonOption = False) 
 @app.command()
 @client_command
 def abort(target: Target, id: IdArgument, yes: YesOption = False) -> Work:
-    """Abort the open transaction of an id, whose program hangs, say: it gets an error when it goes on.
+    """Abort an open transaction, for example because its application hangs.
 
-    Nothing of the transaction counts then, and who reads the same partitions goes on. Asks first, unless --yes.
+    Its writes are discarded, and consumers that it blocked can continue. The application gets an error when it resumes.
+    Asks for confirmation unless --yes is given.
     """
     if not yes:
         confirm(f"Abort the open transaction of '{id}'?")

@@ -1,4 +1,4 @@
-"""``raftmq user``: the commands for users, their passwords and their access keys."""
+"""``raftmq user`` manages users, their passwords and their access keys."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftmq.client._net.login import read_password
 from raftmq.client.access_rules import AccessKey
 from raftmq.errors import InvalidArgument
 
-app = typer.Typer(help="Users, with passwords or access keys: add, delete, list.", no_args_is_help=True)
+app = typer.Typer(help="Manage users, passwords and access keys.", no_args_is_help=True)
 
 UserArgument = Annotated[str, typer.Argument(metavar="USER", help="The user's name.", show_default=False)]
 PasswordOption = Annotated[
@@ -23,7 +23,8 @@ PasswordOption = Annotated[
     typer.Option(
         "--password-file",
         metavar="FILE",
-        help="Its first line is the password. Without it, raftmq asks for the password, or reads a line of its input.",
+        help="Read the password from the first line of this file. By default, raftmq prompts for it or reads a "
+        "line from standard input.",
     ),
 ]
 
@@ -35,11 +36,11 @@ def add(
     user: UserArgument,
     password_file: PasswordOption = None,
     exist_ok: Annotated[
-        bool, typer.Option("--exist-ok", help="A user who is there already stays, with the password as it is.")
+        bool, typer.Option("--exist-ok", help="Succeed if the user already exists, and leave the password unchanged.")
     ] = False,
     as_json: JsonOption = False,
 ) -> Work:
-    """Add a user. What it may do, 'raftmq acl' says."""
+    """Add a user. Use 'raftmq acl' to grant permissions."""
     password = _password(password_file)
 
     async def work() -> None:
@@ -55,7 +56,10 @@ def add(
 def password(
     target: Target, user: UserArgument, password_file: PasswordOption = None, as_json: JsonOption = False
 ) -> Work:
-    """Give a user another password. The old one ends at once; programs that have it from a file read that again."""
+    """Change a user's password.
+
+    The old password stops working immediately. Applications that read their password from a file read it again.
+    """
     new = _password(password_file)
 
     async def work() -> None:
@@ -69,7 +73,7 @@ def password(
 @app.command()
 @client_command
 async def delete(target: Target, user: UserArgument, as_json: JsonOption = False) -> None:
-    """Delete a user, with its access keys. Programs that use it are signed out at once."""
+    """Delete a user and the user's access keys. Applications that use them are logged out immediately."""
     async with target.client() as client:
         await client.users.delete(user)
     _tell("deleted", user, as_json=as_json)
@@ -90,22 +94,26 @@ async def list_users(target: Target, as_json: JsonOption = False) -> None:
 @app.command("add-key")
 @client_command
 async def add_key(target: Target, user: UserArgument, as_json: JsonOption = False) -> None:
-    """Make an access key, by which clients of SQS and SNS sign as this user, who needs no password. Its secret is shown
-    this one time."""
+    """Create an access key with which SQS and SNS clients sign requests as a user.
+
+    The user needs no password. The secret is shown only once.
+    """
     async with target.client() as client:
         key = await client.users.add_key(user)
     if as_json:
         output.show_json({**_described(key), "secret": key.secret})
         return
     output.say(f"AWS_ACCESS_KEY_ID={key.key_id}\nAWS_SECRET_ACCESS_KEY={key.secret}")
-    output.notice(f"Keep the secret: nothing shows it again. What {user} may do, 'raftmq acl' says")
+    output.notice(f"Save the secret now: it cannot be shown again. Use 'raftmq acl' to grant permissions to {user}")
 
 
 @app.command("keys")
 @client_command
 async def list_keys(
     target: Target,
-    user: Annotated[str, typer.Argument(metavar="[USER]", help="Only this user's.", show_default=False)] = "",
+    user: Annotated[
+        str, typer.Argument(metavar="[USER]", help="List only the access keys of this user.", show_default=False)
+    ] = "",
     as_json: JsonOption = False,
 ) -> None:
     """List access keys, without their secrets."""
@@ -116,7 +124,7 @@ async def list_keys(
         ("key", "user", "made", "seed"),
         lambda key: (key.key_id, key.user, times.moment(key.created_ms), key.seed or "missing"),
         as_json=as_json,
-        nothing="no access keys: 'raftmq user add-key USER' makes one",
+        nothing="no access keys: 'raftmq user add-key USER' creates one",
         document=_described,
     )
 
@@ -125,10 +133,10 @@ async def list_keys(
 @client_command
 async def withdraw_key(
     target: Target,
-    key_id: Annotated[str, typer.Argument(metavar="KEY", help="The key's id.", show_default=False)],
+    key_id: Annotated[str, typer.Argument(metavar="KEY", help="The id of the access key.", show_default=False)],
     as_json: JsonOption = False,
 ) -> None:
-    """Withdraw an access key. Programs that sign by it are refused at once."""
+    """Revoke an access key. Requests that are signed with it are rejected immediately."""
     async with target.client() as client:
         await client.users.withdraw_key(key_id)
     output.show_result({"key_id": key_id, "done": "withdrawn"}, f"withdrew access key {key_id}", as_json=as_json)
@@ -143,7 +151,7 @@ def _tell(done: str, user: str, *, as_json: bool) -> None:
 
 
 def _password(file: Path | None) -> str:
-    """Never from an argument: every user of this machine can read those."""
+    """Read the password from a file, a prompt or stdin. It is never an argument, which other local users could read."""
     if file is not None:
         try:
             return read_password(file)

@@ -26,13 +26,17 @@ REPLICA_FIELDS = (
 @edge()
 def verify(
     directory: Annotated[
-        Path, typer.Argument(metavar="DIRECTORY", help="A node's data directory, or a backup.", show_default=False)
+        Path,
+        typer.Argument(
+            metavar="DIRECTORY", help="The data directory of a stopped node, or a backup directory.", show_default=False
+        ),
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Check the data directory of a node that does not run, or a backup: reads everything, changes nothing.
+    """Check a stopped node's data directory, or a backup, for lost or damaged data.
 
-    Exit code 0 if nothing is lost or damaged, 1 if something is, 2 if this is no directory that can be checked.
+    The check reads everything and changes nothing. The exit code is 0 if the data is intact, 1 if something is lost or
+    damaged, and 2 if the directory cannot be checked.
     """
     # Imported here: the other commands start sooner without the storage.
     from raftmq.cli.commands import backup
@@ -46,8 +50,8 @@ def verify(
     try:
         with output.notices.status(escape(f"reading {directory}")):
             report = check(directory)
-    except StorageRefused as refusal:
-        raise CommandError(str(refusal), code=ExitCode.USAGE) from refusal
+    except StorageRefused as error:
+        raise CommandError(str(error), code=ExitCode.USAGE) from error
     if as_json:
         output.show_json(document(report))
     else:
@@ -65,11 +69,15 @@ def show(report: Report) -> None:
         title = f"node {identity.node}, store {identity.store_id:x}, boot {identity.boot_count}"
     rows = [
         (
-            replica.group, replica.generation, output.span(replica.first_index, replica.next_index),
-            output.span(replica.first_offset, replica.next_offset), f"{replica.payload_bytes:,}", _state(replica),
+            replica.group,
+            replica.generation,
+            output.span(replica.first_index, replica.next_index),
+            output.span(replica.first_offset, replica.next_offset),
+            f"{replica.payload_bytes:,}",
+            _state(replica),
         )
         for replica in report.replicas
-    ]  # fmt: skip
+    ]
     output.show(output.table(title, COLUMNS, rows, markup=True))
     for finding in report.findings:
         colour = "red" if finding.severity.value == "error" else "dim"

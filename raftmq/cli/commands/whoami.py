@@ -1,4 +1,4 @@
-"""``raftmq whoami`` shows as whom the cluster knows a command."""
+"""``raftmq whoami`` shows the user that the command is authenticated as."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from raftmq.cli.runtime import JsonOption, Target, client_command
 
 @client_command
 async def whoami(target: Target, as_json: JsonOption = False) -> None:
-    """Show as whom the cluster knows this command.
+    """Show the user that this command is authenticated as.
 
     \b
-    RAFTMQ_USER with RAFTMQ_PASSWORD_FILE, RAFTMQ_TOKEN_FILE or RAFTMQ_TOKEN name a user.
-    Without them it is the name in the certificate.
+    The user comes from RAFTMQ_USER with RAFTMQ_PASSWORD_FILE, from RAFTMQ_TOKEN_FILE, or from RAFTMQ_TOKEN.
+    Without these variables, it is the name in the client certificate.
     """
     async with target.look_up() as client:
         user = await client.users.who_am_i()
@@ -21,4 +21,4 @@ async def whoami(target: Target, as_json: JsonOption = False) -> None:
     elif user:
         output.say(user)
     else:
-        output.notice("the cluster knows this command by no name")
+        output.notice("this command is not authenticated as any user")

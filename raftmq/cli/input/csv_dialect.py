@@ -1,9 +1,8 @@
-"""Finds out how a CSV file is written from its first rows: what separates its columns, titles above the header, and
-blanks after delimiters.
+"""Detects the dialect of a CSV file from its first rows: the delimiter, title lines, and blanks after delimiters.
 
-The delimiter is the one that cuts the header and the rows below it into the same columns: commas also stand in texts
-and numbers between tabs or semicolons. Where several do, the one is taken that tears no text apart (see `_torn`). A
-file that can still be meant in two ways is refused.
+The delimiter is the character that splits the header and the following rows into the same columns. This matters because
+commas also occur in text and numbers between tabs or semicolons. If several characters qualify, the one that breaks up
+the least text wins (see `_torn`). A file that is still ambiguous is rejected.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ SEP_LINE = re.compile(r'"?sep=(.)"?\r?\n', re.IGNORECASE)
 
 @frozen
 class Layout:
-    """How a file is written."""
+    """The dialect of a CSV file."""
 
     delimiter: str = ","
     blanks: bool = False
@@ -33,7 +32,7 @@ class Layout:
 
 
 @frozen
-class _Read:
+class _Row:
     """A row, and how many lines are above it."""
 
     line: int
@@ -45,7 +44,7 @@ class _Read:
         return sum(bool(field.strip()) for field in self.fields) == 1
 
 
-_Tables = Mapping[str, Sequence[_Read]]
+_Tables = Mapping[str, Sequence[_Row]]
 """The first rows as each delimiter cuts them."""
 
 
@@ -110,7 +109,7 @@ def _header_line(tables: _Tables, key: str, *, final: bool) -> int | None:
     return 0 if final else None
 
 
-def _header_at(rows: Sequence[_Read], key: str) -> int | None:
+def _header_at(rows: Sequence[_Row], key: str) -> int | None:
     for at, row in enumerate(rows):
         if find(row.fields, key) is not None and (at == 0 or len(row.fields) > 1):
             return at
@@ -119,14 +118,15 @@ def _header_at(rows: Sequence[_Read], key: str) -> int | None:
     return None
 
 
-def _refuse_title(rows: Sequence[_Read]) -> None:
+def _refuse_title(rows: Sequence[_Row]) -> None:
     """Raise RowError if the first row may be a title, or a header with a single name: only a key's name could tell."""
     if rows and rows[0].is_title and len(rows[0].fields) > 2:
         title = "".join(rows[0].fields).strip()
         raise RowError(
             f"the header has one name, {title[:60]!r}; if it is a title above the header, name a column with --key, or "
-            "remove it", rows[0].line + 1
-        )  # fmt: skip
+            "remove it",
+            rows[0].line + 1,
+        )
 
 
 # -- the delimiter -----------------------------------------------------------------------------------------------------
@@ -155,14 +155,14 @@ def _goes_on(first: str, delimiter: str) -> bool:
     """Whether the first line ends within a quoted name."""
     try:
         next(csv.reader(given([first]), strict=True, delimiter=delimiter))
-    except GoesOn:
+    except IncompleteRow:
         return True
     except csv.Error:
         pass
     return False
 
 
-def _fits(row: _Read, header: _Read) -> bool:
+def _fits(row: _Row, header: _Row) -> bool:
     """Whether the row has a field for each column; empty ones may follow."""
     return len(row.fields) >= len(header.fields) and not any(row.fields[len(header.fields) :])
 
@@ -177,8 +177,9 @@ def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
     if len(rows[0].fields) > 1:
         raise RowError(
             f"{len(rows[0].fields)} fields between {name_of(best)}, the header has {len(header.fields)}; if something "
-            "else separates them, say so with --delimiter", rows[0].line + 1
-        )  # fmt: skip
+            "else separates them, say so with --delimiter",
+            rows[0].line + 1,
+        )
     return plain  # a single column, whose name has a delimiter in it
 
 
@@ -197,7 +198,7 @@ def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | No
     )
 
 
-def _torn(rows: Sequence[_Read], *, has_blanks: bool) -> tuple[float, float]:
+def _torn(rows: Sequence[_Row], *, has_blanks: bool) -> tuple[float, float]:
     """How much speaks against the delimiter that gave these rows: the share of fields with half a pair of brackets, and
     of those behind a blank, as words are behind a comma. `has_blanks`: all are, and `rows` lack the blanks."""
     fields = [field for row in rows for field in row.fields]
@@ -230,17 +231,17 @@ def _has_blanks(lines: Sequence[str], delimiter: str) -> bool | None:
     return False if is_header else None
 
 
-class GoesOn(Exception):
+class IncompleteRow(Exception):
     """The last line ends within a quoted field."""
 
 
 def given(lines: Iterable[str]) -> Iterator[str]:
     """Yield lines for ``csv``, which asks for more where a quoted field has not ended. Raises GoesOn then."""
     yield from lines
-    raise GoesOn
+    raise IncompleteRow
 
 
-def _whole_rows(lines: Sequence[str], delimiter: str, above: int, *, blanks: bool) -> list[_Read]:
+def _whole_rows(lines: Sequence[str], delimiter: str, above: int, *, blanks: bool) -> list[_Row]:
     """Return the rows that are not empty, up to a row that has not ended or is no CSV with this delimiter."""
     found = []
     reader = csv.reader(given(lines[above:]), strict=True, delimiter=delimiter, skipinitialspace=blanks)
@@ -248,8 +249,8 @@ def _whole_rows(lines: Sequence[str], delimiter: str, above: int, *, blanks: boo
     try:
         for fields in reader:
             if any(field.strip() for field in fields):
-                found.append(_Read(at, fields))
+                found.append(_Row(at, fields))
             at = above + reader.line_num
-    except (GoesOn, csv.Error):
+    except (IncompleteRow, csv.Error):
         pass
     return found

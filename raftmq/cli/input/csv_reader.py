@@ -11,7 +11,7 @@ import csv
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftmq.cli.input.csv_dialect import SEP_LINE, GoesOn, Layout, find, given, layout_of, name_of, no_column
+from raftmq.cli.input.csv_dialect import SEP_LINE, IncompleteRow, Layout, find, given, layout_of, name_of, no_column
 from raftmq.cli.input.line_splitter import Note, RowError, text_of
 from raftmq.cli.output import plural
 
@@ -30,15 +30,19 @@ _MARK = "\N{ZERO WIDTH NO-BREAK SPACE}"
 
 
 class CsvTable:
-    """Returns rows as mappings from column names to fields. A quoted field may have several lines (RFC 4180).
+    """Parses CSV lines into mappings from column names to fields. A quoted field may span several lines (RFC 4180).
 
-    A quote within a field that does not begin with a quote is a character like others: ``5" pipe``.
+    A quote inside an unquoted field is an ordinary character, as in ``5" pipe``.
     """
 
     def __init__(
-        self, key: str | None = None, delimiter: str | None = None, *, exact: bool = False,
+        self,
+        key: str | None = None,
+        delimiter: str | None = None,
+        *,
+        exact: bool = False,
         note: Note = lambda _: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.key = key
         """Name of the column with the key. Once the header is read, the name is spelled as there."""
         self._delimiter = delimiter
@@ -120,7 +124,7 @@ class CsvTable:
             fields = _fields(['"' + text] if self._begun else [text], self._dialect)
             if self._begun:
                 fields = _fields([*self._begun, text], self._dialect)
-        except GoesOn:
+        except IncompleteRow:
             self._begun_at = self._begun_at if self._begun else self._line
             self._begun.append(text)
             self._begun_size += len(text.encode()) - 1

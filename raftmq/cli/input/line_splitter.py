@@ -1,7 +1,8 @@
-"""Cuts the bytes of a file into lines: finds out byte order marks, encodings and line ends.
+"""Splits the bytes of a file into lines, detecting byte order marks, encodings and line endings.
 
-Lines of text formats (JSON, CSV) come out as UTF-8. Plain lines may be any bytes, and stay as they are but for marks
-that only text has: a byte order mark, and CR LF after a first line of text. The user gets a note of every such finding.
+Lines in text formats (JSON and CSV) are converted to UTF-8. Plain lines may contain any bytes, and are left unchanged
+except for two signs of text: a byte order mark, and CR LF after a first line of text. Every such detection is reported
+to the user.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ Note = Callable[[str], None]
 
 
 class RowError(ValueError):
-    """A line that is no row. The text says why."""
+    """A line cannot be parsed as a row. The message says why."""
 
     def __init__(self, said: str, line: int | None = None) -> None:
         super().__init__(said)
@@ -53,11 +54,11 @@ class RowError(ValueError):
 
 
 @frozen
-class Reading:
-    """How the user wants files to be read."""
+class ReadOptions:
+    """The user's options for decoding input files."""
 
     encoding: str | None = None
-    """None: as the byte order mark of each file says."""
+    """The encoding, or None to take it from each file's byte order mark."""
     exact: bool = False
     """Leave every byte as it is: look for no byte order mark, CR LF, gzip, delimiter or blank."""
     is_text: bool = False
@@ -114,9 +115,9 @@ def check_utf8(lines: list[bytes], before: int) -> None:
 
 
 class Lines:
-    """Cuts the bytes of one file into lines, without their ends. Holds no more than one line."""
+    """Splits the bytes of one file into lines, without their line endings. It buffers at most one line."""
 
-    def __init__(self, reading: Reading, note: Note, *, is_stream: bool = False) -> None:
+    def __init__(self, reading: ReadOptions, note: Note, *, is_stream: bool = False) -> None:
         self._reading = reading
         self._is_stream = is_stream
         """The bytes come from another program: only with a byte order mark or --encoding does CR LF lose its CR."""
@@ -131,7 +132,7 @@ class Lines:
         self._rest = bytearray()
         """Bytes of the line that has not ended yet, in UTF-8."""
         self._searched = 0
-        """So many bytes of the first line have no line end."""
+        """This many bytes of the first line are known to contain no line ending."""
         self._end: bytes | None = b"\n" if reading.exact or not reading.is_text else None
         """Bytes that end each line; None: the first line decides."""
         self._drops_cr: bool | None = False if reading.exact or reading.is_text else None
@@ -290,9 +291,11 @@ def _is_text(head: bytes, codec: str, *, final: bool) -> bool | None:
 
 
 def _line_end(text: bytearray, searched: int, *, final: bool) -> bytes | None:
-    """Return the bytes that end the first line of JSON or CSV; None: the line has not ended yet. A CR alone ends it
-    after a whole row, as on old Macs; else it belongs to a quoted field, or to the blanks of JSON. `searched`: so many
-    bytes at the beginning are known to have no line end."""
+    """Return the bytes that end the first line of JSON or CSV, or None if the line is not complete yet.
+
+    A lone CR ends the line after a complete row, as on old Macs. Otherwise it belongs to a quoted field or to JSON
+    whitespace. The first `searched` bytes are known to contain no line ending.
+    """
     found = _CR_OR_LF.search(text, searched)
     if found is None or (found.end() == len(text) and found[0] != b"\n" and not final):
         return None

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raftmq.cli import output
 from raftmq.cli.exits import CommandError, ExitCode
-from raftmq.cli.input.line_splitter import Lines, Note, Reading, RowError, check_utf8
+from raftmq.cli.input.line_splitter import Lines, Note, ReadOptions, RowError, check_utf8
 
 STDIN = Path("-")
 CHUNK_BYTES = 64 * 1024
@@ -26,10 +26,10 @@ Unreadable = (OSError, EOFError, zlib.error)
 Item = bytes | Exception | None
 
 
-async def read_lines(files: Sequence[Path], reading: Reading | None = None) -> AsyncIterator[list[bytes]]:
+async def read_lines(files: Sequence[Path], reading: ReadOptions | None = None) -> AsyncIterator[list[bytes]]:
     """Yield lines without their ends, those of a chunk at a time. Raises CommandError, also for a line that is too long
     for any topic: a file without line ends must not fill the memory."""
-    reading = reading or Reading()
+    reading = reading or ReadOptions()
     for file in files:
         is_known_text = reading.is_text or reading.encoding is not None
         unpacks = not reading.exact and (is_known_text or file.suffix.lower() == ".gz")
@@ -49,7 +49,7 @@ async def read_lines(files: Sequence[Path], reading: Reading | None = None) -> A
             raise faulty(file, error) from None
 
 
-async def _check_encoding(file: Path, reading: Reading, *, unpacks: bool) -> None:
+async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) -> None:
     """Raise CommandError if the encoding is wrong, before any line is sent. It shows at the first accent, which may be
     thousands of rows down, and the user would send these rows again with the right encoding."""
     lines = Lines(reading, lambda _: None)
@@ -88,7 +88,7 @@ def chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lambda _
         head += more
     if head.startswith(_GZIP):
         note("it is packed, and read as what gzip unpacks")
-        with gzip.GzipFile(fileobj=_Joined(head, read)) as packed:
+        with gzip.GzipFile(fileobj=_PrefixedStream(head, read)) as packed:
             while chunk := packed.read1(CHUNK_BYTES):
                 yield chunk
         return
@@ -98,7 +98,7 @@ def chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lambda _
         yield chunk
 
 
-class _Joined:
+class _PrefixedStream:
     """A stream whose first bytes were read already. `read` returns what is there, and does not wait for more."""
 
     def __init__(self, head: bytes, read: Callable[[int], bytes]) -> None:
@@ -121,7 +121,7 @@ async def _chunks(file: Path, *, unpacks: bool, note: Note = lambda _: None) -> 
         descriptor = 0 if file == STDIN else os.open(file, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         raise _unreadable(file, error) from error
-    ahead = _Ahead()
+    ahead = _ReadAheadQueue()
     thread = threading.Thread(target=_pump, args=(descriptor, unpacks, note, ahead), name=f"read {file}", daemon=True)
     thread.start()
     try:
@@ -133,18 +133,18 @@ async def _chunks(file: Path, *, unpacks: bool, note: Note = lambda _: None) -> 
         ahead.leave()
 
 
-class _Ahead:
+class _ReadAheadQueue:
     """A queue from the thread that reads to the event loop, with room for 16 chunks."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._items: asyncio.Queue[Item] = asyncio.Queue()
-        self._room = threading.Semaphore(_CHUNKS_AHEAD)
+        self._slots = threading.Semaphore(_CHUNKS_AHEAD)
         self._is_left = False
 
     def put(self, item: Item) -> bool:
         """Wait for room, then add an item. Returns False if no more items are needed. Called by the thread."""
-        self._room.acquire()
+        self._slots.acquire()
         if self._is_left:
             return False
         try:
@@ -155,16 +155,16 @@ class _Ahead:
 
     async def get(self) -> Item:
         item = await self._items.get()
-        self._room.release()
+        self._slots.release()
         return item
 
     def leave(self) -> None:
         """Let the thread stop, because no more items are needed."""
         self._is_left = True
-        self._room.release()
+        self._slots.release()
 
 
-def _pump(descriptor: int, unpacks: bool, note: Note, ahead: _Ahead) -> None:
+def _pump(descriptor: int, unpacks: bool, note: Note, ahead: _ReadAheadQueue) -> None:
     try:
         for chunk in chunks(partial(os.read, descriptor), unpacks=unpacks, note=note):
             if not ahead.put(chunk):

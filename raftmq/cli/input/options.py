@@ -1,4 +1,4 @@
-"""Options of the commands that read or send records: how files are read, and what each record is given."""
+"""Defines the options that control how input files are read, and which headers and times records get."""
 
 from __future__ import annotations
 
@@ -9,47 +9,53 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from raftmq.cli.input.line_splitter import Reading, bytes_of, encoding_of
+from raftmq.cli.input.line_splitter import ReadOptions, bytes_of, encoding_of
 from raftmq.cli.times import When, when_option
 from raftmq.client import NewRecord
 
 FilesArgument = Annotated[
-    list[Path] | None, typer.Argument(metavar="FILE", help="Files of lines; none or '-': standard input.")
+    list[Path] | None,
+    typer.Argument(
+        metavar="FILE", help="The input files, with one record per line. Give none, or '-', to read standard input."
+    ),
 ]
 EncodingOption = Annotated[
     str | None,
     typer.Option(
         metavar="NAME",
-        help="Of the files: cp1252 (Windows, western Europe), utf-16, ... They are sent as UTF-8. Unset: as their byte "
-        "order mark says, or else UTF-8.",
+        help="The encoding of the input files, such as cp1252 (Windows, western Europe) or utf-16. Records are "
+        "sent as UTF-8. Default: what the byte order mark says, or else UTF-8.",
     ),
 ]
 KeySeparatorOption = Annotated[
     str,
     typer.Option(
-        metavar="TEXT", help="In lines of text: what stands between key and value; '\\t' is a tab. Unset: no keys."
+        metavar="TEXT",
+        help="Split each text line into key and value at this separator. Use '\\t' for a tab. By default, records "
+        "have no key.",
     ),
 ]
 DelimiterOption = Annotated[
     str | None,
     typer.Option(
         metavar="CHARACTER",
-        help="With CSV: what separates fields; '\\t' is a tab. Unset: a comma, or what the first rows show.",
+        help="The CSV field delimiter. Use '\\t' for a tab. By default, it is detected from the first rows, or "
+        "else a comma.",
     ),
 ]
 ExactOption = Annotated[
     bool,
     typer.Option(
         "--exact",
-        help="Take every byte for what it is: no byte order mark, CR LF, .gz, delimiter or blank is looked for.",
+        help="Read the input byte for byte, without detecting byte order marks, CR LF, gzip, delimiters or blanks.",
     ),
 ]
 
 
-def reading_of(encoding: str | None, *, exact: bool = False, is_text: bool = False) -> Reading:
-    """Make a `Reading` of the options. Raises BadParameter."""
+def reading_of(encoding: str | None, *, exact: bool = False, is_text: bool = False) -> ReadOptions:
+    """Make a `ReadOptions` of the options. Raises BadParameter."""
     try:
-        return Reading(None if encoding is None else encoding_of(encoding), exact=exact, is_text=is_text)
+        return ReadOptions(None if encoding is None else encoding_of(encoding), exact=exact, is_text=is_text)
     except (LookupError, ValueError):
         raise typer.BadParameter(
             f"there is no encoding '{encoding}'; there are utf-8, utf-16, cp1252, cp1250, latin-1, shift_jis, ...",
@@ -68,12 +74,13 @@ def delimiter_of(text: str | None) -> str | None:
 
 
 HeaderOption = Annotated[
-    list[str] | None, typer.Option("--header", "-H", metavar="NAME=VALUE", help="May be given several times.")
+    list[str] | None,
+    typer.Option("--header", "-H", metavar="NAME=VALUE", help="A record header, as NAME=VALUE. Can be repeated."),
 ]
 
 
 class Extras(NamedTuple):
-    """What each record is given besides its key and value."""
+    """The headers, times and priority that every record gets in addition to its key and value."""
 
     headers: list[tuple[str, bytes]]
     deliver_at: When | None = None
@@ -92,23 +99,36 @@ class Extras(NamedTuple):
 
 @dataclass(frozen=True)
 class ExtrasOptions:
+    """These options set the headers, priority and delivery times of records."""
+
     header: HeaderOption = None
     priority: Annotated[
-        int, typer.Option(min=0, max=9, help="Queues hand out records of a higher one first.", show_default=False)
+        int,
+        typer.Option(
+            min=0,
+            max=9,
+            help="Message priority. Queue groups deliver records with a higher priority first.",
+            show_default=False,
+        ),
     ] = 0
     deliver_at: Annotated[
         str | None,
         typer.Option(
             metavar="TIME",
-            help="Queues wait until then: 2026-01-31T08:00, or so far from now, by the cluster's clock: 90s, 15m, 2h.",
+            help="Delay delivery to queue groups until this time: 2026-01-31T08:00, or a delay on the cluster's clock,"
+            " such as 90s, 15m or 2h.",
         ),
     ] = None
     expires_at: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Queues do not hand it out any more then; as --deliver-at.")
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Stop delivering the records to queue groups at this time, in the same format as --deliver-at.",
+        ),
     ] = None
 
     def parsed(self) -> Extras:
-        """Raises typer.BadParameter."""
+        """Parse the options. Raises typer.BadParameter."""
         times = when_option(self.deliver_at, "--deliver-at"), when_option(self.expires_at, "--expires-at")
         return Extras(parse_headers(self.header), *times, self.priority)
 

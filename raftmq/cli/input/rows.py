@@ -1,4 +1,4 @@
-"""Makes records of lines: plain text, JSON objects, or CSV rows under a header."""
+"""Converts input lines into records: plain text, JSON objects, or CSV rows with a header."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from dataclasses import field
 from typing import Literal, NamedTuple
 
 from raftmq.cli.input.csv_reader import CsvTable
-from raftmq.cli.input.line_splitter import UTF8_MARK, Note, Reading, RowError, bytes_of, shown, text_of
+from raftmq.cli.input.line_splitter import UTF8_MARK, Note, ReadOptions, RowError, bytes_of, shown, text_of
 from raftmq.common.frozen import frozen
 
 Row = tuple[bytes | None, bytes | None]
-"""Key and value. Without a value: the deletion of the key."""
+"""A record's key and value. A row without a value is a tombstone."""
 InputFormat = Literal["text", "json", "csv"]
 
 
 class Parser(NamedTuple):
-    """Makes records of the lines of one file. Both functions raise RowError."""
+    """Converts the lines of one file into records. Both functions raise RowError."""
 
     take: Callable[[bytes], list[Row]]
     """Reads the next line, and returns the records that it completes."""
@@ -27,7 +27,7 @@ class Parser(NamedTuple):
 
 @frozen
 class Input:
-    """How the user describes the lines of files."""
+    """The format of the input files, as the user specified it."""
 
     form: InputFormat = "text"
     key: str | None = None
@@ -36,7 +36,7 @@ class Input:
     """Separates key and value in a line of text; empty: lines have no keys."""
     delimiter: str | None = None
     """Separates the fields of CSV; None: the first rows decide."""
-    reading: Reading = field(default_factory=Reading)
+    reading: ReadOptions = field(default_factory=ReadOptions)
     deletes: bool = False
     """Each line of text is a key that is to be deleted."""
 

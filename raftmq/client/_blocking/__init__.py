@@ -1,1 +1,1 @@
-"""Private: the parts of the blocking client."""
+"""This private package has the building blocks of the blocking client."""

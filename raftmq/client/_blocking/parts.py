@@ -1,7 +1,6 @@
-"""Parts of the blocking client: ``client.sync.admin`` and the like, and a queue's message.
+"""Blocking wrappers for ``client.sync.admin`` and its siblings, and for queue messages.
 
-Each method is named once more here, in a line: that is how type checkers and editors know it, with its parameters and
-its result.
+Each method is listed explicitly, so that type checkers and editors know its parameters and its return type.
 """
 
 from __future__ import annotations
@@ -33,18 +32,18 @@ Block = TypeVar("Block", bound=AbstractAsyncContextManager[Any])
 
 
 class Outer(Protocol):
-    """An object of the blocking client, around one of the asynchronous client."""
+    """An object of the blocking client that wraps an object of the asynchronous client."""
 
     @property
     def _inner(self) -> Any: ...
 
     @property
     def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
-        """Waits for the result of a coroutine. Raises RuntimeError where the object is not open."""
+        """The function that waits for a coroutine's result. Raises RuntimeError if the object is not open."""
 
 
 def waited(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Any, P], R]:
-    """A method that calls `method` of the asynchronous object and waits for its result."""
+    """Return a blocking method that calls `method` on the wrapped asynchronous object and waits for its result."""
 
     @wraps(method)
     def call(outer: Outer, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -55,7 +54,7 @@ def waited(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Cal
 
 
 class Facade(Generic[Block]):
-    """A producer or consumer, opened and closed on the client's loop."""
+    """The base class of blocking producers and consumers, which open and close on the client's event loop."""
 
     _what: ClassVar[str]
 
@@ -76,8 +75,7 @@ class Facade(Generic[Block]):
         return self._thread.run
 
     def open(self) -> Self:
-        """Open this object without a ``with`` block, for a program that has no place for one. Call `close` at its
-        end."""
+        """Open this object without a ``with`` block. Call `close` when you are done."""
         return self.__enter__()
 
     def __enter__(self) -> Self:
@@ -96,17 +94,20 @@ class Facade(Generic[Block]):
             self._client_thread.run(self._inner.__aexit__(*raised))
 
     def close(self) -> None:
+        """Close this object, as leaving its ``with`` block does."""
         self.__exit__(None, None, None)
 
 
 def named(inner: Inner, name: str) -> Inner:
-    """`inner`, whose coroutines are named after the call that the program should make instead: if a coroutine is not
-    awaited, Python's warning shows its name, and nothing else."""
-    return cast(Inner, _Named(inner, name))
+    """Wrap `inner` so that the name of each of its coroutines tells the user which call to make instead.
+
+    If a coroutine is never awaited, Python's warning shows only its name.
+    """
+    return cast(Inner, _NamedProxy(inner, name))
 
 
-class _Named:
-    """See `named`."""
+class _NamedProxy:
+    """The proxy that `named` returns."""
 
     def __init__(self, inner: object, name: str) -> None:
         self._inner = inner
@@ -134,7 +135,7 @@ class _Named:
 
 
 class _Part(Generic[Inner]):
-    """A part of the client, whose methods wait for their results."""
+    """The base class of the blocking administration APIs."""
 
     def __init__(self, inner: Inner, thread: LoopThread) -> None:
         self._inner = inner
@@ -145,7 +146,7 @@ class _Part(Generic[Inner]):
 
 
 class BlockingAdmin(_Part[Admin]):
-    """See `Admin`."""
+    """The blocking version of `Admin`, available as ``client.sync.admin``."""
 
     create_topic = waited(Admin.create_topic)
     create_topics = waited(Admin.create_topics)
@@ -165,7 +166,7 @@ class BlockingAdmin(_Part[Admin]):
 
 
 class BlockingCluster(_Part[Cluster]):
-    """See `Cluster`."""
+    """The blocking version of `Cluster`, available as ``client.sync.cluster``."""
 
     describe = waited(Cluster.describe)
     survey = waited(Cluster.survey)
@@ -188,7 +189,7 @@ class BlockingCluster(_Part[Cluster]):
 
 
 class BlockingExchanges(_Part[Exchanges]):
-    """See `Exchanges`."""
+    """The blocking version of `Exchanges`, available as ``client.sync.exchanges``."""
 
     declare = waited(Exchanges.declare)
     delete = waited(Exchanges.delete)
@@ -203,7 +204,7 @@ class BlockingExchanges(_Part[Exchanges]):
 
 
 class BlockingGroups(_Part[Groups]):
-    """See `Groups`."""
+    """The blocking version of `Groups`, available as ``client.sync.groups``."""
 
     list = waited(Groups.list)
     describe = waited(Groups.describe)
@@ -215,7 +216,7 @@ class BlockingGroups(_Part[Groups]):
 
 
 class BlockingMonitoring(_Part[Monitoring]):
-    """See `Monitoring`."""
+    """The blocking version of `Monitoring`, available as ``client.sync.monitoring``."""
 
     explain_cluster = waited(Monitoring.explain_cluster)
     explain_partition = waited(Monitoring.explain_partition)
@@ -228,14 +229,14 @@ class BlockingMonitoring(_Part[Monitoring]):
 
 
 class BlockingPlans(_Part[Plans]):
-    """See `Plans`."""
+    """The blocking version of `Plans`, available as ``client.sync.plans``."""
 
     make = waited(Plans.make)
     apply = waited(Plans.apply)
 
 
 class BlockingQueues(_Part[Queues]):
-    """See `Queues`."""
+    """The blocking version of `Queues`, available as ``client.sync.queues``."""
 
     set_group = waited(Queues.set_group)
     alter_group = waited(Queues.alter_group)
@@ -257,7 +258,7 @@ class BlockingQueues(_Part[Queues]):
 
 
 class BlockingTransactions(_Part[Transactions]):
-    """See `Transactions`."""
+    """The blocking version of `Transactions`, available as ``client.sync.transactions``."""
 
     list = waited(Transactions.list)
     describe = waited(Transactions.describe)
@@ -265,7 +266,7 @@ class BlockingTransactions(_Part[Transactions]):
 
 
 class BlockingUsers(_Part[Users]):
-    """See `Users`."""
+    """The blocking version of `Users`, available as ``client.sync.users``."""
 
     add = waited(Users.add)
     set_password = waited(Users.set_password)
@@ -278,7 +279,7 @@ class BlockingUsers(_Part[Users]):
 
 
 class WaitingParts:
-    """``client.sync``: the same methods, each of which waits for its result and returns it."""
+    """Groups the blocking administration APIs as ``client.sync``. Each method waits for its result and returns it."""
 
     def __init__(self, client: Client, thread: LoopThread) -> None:
         self.admin = BlockingAdmin(client.admin, thread)
@@ -293,8 +294,10 @@ class WaitingParts:
 
 
 class BlockingMessage:
-    """A message of a queue; see `QueueMessage`, whose fields and methods it has. In a coroutine that runs on the
-    client's own thread, its methods are to be awaited, as those of `QueueMessage`."""
+    """A queue message with the fields and methods of `QueueMessage`, whose methods block.
+
+    In a coroutine that runs on the client's own thread, await the methods as you would those of `QueueMessage`.
+    """
 
     topic: str
     group: str
@@ -326,7 +329,7 @@ class BlockingMessage:
 
     @property
     def inner(self) -> QueueMessage:
-        """The message on the client's own thread."""
+        """The underlying asynchronous message, which belongs to the client's thread."""
         return self._inner
 
     @property

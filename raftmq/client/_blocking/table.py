@@ -1,4 +1,4 @@
-"""Tables for programs without an event loop: any thread looks things up, and waits for nothing."""
+"""Provides tables for applications without an event loop. Any thread can look up keys without blocking."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftmq.client.types import ConsumedRecord
 
 
 class BlockingTable(Facade[Table[K, V]], Mapping[K, V]):
-    """See `Table`: the newest value of each key of a topic, as a mapping that the program only reads."""
+    """A read-only mapping from each key of a topic to its latest value. See `Table`."""
 
     _what = "table"
     caught_up = waited(Table.caught_up)
@@ -35,19 +35,19 @@ class BlockingTable(Facade[Table[K, V]], Mapping[K, V]):
         return iter(self._inner)
 
     def items(self) -> ItemsView[K, V]:
-        """See `Table.items`."""
+        """Return a snapshot of all keys and values."""
         return self._inner.items()
 
     def values(self) -> ValuesView[V]:
-        """See `Table.values`."""
+        """Return a snapshot of all values."""
         return self._inner.values()
 
     def record(self, key: K) -> ConsumedRecord:
-        """See `Table.record`."""
+        """Return the latest record for `key`. See `Table.record`."""
         return self._inner.record(key)
 
     def changes(self) -> Iterator[tuple[K, V | None]]:
-        """See `Table.changes`: each step waits for the next change."""
+        """Iterate over changes, blocking until each one arrives. See `Table.changes`."""
 
         async def make() -> Changes[K, V]:
             return self._inner.changes()
@@ -61,7 +61,7 @@ class BlockingTable(Facade[Table[K, V]], Mapping[K, V]):
 
 
 class WithTables:
-    """The part of the blocking client that makes them."""
+    """Adds the `table` method to the blocking client."""
 
     _inner: Client
     _thread: LoopThread
@@ -85,5 +85,5 @@ class WithTables:
     ) -> BlockingTable[K, V]: ...
 
     def table(self, topic: str, **options: Any) -> Any:
-        """See `Client.table`."""
+        """Create a table that holds the latest value of each key of a topic. See `Client.table`."""
         return BlockingTable(self._thread, self._inner.table(topic, **options))

@@ -1,5 +1,8 @@
-"""Transactions of the blocking client. Records are passed on to the client's thread in the background: a program that
-waited for each of them would do little else."""
+"""Provides transactions for the blocking client.
+
+Records are passed to the client's thread in the background, because waiting for each handoff would dominate the
+application's time.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +13,17 @@ from typing import Any, NamedTuple
 
 from raftmq.client._blocking.parts import BlockingMessage, Facade, waited
 from raftmq.client._net.event_loop import LoopThread, Waited
-from raftmq.client._produce.transaction_user import TransactionProducer
+from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.transactions import Transaction
 from raftmq.client.types import Headers
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError, Unavailable
 
 POSTED_MAX = 10_000
-"""So many records may wait to be passed on; then `send` waits, too."""
+"""`send` blocks once this many records are waiting for the client's thread."""
 
 
-class _Posted(NamedTuple):
+class _PostedRecord(NamedTuple):
     producer: TransactionProducer
     context: object
     record: tuple[Any, ...]
@@ -28,16 +31,17 @@ class _Posted(NamedTuple):
 
 
 class BlockingTransaction(Facade[Transaction]):
-    """See `Transaction`. `send` returns nothing, and mostly at once; several threads may call it."""
+    """The blocking version of `Transaction`. `send` usually returns immediately, and is safe to call from any
+    thread."""
 
     _what = "transaction"
     commit_offsets = waited(Transaction.commit_offsets)
 
     def __init__(self, thread: LoopThread, inner: Transaction, reading: Sequence[Waited[Any]]) -> None:
-        """`reading`: the iterations over its consumer."""
+        """Wrap `inner`. `reading` holds the iterators over the transaction's consumer."""
         super().__init__(thread, inner)
         self._reading = reading
-        self._posts: deque[_Posted] = deque()
+        self._posts: deque[_PostedRecord] = deque()
         self._pump: asyncio.Task[None] | None = None
 
     @property
@@ -58,26 +62,30 @@ class BlockingTransaction(Facade[Transaction]):
         expires_at_ms: int = 0,
         priority: int = 0,
     ) -> None:
-        """Append a record to `topic`; see `Transaction.send`. What is known to be wrong with it is raised at once, the
-        rest by the end of the block."""
+        """Append a record to `topic`. See `Transaction.send`.
+
+        Errors that can be detected locally are raised immediately. All others are raised when the block ends.
+        """
         self._expect_open()
         producer = self._inner.producers.get(topic) or self._thread.run(self._inner._producer(topic))
         producer._check(value, key, partition, headers, timestamp_ms)
         schedule = {}
         if deliver_at_ms or deliver_after_ms or expires_at_ms or priority:
             schedule = {
-                "deliver_at_ms": deliver_at_ms, "deliver_after_ms": deliver_after_ms, "expires_at_ms": expires_at_ms,
+                "deliver_at_ms": deliver_at_ms,
+                "deliver_after_ms": deliver_after_ms,
+                "expires_at_ms": expires_at_ms,
                 "priority": priority,
-            }  # fmt: skip
+            }
         record = (value, key, partition, headers, timestamp_ms)
-        self._posts.append(_Posted(producer, producer._present_context(), record, schedule))
-        if len(self._posts) == 1:  # of two threads that wake it at once, or not at all, `_handed_in` makes good
+        self._posts.append(_PostedRecord(producer, producer._present_context(), record, schedule))
+        if len(self._posts) == 1:  # of two threads that wake it at once, or not at all, `_drain_posted` makes good
             self._thread.soon(self._start_pump)
         elif len(self._posts) > POSTED_MAX:
-            self._thread.run(self._handed_in())
+            self._thread.run(self._drain_posted())
 
     def ack(self, message: BlockingMessage | QueueMessage) -> None:
-        """See `Transaction.ack`."""
+        """Acknowledge a queue message as part of this transaction. See `Transaction.ack`."""
         self._expect_open()
         self._inner._take(message.inner if isinstance(message, BlockingMessage) else message)
 
@@ -94,10 +102,10 @@ class BlockingTransaction(Facade[Transaction]):
 
     def _start_pump(self) -> None:
         if self._pump is None or self._pump.done():
-            self._pump = asyncio.create_task(self._hand_in(), name="raftmq-transaction")
+            self._pump = asyncio.create_task(self._enqueue_posted(), name="raftmq-transaction")
 
-    async def _hand_in(self) -> None:
-        """Pass the records to their producers, in order; waits for room in the buffers."""
+    async def _enqueue_posted(self) -> None:
+        """Pass the posted records to their producers in order, waiting for buffer space when necessary."""
         while self._posts:
             posted = self._posts[0]
             try:
@@ -108,7 +116,7 @@ class BlockingTransaction(Facade[Transaction]):
                 self._inner._fail(InvalidArgument(f"{error!r}", field="value"))
             self._posts.popleft()
 
-    async def _handed_in(self) -> None:
+    async def _drain_posted(self) -> None:
         while self._posts:
             self._start_pump()
             assert self._pump is not None
@@ -121,7 +129,7 @@ class BlockingTransaction(Facade[Transaction]):
                 if any(reading.has_unseen for reading in self._reading):
                     text = "the program was interrupted when it got a record, and has not seen it: nothing counts"
                     raise Unavailable(text, outcome=Outcome.NOT_APPLIED)
-                await self._handed_in()
+                await self._drain_posted()
         except BaseException as failure:
             await self._abort(failure)
             raise

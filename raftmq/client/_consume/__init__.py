@@ -1,1 +1,1 @@
-"""Private: fetching, group membership and offset commits for consumers."""
+"""This private package implements fetching, group membership and offset commits for consumers."""

@@ -1,4 +1,4 @@
-"""Offsets of a consumer group: where its members read, and commits by members and by programs that are no members."""
+"""Tracks the read positions of a group's members, and commits offsets for both members and non-members."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ RebalanceCallback = Callable[[Sequence[Partition]], object]
 """Called with (topic, partition) pairs; may be asynchronous."""
 
 BEGIN_WITHIN_MS = 5_000
-"""How long the search for starting offsets waits for partitions without a leader: an election is over by then."""
+"""How long the lookup of starting offsets waits for leaderless partitions. An election is over by then."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupSettings:
-    """See `Client.consumer`."""
+    """The commit and rebalance settings of a group consumer. See `GroupOptions`."""
 
     commit: CommitMode
     commit_interval_ms: int
     start: GroupStart
     timeout_ms: int
     revoke_wait_ms: int
-    """How long giving up a partition waits until the program has processed its current record."""
+    """How long a revocation waits for the application to finish its current record."""
     on_assigned: RebalanceCallback | None = None
     on_revoked: RebalanceCallback | None = None
     on_lost: RebalanceCallback | None = None
@@ -60,7 +60,7 @@ class GroupSettings:
 
 @dataclass(slots=True)
 class Owned:
-    """A partition that this member reads."""
+    """The state of a partition that is assigned to this member."""
 
     key: Partition
     fetcher: PartitionFetcher
@@ -68,33 +68,36 @@ class Owned:
     """The offset after the last processed record."""
     topic_id: int = 0
     is_leaving: bool = False
-    """No more of its records are returned to the program."""
+    """If set, no more of the partition's records are returned to the application."""
     is_lost: bool = False
-    """Another member may read the partition already: commits of this member are refused."""
+    """If set, another member may already be reading the partition, and this member's commits are rejected."""
     is_revoked: bool = False
     """``on_revoked`` was called for the partition."""
     batch: ConsumedBatch | None = None
     pending: deque[ConsumedRecord] = field(default_factory=deque)
-    """Records of `batch` that were not yet returned to the program."""
+    """The records of `batch` that have not been returned to the application yet."""
     pending_end: int = 0
     """The offset after `batch`."""
     begun: int = 0
-    """With commit "before": the offset that is committed. Only records below it may be returned to the program."""
+    """In commit mode "before", the committed offset. Only records below it may be returned to the application."""
     committed: int = -1
-    """The committed offset, as known when this member lost the partition; -1: none."""
+    """The committed offset when this member lost the partition, or -1 if there was none."""
     former: Owned | None = None
-    """This member's state of the partition when it lost it. Nobody has committed an offset of it since."""
+    """This member's state of the partition when it last lost it. No offset has been committed since."""
     held: int | None = None
-    """The records from this offset on belong to a transaction that is open."""
+    """The records from this offset on belong to an open transaction."""
 
     @property
     def settled(self) -> int:
-        """The offset up to which this member has processed the partition, whatever becomes of an open transaction."""
+        """The offset up to which this member has processed the partition, regardless of any open transaction."""
         return self.done if self.held is None else self.held
 
     def stays(self, wanted: int | None) -> bool:
-        """Whether this member goes on reading the partition. `wanted`: the id of its topic, if the partition is
-        assigned now. A partition that was to be given up is given up, and then begun again."""
+        """Return whether this member keeps reading the partition.
+
+        `wanted` is the topic id if the partition is currently assigned. Once a revocation has started, it is completed,
+        and the partition is then started again.
+        """
         return not self.is_leaving and self.topic_id == wanted
 
     def after_next(self) -> int:
@@ -102,7 +105,7 @@ class Owned:
         return self.pending[0].offset + 1 if len(self.pending) > 1 else self.pending_end
 
     def fill(self) -> bool:
-        """Whether there is a record to return to the program. Raises the error that ended the fetching."""
+        """Return whether a record is ready for the application. Raises the error that stopped the fetcher."""
         if self.pending:
             return True
         try:
@@ -130,11 +133,11 @@ class Owned:
 
 
 class Pauses:
-    """The partitions that the program has paused: none of their records are returned."""
+    """The set of partitions that the application has paused. Their records are not returned."""
 
     def __init__(self) -> None:
         self._are_all = False
-        """Whether partitions that are assigned later are paused, too."""
+        """Whether partitions that are assigned later are paused too."""
         self._named: set[Partition] = set()
 
     def __contains__(self, key: Partition) -> bool:
@@ -173,7 +176,7 @@ def expect_read(
 
 
 Ends = Mapping[int, Mapping[int, int | None]]
-"""High watermarks by topic id and partition; None: the partition's leader did not answer."""
+"""High watermarks by topic id and partition. None means that the partition's leader did not respond."""
 
 
 async def _bounds(
@@ -212,12 +215,13 @@ async def starting_offsets(
     wanted: Assignment,
     ends: Ends | None = None,
 ) -> dict[Partition, int]:
-    """The offsets at which to begin reading: those in `committed`; for other partitions, as ``settings.start`` says.
-    Partitions without a leader are left out, so that the others need not wait for them. Raises OffsetOutOfRange where
-    an offset is missing and ``settings.start`` is "error", and the last error where no partition has an offset.
+    """Return the offsets to start reading at: those in `committed`, and otherwise as ``settings.start`` says.
 
-    "latest" is the high watermark at the time when `ends` were read: no record that was appended since is missed.
-    Partitions that were created since are read from their first record on.
+    Leaderless partitions are omitted, so that they do not delay the others. Raises OffsetOutOfRange if an offset is
+    missing and ``settings.start`` is "error", and the last error if no partition has an offset.
+
+    "latest" means the high watermark at the time `ends` was read, so no later record is missed. Partitions created
+    since then are read from their first record.
     """
     starts = {key: committed[key] for key in sorted(wanted) if key in committed}
     missing = sorted(wanted.keys() - starts.keys())
@@ -240,8 +244,10 @@ async def starting_offsets(
 
 
 async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[Partition]) -> None:
-    """Call a callback of the program in the event loop. A plain one is not moved to a thread: it may use what belongs
-    to this one, such as a connection to a database."""
+    """Run an application callback in the event loop.
+
+    A plain function is not moved to a thread, because it may use thread-bound objects such as a database connection.
+    """
     if callback is None or not partitions:
         return
     loop = asyncio.get_running_loop()
@@ -280,7 +286,8 @@ def topic_ids_of(given: object) -> Assignment:
 
 
 CommitMetadata = str | Mapping[Partition, str]
-"""Texts of the program, at most 4,096 bytes each, that are stored with offsets: one for all, or one by partition."""
+"""Application metadata that is stored with offsets: one string for all, or one per partition, up to 4,096 bytes
+each."""
 METADATA_BYTES_MAX = 4_096
 AFTERWARDS_MS = 5_000
 MOVING_S = 0.2
@@ -289,7 +296,7 @@ BLOCKED_S = 1.0
 
 
 class Commits:
-    """A member's commits. They are sent one after the other, so that an earlier commit never overtakes a later one."""
+    """Commits a member's offsets, one request at a time, so that an earlier commit never overtakes a later one."""
 
     def __init__(self, calls: CoordinatorCalls, membership: Membership, timeout_ms: int) -> None:
         self.committed: dict[Partition, int] = {}
@@ -313,21 +320,26 @@ class Commits:
             member_id=self._membership.member_id,
             member_epoch=self._membership.epoch,
         )
-        with self._reports_refusal(request.member_id):
-            answer = await self._calls.call(lambda node: node.groups.FetchOffsets, request, timeout_ms=self._timeout_ms)
+        with self._reporting_eviction(request.member_id):
+            response = await self._calls.call(
+                lambda node: node.groups.FetchOffsets, request, timeout_ms=self._timeout_ms
+            )
         for partition in partitions:
             self.committed.pop(partition, None)
-        for committed in answer.offsets:
+        for committed in response.offsets:
             self.committed[committed.topic, committed.partition] = committed.offset
 
     async def commit(
         self, offsets: Mapping[Partition, int], metadata: CommitMetadata = "", *, only_advances: bool = True
     ) -> dict[Partition, RaftmqError]:
-        """Commit the offsets that are higher than the committed ones, or equal and have metadata; return the errors of
-        refused offsets. Raises the error that refused all of them: UnknownMember, StaleMember, or the last error after
-        the timeout. An error's outcome is that of all attempts.
+        """Commit the offsets that are higher than the committed ones, or equal with metadata. Return per-partition
+        errors.
 
-        `only_advances` False: the program chose the offsets. All are sent, so that those that go back are refused.
+        Raises an error that rejected all offsets: UnknownMember, StaleMember, or the last error after the timeout. An
+        error's outcome covers all attempts.
+
+        If `only_advances` is False, the application chose the offsets. All are then sent, so that the coordinator
+        rejects those that go backwards.
         """
         beside, topic_ids = _of_each(metadata, offsets), {key: self._topic_ids.get(key, 0) for key in offsets}
         # Read before the wait for the lock: after it this consumer may be a new member, which never read `offsets`.
@@ -350,8 +362,8 @@ class Commits:
                 offsets=_to_commit(wanted, beside, topic_ids),
             )
             try:
-                with self._reports_refusal(member_id):
-                    refused = await _ask(self._calls, request, self._timeout_ms)
+                with self._reporting_eviction(member_id):
+                    refused = await _send_commit(self._calls, request, self._timeout_ms)
             except PreconditionFailed as error:
                 if not only_advances or not _goes_back(error):
                     raise
@@ -364,7 +376,7 @@ class Commits:
             return refused
 
     async def commit_in(self, transaction: types_pb2.Transaction, offsets: Mapping[Partition, int]) -> None:
-        """Commit offsets that count with `transaction`. Raises the first error, if any of them is refused."""
+        """Commit offsets as part of `transaction`. Raises the first error if any offset is rejected."""
         topic_ids = {key: self._topic_ids.get(key, 0) for key in offsets}
         request = groups_pb2.CommitOffsetsRequest(
             group=self._calls.group,
@@ -374,29 +386,32 @@ class Commits:
             transaction=transaction,
         )
         async with self._one:
-            with self._reports_refusal(request.member_id):
-                raise_first(await _ask(self._calls, request, self._timeout_ms))
+            with self._reporting_eviction(request.member_id):
+                raise_first(await _send_commit(self._calls, request, self._timeout_ms))
 
     async def commit_afterwards(self, left: Collection[Owned]) -> None:
-        """Commit after the membership has ended: the offsets up to which this consumer has processed partitions, where
-        no offset has been committed since it lost them. Raises GroupNotEmpty where the group has members: they may read
-        the partitions, and then process the records again."""
+        """Commit the processed offsets after the membership has ended, for partitions that nobody has committed since.
+
+        Raises GroupNotEmpty if the group has members, which may then process the records again.
+        """
         uncommitted = [partition for partition in left if self.committed.get(partition.key, -1) < partition.settled]
         if not uncommitted:
             return
         request = groups_pb2.FetchOffsetsRequest(group=self._calls.group)
-        answer = await self._calls.call(lambda node: node.groups.FetchOffsets, request, timeout_ms=AFTERWARDS_MS)
-        found = {(one.topic, one.partition): one.offset for one in answer.offsets}
+        response = await self._calls.call(lambda node: node.groups.FetchOffsets, request, timeout_ms=AFTERWARDS_MS)
+        found = {(one.topic, one.partition): one.offset for one in response.offsets}
         done = {one.key: one.settled for one in uncommitted if found.get(one.key, -1) == one.committed}
         if done:
             topic_ids = {partition.key: partition.topic_id for partition in uncommitted}
             offsets = _to_commit(done, {}, topic_ids)
             commit = groups_pb2.CommitOffsetsRequest(group=self._calls.group, offsets=offsets)
-            await _ask(self._calls, commit, AFTERWARDS_MS)
+            await _send_commit(self._calls, commit, AFTERWARDS_MS)
 
     async def keep(self, done: Callable[[], Mapping[Partition, int]], interval_ms: int) -> None:
-        """Commit the offsets that `done` returns, every `interval_ms`. After a retriable error the next commit tries
-        again; raises errors that another attempt would not mend."""
+        """Commit the offsets that `done` returns every `interval_ms`.
+
+        After a retriable error, the next commit tries again. Other errors are raised.
+        """
         while True:
             await asyncio.sleep(interval_ms / 1000)
             try:
@@ -408,8 +423,8 @@ class Commits:
                     raise
 
     @contextmanager
-    def _reports_refusal(self, member_id: str) -> Iterator[None]:
-        """Report to the membership when a call is refused because `member_id` is no member."""
+    def _reporting_eviction(self, member_id: str) -> Iterator[None]:
+        """Notify the membership when a request is rejected because `member_id` is not a member."""
         try:
             yield
         except (UnknownMember, FencedMember):
@@ -433,7 +448,7 @@ async def commit_outside(
     request = groups_pb2.CommitOffsetsRequest(
         group=calls.group, offsets=_to_commit(offsets, beside, topic_ids), transaction=transaction
     )
-    return await _ask(calls, request, timeout_ms)
+    return await _send_commit(calls, request, timeout_ms)
 
 
 async def commit_for_readers(
@@ -476,14 +491,14 @@ async def _commit_as_readers(
             group=calls.group, member_id=reader, member_epoch=group.group_epoch, offsets=_to_commit(share, beside, {})
         )
         try:
-            refused |= await _ask(calls, commit, timeout_ms)
+            refused |= await _send_commit(calls, commit, timeout_ms)
         except (PreconditionFailed, NotFound) as error:
             refused |= dict.fromkeys(share, error)
     return refused
 
 
 def expect_offsets_of(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> None:
-    """Raises InvalidArgument where `metadata` names a partition that `offsets` do not."""
+    """Check that `metadata` names only partitions that are in `offsets`. Raises InvalidArgument otherwise."""
     if not isinstance(metadata, str) and (strange := sorted(metadata.keys() - offsets.keys())):
         raise InvalidArgument(f"names partitions of which no offset is given: {strange}", field="metadata")
 
@@ -530,11 +545,12 @@ def _to_commit(
     return found
 
 
-async def _ask(
+async def _send_commit(
     calls: CoordinatorCalls, request: groups_pb2.CommitOffsetsRequest, timeout_ms: int
 ) -> dict[Partition, RaftmqError]:
     doubt = OutcomeTracker()
-    answer = await calls.call(lambda node: node.groups.CommitOffsets, request, timeout_ms=timeout_ms, doubt=doubt)
+    response = await calls.call(lambda node: node.groups.CommitOffsets, request, timeout_ms=timeout_ms, doubt=doubt)
     return {
-        (offset.topic, offset.partition): doubt.of(grpc_status.from_message(offset.error)) for offset in answer.refused
+        (offset.topic, offset.partition): doubt.of(grpc_status.from_message(offset.error))
+        for offset in response.refused
     }

@@ -1,4 +1,4 @@
-"""Reads one partition in order, ahead of its consumer by a bounded number of bytes."""
+"""Fetches one partition in order, and prefetches a bounded number of bytes for its consumer."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ from raftmq.v1 import broker_pb2, types_pb2
 _log = logging.getLogger("raftmq.client.fetcher")
 
 ANSWER_MARGIN_MS = 5_000
-"""How much longer than the long poll itself the answer may take."""
+"""How much longer than the long poll itself the response may take."""
 BUSY_WAIT_MS, SENTRY_WAIT_MS = 1_000, 4_000
-"""How long a fetch waits for records at most: after one that brought some; and where it is the one that keeps a
-connection from falling silent (``link.QUIET_S``). See ``PartitionFetcher._wait_ms``."""
+"""The long-poll durations after a fetch that returned records, and for the fetch that keeps a connection from going
+silent (``link.QUIET_S``). See ``PartitionFetcher._wait_ms``."""
 
 FIRST_BYTES = 256 * 1024
 LEAST_BYTES = 16 * 1024
@@ -50,7 +50,10 @@ SOON_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class FetchSettings:
-    """See `Client.topic_consumer`. Sizes in bytes, times in milliseconds. Raises InvalidArgument, naming the field."""
+    """The fetch settings of a consumer. See `Client.topic_consumer`.
+
+    Sizes are in bytes and times are in milliseconds. An invalid value raises InvalidArgument, naming the field.
+    """
 
     max_bytes: int = 1024 * 1024
     max_wait_ms: int = 30_000
@@ -74,8 +77,10 @@ class FetchSettings:
 
 @dataclass(slots=True)
 class FetchedBatch:
-    """A batch whose records are made while the program takes them. Python's garbage collector would look at each of
-    those that are ready, several times; that took as long as making them."""
+    """A fetched batch whose record objects are created lazily, as the application consumes them.
+
+    Python's garbage collector would scan prefetched records several times, which costs as much as creating them.
+    """
 
     records: Iterator[ConsumedRecord]
     """Consecutive records, at least one. Can be iterated over once."""
@@ -88,9 +93,12 @@ class FetchedBatch:
 
 
 class PartitionFetcher:
-    """Fetches a partition from offset `start` on, up to `end` if it is set. Call `start` before use. `topic_id`: the id
-    of the topic to read, and of no other topic of the same name; 0: any topic of this name. `may_be_newer`: `topic_id`
-    may be stale: until the first successful fetch a newer topic of this name is meant."""
+    """Fetches a partition from offset `start` up to `end`, if that is set. Call `start` before use.
+
+    `topic_id` pins the topic, so that a recreated topic with the same name is not read; 0 accepts any. With
+    `may_be_newer`, `topic_id` may be stale, and a newer topic with that name is accepted until the first successful
+    fetch.
+    """
 
     def __init__(
         self,
@@ -125,8 +133,8 @@ class PartitionFetcher:
         self._ready_bytes = 0
         self._heard_at = 0.0
         """When the partition last answered, or was first asked, by the event loop's clock."""
-        self._room = asyncio.Event()
-        self._ask_bytes = min(settings.max_bytes, FIRST_BYTES)
+        self._has_capacity = asyncio.Event()
+        self._fetch_bytes = min(settings.max_bytes, FIRST_BYTES)
         """Bytes requested in the next fetch: as many as arrive quickly."""
         self._took_s = 0.0
         """How long the last fetch took."""
@@ -145,7 +153,7 @@ class PartitionFetcher:
         return self.position >= end or (self._fetch_offset >= end and not self._ready)
 
     def has_answered(self, since: float) -> bool:
-        """Whether a batch is ready, or the partition has answered later than `since`, by the event loop's clock."""
+        """Return whether a batch is ready, or the partition has responded after `since` on the event loop's clock."""
         return bool(self._ready) or self._heard_at > since
 
     def take(self) -> ConsumedBatch | None:
@@ -161,7 +169,7 @@ class PartitionFetcher:
         if self._ready:
             fetched = self._ready.popleft()
             self._ready_bytes -= fetched.size
-            self._room.set()
+            self._has_capacity.set()
             return fetched
         if self.error is not None:
             raise self.error
@@ -183,11 +191,11 @@ class PartitionFetcher:
         try:
             while self._end is None or self._fetch_offset < self._end:
                 while self._ready_bytes >= self._settings.prefetch_bytes:
-                    self._room.clear()
-                    await self._room.wait()
-                answer = await self._fetch()
+                    self._has_capacity.clear()
+                    await self._has_capacity.wait()
+                response = await self._fetch()
                 self._may_be_newer = False
-                self._accept(answer)
+                self._accept(response)
         except RaftmqError as error:
             self.error = error
         except Exception as error:  # noqa: BLE001 - a bug here must reach the consumer, which would wait forever
@@ -211,7 +219,7 @@ class PartitionFetcher:
             topic=self.topic,
             partition=self.partition,
             offset=self._fetch_offset,
-            max_bytes=self._ask_bytes,
+            max_bytes=self._fetch_bytes,
             isolation=self._settings.isolation.value,
             any_replica=bool(self._settings.rack),
             topic_id=self._topic_id,
@@ -220,26 +228,28 @@ class PartitionFetcher:
         began = loop.time()
         with self._wait_ms() as wait_ms:
             request.max_wait.FromMilliseconds(wait_ms)
-            answer = await self._router.to_partition(
+            response = await self._router.to_partition(
                 self.topic,
                 self.partition,
                 lambda node: node.broker.Fetch,
                 request,
                 timeout_ms=wait_ms + ANSWER_MARGIN_MS,
                 rack=self._settings.rack,
-                load=Load(received=self._ask_bytes),
+                load=Load(received=self._fetch_bytes),
             )
         self._took_s = loop.time() - began
-        self._is_idle = answer.next_offset == request.offset
-        return answer
+        self._is_idle = response.next_offset == request.offset
+        return response
 
     @contextmanager
     def _wait_ms(self) -> Iterator[int]:
-        """How long the fetch in this block waits for records. They end it at once, however long that is: an answer
-        without any is only a sign of life, which costs the node as much as one with records. So of a client's fetches
-        that wait in vain for one topic at one node, one is answered every few seconds, and the others seldom.
+        """Yield how long the fetch in this block waits for records.
 
-        A replica that follows does not notice while it waits that it is left behind, and is asked often."""
+        New records end the wait immediately. An empty response is only a sign of life, yet it costs the node as much as
+        a full one. So among a client's idle fetches for one topic at one node, one returns every few seconds and the
+        others rarely. Fetches from a follower always use a short wait, because a follower does not notice during a long
+        poll that it has fallen behind.
+        """
         settings = self._settings
         was_idle, self._is_idle = self._is_idle, False  # after a failure the partition is to be heard of soon
         if not was_idle or settings.rack:
@@ -260,9 +270,9 @@ class PartitionFetcher:
     def _adapt(self, size: int) -> None:
         """Adapt the size of the next fetch to an answer of `size` bytes. All partitions share the connection: if it is
         slow, each requests little at a time, so that all of them progress."""
-        if size >= self._ask_bytes // 2:
+        if size >= self._fetch_bytes // 2:
             factor = 2.0 if self._took_s < SOON_S / 2 else SOON_S / max(self._took_s, SOON_S)
-            self._ask_bytes = min(max(int(self._ask_bytes * factor), LEAST_BYTES), self._settings.max_bytes)
+            self._fetch_bytes = min(max(int(self._fetch_bytes * factor), LEAST_BYTES), self._settings.max_bytes)
 
     def _may_retry(self, error: RaftmqError) -> bool:
         if isinstance(error, UnknownPartition) and self._router.metadata.image.topic_id(self.topic) == self._topic_id:
@@ -288,35 +298,38 @@ class PartitionFetcher:
         _log.warning(
             "%s: %d records were removed before they were read, those from offset %d on (by the topic's retention or "
             "its limits): reading goes on at offset %s, the oldest that is left",
-            self._name, missed, self._fetch_offset, start,
-        )  # fmt: skip
+            self._name,
+            missed,
+            self._fetch_offset,
+            start,
+        )
         self.trimmed += missed
         self._fetch_offset = self.passed_to = int(start)
         if not self._ready:
             self.position = self._fetch_offset
         return broker_pb2.FetchResponse(next_offset=self._fetch_offset)
 
-    def _accept(self, answer: broker_pb2.FetchResponse) -> None:
+    def _accept(self, response: broker_pb2.FetchResponse) -> None:
         fetched = 0
         self._heard_at = asyncio.get_running_loop().time()
-        for stored in answer.batches:
+        for stored in response.batches:
             fetched += len(stored.records)
-            batch = self._decode(stored, answer.high_watermark)
+            batch = self._decode(stored, response.high_watermark)
             if batch is not None:
                 self._ready.append(batch)
                 self._ready_bytes += batch.size
         self._adapt(fetched)
-        if answer.next_offset != self._fetch_offset:
+        if response.next_offset != self._fetch_offset:
             raise DataLoss(
                 f"{self._name}: the answer ends at offset {self._fetch_offset} but says to go on at "
-                f"{answer.next_offset}",
+                f"{response.next_offset}",
                 outcome=Outcome.NOT_APPLIED,
             )
         self._on_change()
 
     def _pass_over(self, offset: int) -> None:
-        """No record is to be read between the last one and `offset`: a transaction has ended there, say, or was
-        aborted. Whoever is done with the last record is done with that, too."""
+        """Skip to `offset` across a gap without readable records, such as a transaction marker or an aborted
+        transaction. Once the last record is processed, the gap counts as processed too."""
         if offset <= self._fetch_offset:
             return
         self._fetch_offset = offset

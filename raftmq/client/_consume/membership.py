@@ -1,10 +1,9 @@
-"""A member of a consumer group: heartbeats in the background, and calls to the group's coordinator.
+"""Maintains consumer group membership with background heartbeats, and sends requests to the group's coordinator.
 
-join ──> assignment (epoch, partitions) ──> the consumer takes partitions up and gives others up ──> assignment ...
-                                              └── what it gives up is confirmed at once
-no heartbeat answered in time ──> lost: nothing that was assigned counts any more ──> heartbeat ──> assignment ...
-                                                                                        └── unknown member ──> join
-                                                                                            under another id
+join ──> assignment (epoch, partitions) ──> the consumer starts and revokes partitions ──> assignment ...
+                                              └── revocations are confirmed immediately
+no heartbeat response in time ──> lost: the assignment is void ──> heartbeat ──> assignment ...
+                                                                     └── unknown member ──> join with a new id
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import logging
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from raftmq.client._net.connection import NodeChannel
 from raftmq.client._net.router import HasHeader, Router, Select
@@ -32,9 +31,6 @@ from raftmq.errors import (
 )
 from raftmq.v1 import groups_pb2
 
-if TYPE_CHECKING:
-    from raftmq.client.group_consumer import GroupConsumer
-
 Request = TypeVar("Request")
 Reply = TypeVar("Reply", bound=HasHeader)
 
@@ -42,8 +38,10 @@ ATTEMPT_TIMEOUT_MS = 10_000
 
 
 class CoordinatorCalls:
-    """Calls to the coordinator of a group. All calls of the groups API may be repeated without harm, so they are
-    retried; the only exception is a reset by a number of records."""
+    """Sends requests to a group's coordinator.
+
+    All requests of the groups API are idempotent and are retried, except for an offset reset by a relative amount.
+    """
 
     def __init__(self, router: Router, group: str) -> None:
         self.group = group
@@ -60,9 +58,9 @@ class CoordinatorCalls:
         judge: RetryCheck = lambda error: error.retriable,
         doubt: OutcomeTracker | None = None,
     ) -> Reply:
-        """Repeat a call while `judge` allows it: each attempt takes at most `attempt_ms`, all take `timeout_ms`.
+        """Retry a request while `judge` allows it, with `attempt_ms` per attempt and `timeout_ms` in total.
 
-        An error's outcome is that of all attempts. `doubt` notes whether any that failed may have been applied.
+        An error's outcome covers all attempts. `doubt` records whether any failed attempt may have been applied.
         """
         doubts = OutcomeTracker() if doubt is None else doubt
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
@@ -105,7 +103,7 @@ class CoordinatorCalls:
 Partition = tuple[str, int]
 """Topic and number."""
 Assignment = Mapping[Partition, int]
-"""Partitions, each with the id of its topic: a topic that was deleted and created again has another id."""
+"""Maps partitions to their topic ids. A topic that was deleted and recreated has a new id."""
 
 _log = logging.getLogger("raftmq.client.membership")
 
@@ -124,7 +122,7 @@ SENDING_S = 0.005
 
 @dataclass(frozen=True, slots=True)
 class MemberSettings:
-    """See `Client.consumer`."""
+    """The membership settings of a group consumer. See `GroupOptions`."""
 
     topics: tuple[str, ...]
     assignor: int
@@ -135,10 +133,20 @@ class MemberSettings:
     client_id: str = ""
 
 
-class Membership:
-    """Keeps a consumer in its group by heartbeats. Call ``start`` and ``leave`` once each, on the same event loop."""
+class MembershipOwner(Protocol):
+    """The callbacks by which a `Membership` drives its consumer. None of them blocks."""
 
-    def __init__(self, calls: CoordinatorCalls, settings: MemberSettings, owner: GroupConsumer) -> None:
+    def _take_assignment(self, partitions: Assignment) -> None: ...
+    def _lose(self) -> None: ...
+    def _fail(self, error: BaseException) -> None: ...
+    def _read_now(self) -> Assignment: ...
+
+
+class Membership:
+    """Keeps a consumer in its group by sending heartbeats. Call ``start`` and ``leave`` once each, on one event
+    loop."""
+
+    def __init__(self, calls: CoordinatorCalls, settings: MemberSettings, owner: MembershipOwner) -> None:
         self.new_id: Callable[[], str] = lambda: uuid.uuid4().hex
         self.member_id = self.new_id()
         self.epoch = 0
@@ -150,11 +158,11 @@ class Membership:
         self._renewed = asyncio.Event()
         self._valid_until = 0.0
         self._is_doubtful = False
-        """The session may be over, and no answer since then has said whether this consumer is still a member."""
+        """Whether the session may have expired, and no response since then has confirmed the membership."""
         self._has_ended = False
         self._may_have_joined = False
         self._began = 0.0
-        """When the heartbeat under way was sent."""
+        """When the heartbeat in flight was sent."""
         self._has_begun = asyncio.Event()
         self._excused = 0.0
         """The time (`_began`) of the heartbeat that `catch_up` no longer waits for."""
@@ -170,7 +178,7 @@ class Membership:
 
     @property
     def is_valid(self) -> bool:
-        """The session has surely not lapsed: no other member has the assigned partitions."""
+        """Whether the session is certainly still valid, so that no other member has the assigned partitions."""
         return self.epoch > 0 and asyncio.get_running_loop().time() < self._valid_until
 
     async def valid(self) -> None:
@@ -185,8 +193,10 @@ class Membership:
         return self._has_overslept or self._late_s(None) * 1000 > self._settings.session_timeout_ms
 
     async def catch_up(self) -> None:
-        """Let an overdue heartbeat be sent, after the program's work has blocked the event loop. Without this call none
-        would be sent between two records: while a next record is always there, the iteration never waits."""
+        """Let an overdue heartbeat be sent after the application has blocked the event loop.
+
+        Without this, no heartbeat would be sent between records, because iteration never waits while records are ready.
+        """
         loop = asyncio.get_running_loop()
         is_due = loop.time() - self._began > 1.2 * self._wait_ms / 1000
         if self.epoch == 0 or not is_due or self._excused == self._began:
@@ -203,9 +213,11 @@ class Membership:
         self._changed.set()
 
     def refused(self, member_id: str) -> None:
-        """A call under `member_id` was refused, because that id is no member (any more). Nothing is read from this
-        moment on, and a heartbeat is sent at once, before it is due: its answer decides. (To join anew because of
-        another call would be rash: with an instance id, it would replace the member that has taken it over.)"""
+        """Handle a request that was rejected because `member_id` is no longer a member.
+
+        Reading stops, and a heartbeat is sent immediately, whose response decides what happens next. Rejoining because
+        of any other request would be unsafe: with an instance id, it would evict the member that has taken the id over.
+        """
         if member_id != self.member_id or self.epoch == 0:
             return  # the call was made under a former id, or this consumer is joining anyway
         self._forget()
@@ -239,7 +251,7 @@ class Membership:
     async def _run(self) -> None:
         try:
             while True:
-                await self._beat()
+                await self._heartbeat()
         except RaftmqError as error:
             self._owner._fail(error)
         except Exception as error:  # noqa: BLE001 - a bug here must reach the consumer, which would wait forever
@@ -252,8 +264,8 @@ class Membership:
         self._has_ended = True
         self._renewed.set()
 
-    async def _beat(self) -> None:
-        """Send a heartbeat, and wait until it is answered, has failed, or `confirm` or `refused` asks for the next."""
+    async def _heartbeat(self) -> None:
+        """Send one heartbeat, and wait until it completes or `confirm` or `refused` requests the next one."""
         loop = asyncio.get_running_loop()
         began = self._began = loop.time()
         self._has_begun.set()
@@ -269,26 +281,26 @@ class Membership:
         changed = asyncio.ensure_future(self._changed.wait())
         try:
             awaited = {call} if is_joining else {call, changed}
-            patience_s = self._patience_s()
-            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED, timeout=patience_s)
-            late_s = self._late_s(patience_s)
+            planned_s = self._session_left_s()
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED, timeout=planned_s)
+            late_s = self._late_s(planned_s)
             self._blocked_s = max(self._blocked_s, late_s)
             if late_s and not call.done():  # the answer may have arrived, and only has to be read
                 await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED, timeout=CATCH_UP_S)
             self._ended = loop.time()
             if call.done():
-                self._take(call.result(), began)
+                self._on_response(call.result(), began)
             elif not changed.done():
-                self._lapse()
+                self._check_expiry()
         except (UnknownMember, StaleMember):
-            self._lose()
+            self._rejoin()
         except FencedMember:
-            self._lose()
+            self._rejoin()
             raise
         except RaftmqError as error:
             if not error.retriable:
                 raise
-            self._lapse()
+            self._check_expiry()
             pause_s = max(RETRY_MS, error.retry_after_ms) / 1000
             self._ended = loop.time() + pause_s
             await asyncio.sleep(pause_s)
@@ -301,18 +313,20 @@ class Membership:
                 future.cancel()
             await asyncio.gather(call, changed, return_exceptions=True)
 
-    def _patience_s(self) -> float | None:
-        """Seconds until the session may have lapsed; None: there is no session, or it may have lapsed already."""
+    def _session_left_s(self) -> float | None:
+        """Return the seconds until the session may expire, or None if there is none or it may have expired already."""
         if self.epoch == 0 or self._is_doubtful:
             return None
         return max(0.0, self._valid_until - asyncio.get_running_loop().time())
 
-    def _late_s(self, patience_s: float | None) -> float:
-        """How many seconds the heartbeat under way has taken, if that is longer than it can take while the event loop
-        runs; else 0. `patience_s`: the longest wait planned for the heartbeat."""
+    def _late_s(self, planned_s: float | None) -> float:
+        """Return the age of the heartbeat in flight, in seconds, if only a blocked event loop explains it, or else 0.
+
+        `planned_s` is the longest wait that was planned for the heartbeat.
+        """
         took_s = asyncio.get_running_loop().time() - self._began
         limit_s = (self._wait_ms + ANSWER_MARGIN_MS) / 1000
-        is_late = took_s > LATE_S + (limit_s if patience_s is None else min(limit_s, patience_s))
+        is_late = took_s > LATE_S + (limit_s if planned_s is None else min(limit_s, planned_s))
         return took_s if is_late else 0.0
 
     @property
@@ -338,33 +352,35 @@ class Membership:
             request.max_wait.FromMilliseconds(self._wait_ms)
         return request
 
-    def _take(self, answer: groups_pb2.HeartbeatResponse, began: float) -> None:
+    def _on_response(self, response: groups_pb2.HeartbeatResponse, began: float) -> None:
         self._valid_until = began + self._settings.session_timeout_ms / 1000
         if asyncio.get_running_loop().time() >= self._valid_until:
             # The answer took a whole session: the partitions may have been assigned to other members since.
             if self.epoch:
-                self._lapse()
+                self._check_expiry()
             else:
-                self._lose()
+                self._rejoin()
             return
         self._is_doubtful, self._blocked_s = False, 0.0
         self._renewed.set()
-        self.epoch = answer.member_epoch
-        assigned = {(topic.topic, number): topic.topic_id for topic in answer.assigned for number in topic.partitions}
+        self.epoch = response.member_epoch
+        assigned = {(topic.topic, number): topic.topic_id for topic in response.assigned for number in topic.partitions}
         if assigned != self._assigned:
             self._assigned = assigned
             self._owner._take_assignment(assigned)
 
-    def _lapse(self) -> None:
-        """Stop reading all partitions if the session may be over: they may belong to other members by now. The next
-        answer says whether it is over. Joining anew without need would leave the old member id in the group, with
-        partitions that no process reads; and with an instance id, replace the member that has taken it over."""
+    def _check_expiry(self) -> None:
+        """Stop reading all partitions if the session may have expired, because other members may own them now.
+
+        The next response shows whether it has. Rejoining needlessly would leave the old member id in the group with
+        partitions that nobody reads. With an instance id, it would also evict the member that has taken the id over.
+        """
         if self.epoch and not self._is_doubtful and asyncio.get_running_loop().time() >= self._valid_until:
             self._is_doubtful = True
             self._forget()
 
-    def _lose(self) -> None:
-        """Join anew under another member id: the partitions of the old id may belong to other members."""
+    def _rejoin(self) -> None:
+        """Rejoin under a new member id. The partitions of the old id may belong to other members."""
         self.member_id, self.epoch, self._is_doubtful = self.new_id(), 0, False
         self._forget()
 
@@ -384,14 +400,17 @@ class Membership:
                 "(session_timeout_ms=%d), so that no heartbeat was sent: others may read its partitions now, and what "
                 "is not committed may come again. Hand work that blocks to asyncio.to_thread, use raftmq.blocking, or "
                 "choose a longer session_timeout_ms",
-                group, blocked_s, session_ms,
-            )  # fmt: skip
+                group,
+                blocked_s,
+                session_ms,
+            )
         else:
             _log.warning(
-                "group %s: this member was not heard for its session (session_timeout_ms=%d), or was told that it is "
-                "over: others may read its partitions now, and what is not committed may come again",
-                group, session_ms,
-            )  # fmt: skip
+                "group %s: this member's session has expired (session_timeout_ms=%d), or the coordinator has ended it: "
+                "others may read its partitions now, and what is not committed may come again",
+                group,
+                session_ms,
+            )
 
 
 def _surely_failed(call: asyncio.Future[Any]) -> bool:

@@ -1,1 +1,1 @@
-"""Private: connections to nodes, login, routing to leaders, and the event loop of a client."""
+"""This private package implements connections, authentication, routing to leaders and event loop helpers."""

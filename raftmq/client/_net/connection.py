@@ -1,4 +1,4 @@
-"""Channels to nodes, one per address. Only this module turns gRPC errors into raftmq errors."""
+"""Manages one channel per node address, and translates gRPC errors into raftmq errors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from raftmq.client._net.event_loop import check_loop, is_cancelled, note_channel
-from raftmq.client._net.link import Link, Methods, Options, Pace
+from raftmq.client._net.link import Link, Methods, Options, ThroughputEstimator
 from raftmq.client._net.login import LoginCall, Session
 from raftmq.client._produce.produce_stream import ProduceStream
 from raftmq.common import grpc_status
@@ -42,7 +42,7 @@ Response = TypeVar("Response")
 Unary = grpc.aio.UnaryUnaryMultiCallable
 
 MAX_RECEIVE_BYTES = 64 * 1024 * 1024
-"""Largest answer that the client accepts. An answer to Fetch has at most 8 MiB and a batch more."""
+"""The largest response that the client accepts. A Fetch response has at most 8 MiB plus one batch."""
 CONNECT_TIMEOUT_MS = 2_000
 CALLS_MAX = 500
 """Most calls open on a connection; a node accepts 1,024."""
@@ -77,7 +77,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
 
 @dataclass(frozen=True, slots=True, order=True)
 class Address:
-    """Host and port at which a node's client port is reached."""
+    """The host and client port of a node."""
 
     host: str
     port: int
@@ -110,7 +110,7 @@ def _parse_address(text: str) -> Address:
 
 
 class Load(NamedTuple):
-    """The size of a call's request and answer."""
+    """The expected sizes of a request and its response, which extend the timeout on slow connections."""
 
     sent: int = 0
     """Bytes of the request."""
@@ -121,7 +121,7 @@ class Load(NamedTuple):
 
 
 class NodeChannel:
-    """The connections to an address, with the stubs of all services: a single one until it has `CALLS_MAX` calls."""
+    """The connections to one address, with stubs for all services. Another is opened for every `CALLS_MAX` calls."""
 
     def __init__(
         self, address: Address, session: Session | None = None, credentials: Credentials | None = None
@@ -134,7 +134,7 @@ class NodeChannel:
         note_channel()
         self._links = [self._dial()]
         self._closing: set[asyncio.Task[None]] = set()
-        self._sent, self._received = Pace(), Pace()
+        self._sent, self._received = ThroughputEstimator(), ThroughputEstimator()
         methods = cast("grpc.aio.Channel", Methods(self._link))
         self.broker = broker_pb2_grpc.BrokerStub(methods)
         self.admin = admin_pb2_grpc.AdminStub(methods)
@@ -178,7 +178,8 @@ class NodeChannel:
         return self._credentials.dial(str(self.address), options)
 
     def _link(self) -> Link:
-        """A connection with room for another call: on a full one gRPC lets it wait while its timeout runs."""
+        """Return a connection with capacity for another call. On a full one, gRPC would queue it while its timeout
+        runs."""
         link = next((link for link in self._links if link.calls < CALLS_MAX), None)
         if link is None:
             link = self._dial()
@@ -187,8 +188,8 @@ class NodeChannel:
 
     def _lost(self, link: Link) -> None:
         self._failed()
-        for pace in (self._sent, self._received):
-            pace.doubt()
+        for estimator in (self._sent, self._received):
+            estimator.doubt()
         self._replace(link)
 
     def _replace(self, link: Link) -> None:
@@ -200,7 +201,7 @@ class NodeChannel:
         closing.add_done_callback(self._closing.discard)
 
     def _load_s(self) -> float:
-        return max(pace.load_ms if pace.is_known else 0 for pace in (self._sent, self._received)) / 1000
+        return max(estimator.load_ms if estimator.is_known else 0 for estimator in (self._sent, self._received)) / 1000
 
     async def _ready(self, link: Link, timeout_ms: int) -> int:
         """Return the remaining milliseconds of `timeout_ms` once the connection is established. Raises Unavailable,
@@ -251,8 +252,10 @@ class NodeChannel:
     async def call(
         self, method: Unary[Request, Response], request: Request, *, timeout_ms: int, load: Load | None = None
     ) -> Response:
-        """Make a call, without retries. Raises RaftmqError; an error of the transport has the outcome UNKNOWN.
-        `timeout_ms`: time for the node to answer. The bytes in `load` get as much additional time as they need."""
+        """Send one request without retries. Raises RaftmqError; a transport error has the outcome UNKNOWN.
+
+        `timeout_ms` is the node's time to respond. The bytes in `load` get as much extra time as they need.
+        """
         session = self._session
         if not session.is_signed_in:
             await session.sign_in(self)
@@ -275,7 +278,7 @@ class NodeChannel:
             )
             return started
 
-        return await self._answer(link, start, timeout_ms, load)
+        return await self._response(link, start, timeout_ms, load)
 
     async def login(
         self, talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], *, timeout_ms: int
@@ -290,7 +293,7 @@ class NodeChannel:
             finally:
                 call.cancel()
 
-        return await self._answer(link, start, timeout_ms, None)
+        return await self._response(link, start, timeout_ms, None)
 
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, load: Load | None = None
@@ -304,13 +307,13 @@ class NodeChannel:
         if not session.is_signed_in:
             await session.sign_in(self)
         try:
-            return await self._answer(self._links[0], start, timeout_ms, load)
+            return await self._response(self._links[0], start, timeout_ms, load)
         except Unauthenticated:
             if not await session.refused(self._shown_by_stream, self):
                 raise
-        return await self._answer(self._links[0], start, timeout_ms, load)
+        return await self._response(self._links[0], start, timeout_ms, load)
 
-    async def _answer(
+    async def _response(
         self, link: Link, start: Callable[[int, int], Awaitable[Response]], timeout_ms: int, load: Load | None
     ) -> Response:
         """The answer of the call that `start` makes, given the time for the node and that for the transfer."""
@@ -320,11 +323,11 @@ class NodeChannel:
         try:
             left_ms = await self._ready(link, timeout_ms)
             if load is None:
-                answer = await start(left_ms, 0)
+                response = await start(left_ms, 0)
             else:
-                answer = await self._measured(start(left_ms, more_ms), load)
+                response = await self._measured(start(left_ms, more_ms), load)
             is_heard = True
-            return answer
+            return response
         except grpc.aio.AioRpcError as rpc_error:
             error = self._translate(rpc_error)
             is_heard = not grpc_status.is_bare(error)
@@ -350,22 +353,22 @@ class NodeChannel:
         more_ms = self._sent.begin(load.sent) + self._received.begin(load.received)
         return more_ms if load.limit_ms is None else max(min(more_ms, load.limit_ms - timeout_ms), 0)
 
-    async def _measured(self, answer: Awaitable[Response], load: Load) -> Response:
+    async def _measured(self, response: Awaitable[Response], load: Load) -> Response:
         loop = asyncio.get_running_loop()
-        began, sent = loop.time(), self._sent.under_way
-        answered = await answer
+        began, sent = loop.time(), self._sent.in_flight
+        received = await response
         if load.sent:
             self._sent.carried(sent, loop.time() - began)
         else:
-            self._received.carried(cast("Message", answered).ByteSize(), loop.time() - began)
-        return answered
+            self._received.carried(cast("Message", received).ByteSize(), loop.time() - began)
+        return received
 
     def _cut(self, link: Link) -> Unavailable:
         """The error of a call whose connection was closed by this client."""
         if not link.is_lost:
             return Unavailable(f"the connection to {self.address} was closed", outcome=Outcome.UNKNOWN)
         bare = {"grpc_code": "UNAVAILABLE"}
-        return Unavailable(f"{self.address} says nothing any more", outcome=Outcome.UNKNOWN, metadata=bare)
+        return Unavailable(f"{self.address} has stopped responding", outcome=Outcome.UNKNOWN, metadata=bare)
 
     async def read(
         self, method: grpc.aio.StreamStreamMultiCallable[Request, Response], request: Request, *, timeout_ms: int
@@ -377,8 +380,8 @@ class NodeChannel:
         left_ms = await self._ready(link, timeout_ms)
         call = link.on(method)(iter((request,)), timeout=left_ms / 1000, metadata=self._session.metadata)
         try:
-            async for answer in call:
-                yield answer
+            async for response in call:
+                yield response
             return
         except grpc.aio.AioRpcError as rpc_error:
             error = self._translate(rpc_error)
@@ -401,13 +404,13 @@ class NodeChannel:
 
 
 class ClientClosed(Unavailable):
-    """The client is closed for good: callers that still wait for an answer need not try again."""
+    """The client has been closed. Callers that are still waiting for a response should not retry."""
 
     retriable = False
 
 
 class ConnectionPool:
-    """Channels by address, opened on first use and kept until the client closes."""
+    """Holds a channel per address. Channels are opened on first use, and kept until the client closes."""
 
     def __init__(
         self,
@@ -435,7 +438,7 @@ class ConnectionPool:
         return channel
 
     def check(self) -> None:
-        """Raises RuntimeError in another event loop than that of the first use: answers would not arrive there."""
+        """Check that the caller runs in the event loop of the first use. Raises RuntimeError otherwise."""
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
         check_loop("the client", self._loop)

@@ -1,4 +1,4 @@
-"""Converts the API's messages to the value objects of types.py, and a caller's values to messages."""
+"""Converts protobuf messages to the value objects in types.py, and a caller's arguments to protobuf messages."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def checked(kind: Callable[Fields, Message]) -> Callable[Fields, Message]:
 
 
 def in_range(low: float, high: float, **values: float) -> None:
-    """Raises InvalidArgument, naming the first value that is no number, or not from `low` to `high`."""
+    """Check that all values are numbers from `low` to `high`. Raises InvalidArgument, naming the first that is not."""
     for name, value in values.items():
         if not isinstance(value, int | float):
             raise InvalidArgument(f"{name} is a number, not {value!r}", field=name)
@@ -118,7 +118,7 @@ def partitions_of(topic: TopicDescription, chosen: Sequence[int] | None) -> list
 
 
 def to_timestamp(time: datetime, field: str) -> Timestamp:
-    """Raises InvalidArgument, naming `field`, for what is no time, or a time without a time zone."""
+    """Convert a datetime. Raises InvalidArgument, naming `field`, if it is not a datetime or has no time zone."""
     if not isinstance(time, datetime):
         raise InvalidArgument(f"a datetime with a time zone is expected, not {time!r}", field=field)
     if time.tzinfo is None:

@@ -1,6 +1,4 @@
-"""How the client works with asyncio: the loop (and process) that an object belongs to, work that callers share, a loop
-on a thread for the blocking client, and iterations.
-"""
+"""Provides asyncio helpers: checks for the right loop and process, shared tasks, a loop thread, and iterators."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Generic, NoReturn, Self, TypeVar
 
-from raftmq.client._net.functions import OwnThreads, in_thread
+from raftmq.client._net.functions import ThreadPerCallExecutor, in_thread
 from raftmq.client.types import ConsumedBatch
 from raftmq.errors import Outcome, Unavailable
 
@@ -35,8 +33,10 @@ if hasattr(os, "register_at_fork"):
 
 
 def check_threads() -> None:
-    """Raises RuntimeError where gevent or eventlet has replaced Python's threads, or what event loops wait by. gRPC
-    needs real ones: everything would wait for ever."""
+    """Check that gevent or eventlet has not patched threads or ``select``. Raises RuntimeError otherwise.
+
+    gRPC needs the real ones, and would hang forever without them.
+    """
     if not (inspect.isbuiltin(_thread.start_new_thread) and inspect.isbuiltin(select.select)):
         raise RuntimeError(
             "raftmq cannot be used where gevent or eventlet has patched Python's threads: let the server run its "
@@ -52,7 +52,7 @@ def note_channel() -> None:
 
 
 def check_process() -> None:
-    """Raises RuntimeError in a process that was forked from one with channels."""
+    """Check that this process was not forked from one with gRPC channels. Raises RuntimeError otherwise."""
     if _Process.with_channels and _Process.with_channels != os.getpid():
         refuse_after_fork()
 
@@ -65,7 +65,7 @@ def refuse_after_fork() -> NoReturn:
 
 
 def check_loop(what: str, loop: asyncio.AbstractEventLoop) -> None:
-    """Raises RuntimeError where another event loop runs than `loop`, which `what` belongs to."""
+    """Check that the running event loop is `loop`, to which `what` belongs. Raises RuntimeError otherwise."""
     if asyncio.get_running_loop() is not loop:
         check_process()
         raise RuntimeError(
@@ -74,8 +74,8 @@ def check_loop(what: str, loop: asyncio.AbstractEventLoop) -> None:
         )
 
 
-class Opened:
-    """The event loop that `what` ("the consumer") was opened in, if it was."""
+class LoopAffinity:
+    """Records the event loop in which an object was opened. `what` names the object in errors, as in "the consumer"."""
 
     __slots__ = ("_loop", "_thread", "_what")
 
@@ -106,7 +106,7 @@ class Opened:
         return self._thread != threading.get_ident() or _Process.is_child
 
     def check(self) -> None:
-        """Raises RuntimeError where the object was never opened, or in another event loop than the running one."""
+        """Check that the object was opened in the running event loop. Raises RuntimeError otherwise."""
         if self._loop is None:
             raise RuntimeError(f"{self._what} is not open: use it inside `async with`")
         if self._loop is not asyncio.get_running_loop():
@@ -123,7 +123,7 @@ def is_cancelled() -> bool:
 
 
 class SingleFlight(Generic[Result]):
-    """Runs `work` at most once at a time. Callers that ask meanwhile share its result, and may give up alone."""
+    """Runs `work` at most once at a time. Concurrent callers share its result, and can each give up independently."""
 
     def __init__(self, name: str, work: Callable[[], Coroutine[Any, Any, Result]]) -> None:
         self._name = name
@@ -162,10 +162,10 @@ R = TypeVar("R")
 
 
 class LoopThread:
-    """An event loop on a daemon thread.
+    """Runs an event loop on a daemon thread.
 
-    **Exits.** A function of the program that calls ``sys.exit`` on this thread would end nothing but the thread.
-    Instead SystemExit is raised where the program waits for the client, in each of its threads, or by its next wait.
+    If an application callback calls ``sys.exit`` on this thread, that would end only the thread. So SystemExit is
+    raised instead in every application thread that is waiting for the client, or else in the next one that waits.
     """
 
     def __init__(self) -> None:
@@ -201,7 +201,7 @@ class LoopThread:
         return threading.current_thread() is self._thread
 
     def run(self, work: Coroutine[Any, Any, R]) -> R:
-        """Wait for the result of `work`, which is cancelled if the wait is interrupted."""
+        """Wait for the result of `work`, and cancel it if the wait is interrupted."""
         if not self.is_here:
             work.close()
             refuse_after_fork()
@@ -223,8 +223,10 @@ class LoopThread:
         return result
 
     def leave(self, error: BaseException) -> None:
-        """Raise `error`, by which a function of the program ends the process, where the program waits. Only the first
-        time: afterwards the program waits until all is closed."""
+        """Raise `error`, with which a callback wants to exit the process, in the threads that wait for the client.
+
+        This happens only once. Later waits are not interrupted, so that the application can close everything.
+        """
         if self._exit is None:
             self._exit = error
             waits = tuple(self._waits)
@@ -233,14 +235,14 @@ class LoopThread:
             self._is_exit_due = True not in ended
 
     def raise_exit(self) -> None:
-        """Raise the error that `leave` was told, if no wait has ended by it."""
+        """Raise the error that was passed to `leave`, unless it has already interrupted a wait."""
         if self._is_exit_due and self._exit is not None:
             self._is_exit_due = False
             raise self._exit
 
     async def aside(self, work: Callable[[], R], pool: Executor | None = None) -> R:
         """See `in_thread`: `work` may wait for the client there. Without a `pool` it gets a thread of its own."""
-        return await in_thread(work, pool or OwnThreads())
+        return await in_thread(work, pool or ThreadPerCallExecutor())
 
     def soon(self, callback: Callable[[], None]) -> None:
         if not self.is_here:
@@ -260,8 +262,8 @@ class LoopThread:
 T = TypeVar("T")
 
 
-class Batches:
-    """Iterates over the batches that `take` returns, until it returns None."""
+class BatchIterator:
+    """An asynchronous iterator over the batches that `take` returns, until it returns None."""
 
     def __init__(self, take: Callable[[], Awaitable[ConsumedBatch | None]]) -> None:
         self._take = take
@@ -280,10 +282,10 @@ class Batches:
 
 
 class Waited(Generic[T]):
-    """Like `Batches`, for programs without an event loop, and for any objects: `take` runs on the loop of `thread`.
+    """A blocking iterator that runs `take` on the event loop of `thread` until it returns None.
 
-    An exception of a signal handler, for example by Ctrl-C, may interrupt the wait when `take` has just returned an
-    object. The next call returns that object.
+    An exception from a signal handler, such as Ctrl-C, can interrupt the wait just after `take` has returned an object.
+    The next call then returns that object.
     """
 
     def __init__(self, thread: Callable[[], LoopThread], take: Callable[[], Coroutine[Any, Any, T | None]]) -> None:

@@ -1,7 +1,7 @@
-"""Functions of the program that the client calls: coroutine functions, and plain ones, on threads of their own.
+"""Calls application callbacks, which may be coroutine functions or plain functions.
 
-A plain function may block. So where the client calls one for each message, it does so on a thread, where the function
-has no event loop: it may return a coroutine, which is awaited in the loop.
+A plain function may block, so a per-message callback runs on a thread, where it has no event loop. It may return a
+coroutine, which is then awaited in the loop.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ def is_async(function: Callable[..., object]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
-class OwnThreads(Executor):
-    """Starts a daemon thread for each call."""
+class ThreadPerCallExecutor(Executor):
+    """An executor that starts a new daemon thread for each call."""
 
     def submit(self, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
         result: Future[R] = Future()
@@ -77,9 +77,12 @@ async def call(function: Callable[..., object], *args: object) -> None:
         await result
 
 
-class OnThreads:
-    """Runs a plain `function` on threads of `pool`. If it turns out to return awaitables, or to need the event loop, as
-    one does that returns a task, it is called in the loop from then on."""
+class ThreadedCallback:
+    """Runs a plain `function` on the threads of `pool`.
+
+    If the function turns out to return awaitables or to need the event loop, for example to create a task, it is called
+    in the loop from then on.
+    """
 
     def __init__(self, function: Callable[..., object], pool: Executor) -> None:
         self._function = function

@@ -1,10 +1,11 @@
-"""One connection to a node: how much it carries, and whether it is busy or dead.
+"""Monitors one connection to a node: its throughput, and whether it is busy or dead.
 
-gRPC finds a dead connection by pings, but their answers wait behind all other data of the connection, for many seconds
-if it is slow. So gRPC waits a minute for them (and the kernel, which sees every packet, cuts a connection whose packets
-are not acknowledged). This module finds a frozen or disconnected node within seconds: while calls are open and no
-answer comes, it sends the node a health check on a separate connection. If the node does not answer that either, the
-connection is given up, with all its calls. ``Pace`` measures how fast it is, and so how long a large call may take.
+gRPC detects dead connections with pings, but their replies queue behind all other data, for many seconds on a slow
+connection. So gRPC waits a minute for them, while the kernel drops connections whose packets are not acknowledged.
+
+This module detects a frozen or unreachable node within seconds. While calls are open and no response arrives, it sends
+a health check on a separate connection. If that is not answered either, the connection is closed and its calls fail.
+``ThroughputEstimator`` measures the connection's speed, which determines how long a large call may take.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from raftmq.common.tls.pem import Pems
 
 SMALL_BYTES = 64 * 1024
-"""Fewer bytes under way need no additional time, and say nothing about the speed of the connection."""
+"""With fewer bytes in flight, a call needs no extra time and says nothing about the connection's speed."""
 FIRST_BYTES_PER_S = 64 * 1024
 """Assumed speed of a connection that was not measured yet."""
 MARGIN = 4
@@ -28,33 +29,33 @@ MARGIN = 4
 MOST_MS = 300_000
 
 
-class Pace:
-    """Estimates the speed of a connection in one direction. The estimate falls slowly: where one partition takes long
-    to answer, the answers of others show that the connection is fast.
+class ThroughputEstimator:
+    """Estimates the speed of a connection in one direction.
 
-    ``under_way``: bytes that may be on the connection now.
+    The estimate falls slowly, because when one partition responds slowly, the responses of others show that the
+    connection is fast. ``in_flight`` is the number of bytes that may be on the connection now.
     """
 
     def __init__(self) -> None:
-        self.under_way = 0
+        self.in_flight = 0
         self.bytes_per_s = float(FIRST_BYTES_PER_S)
         self.is_known = False
 
     def begin(self, size: int) -> int:
         """`size` more bytes are to be transferred: returns the milliseconds that they and all before may take."""
-        self.under_way += size
+        self.in_flight += size
         return self.load_ms
 
     @property
     def load_ms(self) -> int:
-        """Milliseconds that the transfer of all bytes under way may take."""
-        if self.under_way < SMALL_BYTES:
+        """The milliseconds that transferring all bytes in flight may take."""
+        if self.in_flight < SMALL_BYTES:
             return 0
-        return min(int(MARGIN * 1000 * self.under_way / self.bytes_per_s), MOST_MS)
+        return min(int(MARGIN * 1000 * self.in_flight / self.bytes_per_s), MOST_MS)
 
     def end(self, size: int) -> None:
         """The `size` bytes of a `begin` were transferred, or given up."""
-        self.under_way -= size
+        self.in_flight -= size
 
     def carried(self, size: int, seconds: float) -> None:
         """`size` bytes were transferred in at most `seconds`: a part of this time was the node's."""
@@ -65,15 +66,15 @@ class Pace:
 
     def doubt(self) -> None:
         """A connection was given up. If the node was running after all, the connection must be very slow."""
-        if self.under_way >= SMALL_BYTES:
+        if self.in_flight >= SMALL_BYTES:
             self.bytes_per_s, self.is_known = float(FIRST_BYTES_PER_S), True
 
 
 QUIET_S = 5.0
-"""After this time without an answer, the node is asked whether it is running."""
-PATIENCE_MIN_S = 0.5
-ASK_S, ASK_MAX_S = 2.5, 10.0
-"""How long the node has to answer that question; the second number is the limit for a slow and busy connection."""
+"""After this time without a response, a health check is sent to the node."""
+PROBE_AFTER_MIN_S = 0.5
+PROBE_TIMEOUT_S, PROBE_TIMEOUT_MAX_S = 2.5, 10.0
+"""The timeout of the health check, and its upper limit on a slow and busy connection."""
 HEALTH = "/grpc.health.v1.Health/Check"
 
 RECONNECT = "grpc.min_reconnect_backoff_ms"
@@ -85,7 +86,7 @@ Dial = Callable[[Options], grpc.aio.Channel]
 
 
 class Method:
-    """A method of a stub that is not bound to a connection. Each call goes to the connection that `choose` returns."""
+    """A stub method that is not bound to a connection. Each call uses the connection that `choose` returns."""
 
     __slots__ = ("_choose", "kind", "name", "parse", "serialize")
 
@@ -101,7 +102,7 @@ class Method:
 
 
 class Methods:
-    """Takes the role of a channel for generated stubs."""
+    """Stands in for a channel when generated stubs are created, and gives them `Method` objects."""
 
     def __init__(self, choose: Callable[[], Link]) -> None:
         self._choose = choose
@@ -114,8 +115,11 @@ class Methods:
 
 
 class Link:
-    """A connection to a node. `lost` is called once, when the node no longer answers; after that the link must not be
-    used. `load_s`: seconds that the transfer of all bytes under way to and from the node may take."""
+    """A connection to a node, with failure detection.
+
+    `lost` is called once when the node stops responding, and the link must not be used afterwards. `load_s` returns the
+    seconds that transferring all bytes in flight to and from the node may take.
+    """
 
     def __init__(self, dial: Dial, options: Options, lost: Callable[[Link], None], load_s: Callable[[], float]) -> None:
         # Without this option, links to the same node would share a connection.
@@ -132,10 +136,10 @@ class Link:
         self.is_lost = False
         self._is_awaited = False
         self._quiet_since = 0.0
-        self._patience_s = QUIET_S
-        # Invariant: while an answer is awaited, a timer runs or a health check is under way.
+        self._probe_after_s = QUIET_S
+        # Invariant: while a response is awaited, a timer runs or a health check is in flight.
         self._timer: asyncio.TimerHandle | None = None
-        self._asking: asyncio.Task[None] | None = None
+        self._probe_task: asyncio.Task[None] | None = None
 
     def on(self, method: Any) -> Any:
         """`method`, a `Method`, bound to this connection."""
@@ -145,18 +149,18 @@ class Link:
             found = self._methods[method] = make(method.name, method.serialize, method.parse)
         return found
 
-    def begin(self, patience_s: float | None = None) -> None:
-        """A call begins. After `patience_s` without an answer (None: `QUIET_S`), the node is asked whether it runs."""
+    def begin(self, probe_after_s: float | None = None) -> None:
+        """Register a call. After `probe_after_s` without a response (`QUIET_S` if None), a health check is sent."""
         loop = asyncio.get_running_loop()
         self.calls += 1
         if not self._is_awaited:
             self._is_awaited = True
             self._quiet_since = loop.time()
-        if patience_s is not None and patience_s < self._patience_s:
-            self._patience_s = max(patience_s, PATIENCE_MIN_S)
+        if probe_after_s is not None and probe_after_s < self._probe_after_s:
+            self._probe_after_s = max(probe_after_s, PROBE_AFTER_MIN_S)
             self._stop_timer()
-        if self._timer is None and self._asking is None:
-            self._timer = loop.call_later(self._patience_s, self._look)
+        if self._timer is None and self._probe_task is None:
+            self._timer = loop.call_later(self._probe_after_s, self._check_silence)
 
     def end(self, *, is_heard: bool) -> None:
         """A call is over. `is_heard`: because the node has answered."""
@@ -176,43 +180,45 @@ class Link:
     async def close(self) -> None:
         """Close the connection and end its calls. Idempotent."""
         self._stop_timer()
-        asking, self._asking = self._asking, None
-        if asking is not None and asking is not asyncio.current_task():
-            asking.cancel()
-            await asyncio.wait({asking})
+        probe, self._probe_task = self._probe_task, None
+        if probe is not None and probe is not asyncio.current_task():
+            probe.cancel()
+            await asyncio.wait({probe})
         await self.channel.close(grace=None)
 
-    def _look(self) -> None:
+    def _check_silence(self) -> None:
         self._timer = None
         if not self._is_awaited:
-            self._patience_s = QUIET_S
+            self._probe_after_s = QUIET_S
             return
         loop = asyncio.get_running_loop()
-        left_s = self._quiet_since + self._patience_s - loop.time()
+        left_s = self._quiet_since + self._probe_after_s - loop.time()
         if left_s > 0:
-            self._timer = loop.call_later(left_s, self._look)
+            self._timer = loop.call_later(left_s, self._check_silence)
         else:
-            self._asking = loop.create_task(self._ask(), name="raftmq-is-it-there")
+            self._probe_task = loop.create_task(self._probe(), name="raftmq-is-it-there")
 
-    async def _ask(self) -> None:
-        asked = asyncio.get_running_loop().time()
-        limit_s = max(min(self._patience_s, ASK_S), min(self._load_s(), ASK_MAX_S))
-        is_there = await answers(self._dial, self._options, limit_s)
-        self._asking = None
-        if is_there or self._quiet_since > asked:
+    async def _probe(self) -> None:
+        probed_at = asyncio.get_running_loop().time()
+        limit_s = max(min(self._probe_after_s, PROBE_TIMEOUT_S), min(self._load_s(), PROBE_TIMEOUT_MAX_S))
+        is_up = await is_responsive(self._dial, self._options, limit_s)
+        self._probe_task = None
+        if is_up or self._quiet_since > probed_at:
             self._heard()
-            self._look()
+            self._check_silence()
         else:
             self.is_lost = True
             self._lost(self)
 
 
-async def answers(dial: Dial, options: Options, limit_s: float) -> bool:
-    """Whether the node answers a health check within `limit_s`, on a connection of its own. A refused connection counts
-    as an answer: if the node has ended, the connections to it end by themselves."""
+async def is_responsive(dial: Dial, options: Options, limit_s: float) -> bool:
+    """Return whether the node answers a health check within `limit_s`, on a separate connection.
+
+    A refused connection counts as an answer, because the connections to a node that has exited close on their own.
+    """
     # An attempt to connect must not be given up before `limit_s`: that would look like a refused connection.
-    patient = (*(option for option in options if option[0] != RECONNECT), (RECONNECT, 60_000))
-    async with dial(patient) as channel:
+    probe_options = (*(option for option in options if option[0] != RECONNECT), (RECONNECT, 60_000))
+    async with dial(probe_options) as channel:
         try:
             await channel.unary_unary(HEALTH, None, None)(b"", timeout=limit_s)
         except grpc.aio.AioRpcError as error:

@@ -1,9 +1,9 @@
-"""Who this client is: it signs in once, and shows the session to every node with each call.
+"""Authenticates the client. It logs in once, and sends the session token to every node with each request.
 
-    first call ──> sign in ──> metadata `authorization` of all later calls ──> UNAUTHENTICATED? sign in anew, once
+    first call ──> log in ──> `authorization` metadata on later calls ──> UNAUTHENTICATED? log in again, once
 
-A call costs nothing more, as the metadata is made when the client signs in. A session is renewed before it expires.
-A password may change while the client runs, if it comes from a file or a function: see `PasswordLogin`.
+Authentication adds no cost per request, because the metadata is built at login. A session is renewed before it expires.
+A password that comes from a file or a function can change while the client runs: see `PasswordLogin`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import grpc.aio
 
@@ -27,7 +27,6 @@ from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated, Unavail
 from raftmq.v1 import access_pb2
 
 if TYPE_CHECKING:
-    from raftmq.client._net.connection import NodeChannel
     from raftmq.common.tls.client import Credentials
     from raftmq.common.tls.pem import Pems
 
@@ -37,39 +36,48 @@ TOKEN_VARIABLE, TOKEN_FILE_VARIABLE = "RAFTMQ_TOKEN", "RAFTMQ_TOKEN_FILE"
 MECHANISM = "SCRAM-SHA-256"
 LOGIN_TIMEOUT_MS = 10_000
 RENEWED_AT = 0.8
-"""The part of a session's life after which it is renewed."""
+"""The fraction of a session's lifetime after which it is renewed."""
 RENEW_AGAIN_S = 30.0
-"""After a renewal that failed."""
+"""The delay after a failed renewal."""
 NEW_PASSWORD_S = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0)
-"""Pauses between looks for a new password."""
+"""The delays between checks for a new password."""
 
 Metadata = tuple[tuple[str, str], ...]
 Secret = str | Callable[[], str | Awaitable[str]]
-"""A password or a JSON web token, or what gets the present one. A function that is not asynchronous is called in a
+"""A password or a JSON web token, or a function that returns the current one. A plain function is called on a
 thread."""
 LoginCall = Any
 """A call of ``raftmq.v1.Access/Login``."""
 
 
-GetToken = Callable[["NodeChannel"], Awaitable[tuple[str, float | None]]]
-"""Gets a token, at a node if that is necessary, and the seconds for which it is valid; None: that is not known."""
+class LoginChannel(Protocol):
+    """A connection to a node on which a client can log in. `NodeChannel` implements it."""
+
+    async def login(
+        self, talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], *, timeout_ms: int
+    ) -> access_pb2.Session: ...
+
+
+GetToken = Callable[[LoginChannel], Awaitable[tuple[str, float | None]]]
+"""Obtains a token, from a node if necessary, and its lifetime in seconds, or None if that is unknown."""
 
 
 class Session:
-    """The identity of one client, for all its connections. Calls that need a token at the same time share one login."""
+    """Holds a client's credentials for all of its connections. Concurrent requests that need a token share one
+    login."""
 
     def __init__(self, client_id: str = "", get_token: GetToken | None = None, *, signs_in_first: bool = True) -> None:
-        """`get_token` None: there is no other identity than the first. `signs_in_first` False: the client signs in only
-        once a node refuses it."""
+        """Create a session. Without `get_token`, the credentials never change. If `signs_in_first` is False, the client
+        logs in only after a node has rejected it."""
         self._plain: Metadata = (("raftmq-client-id", client_id),) if client_id else ()
         self.metadata: Metadata | None = self._plain or None
-        """Of each call."""
+        """The metadata to send with each request."""
         self.is_signed_in = get_token is None or not signs_in_first
-        """False: there is to be a `sign_in` before the next call."""
+        """If False, `sign_in` must run before the next request."""
         self._get_token = get_token
         self._signing_in = SingleFlight("raftmq-sign-in", self._sign_in)
-        self._channel: NodeChannel | None = None
-        """The one that was last in need of a token: it has a connection."""
+        self._channel: LoginChannel | None = None
+        """The channel that last needed a token, which is known to be connected."""
         self._timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.Task[None] | None = None
 
@@ -77,15 +85,18 @@ class Session:
         self.metadata = (*self._plain, ("authorization", f"Bearer {token}"))
         self.is_signed_in = True
 
-    async def sign_in(self, channel: NodeChannel) -> None:
+    async def sign_in(self, channel: LoginChannel) -> None:
         """Sign in at the node of `channel`, if that was not done yet. Raises RaftmqError."""
         if not self.is_signed_in:
             self._channel = channel
             await self._signing_in.result()
 
-    async def refused(self, shown: Metadata | None, channel: NodeChannel | None) -> bool:
-        """A node has refused a call with the metadata `shown`. Returns whether there is another identity to show.
-        Raises what keeps the client from signing in."""
+    async def refused(self, shown: Metadata | None, channel: LoginChannel | None) -> bool:
+        """Handle a request with the metadata `shown` that a node rejected, and return whether there are new
+        credentials.
+
+        Raises the error that prevents the login.
+        """
         if self._get_token is not None and self.metadata is shown:
             self._channel = channel
             await self._signing_in.result()
@@ -116,7 +127,7 @@ class Session:
             self._renew_in(RENEW_AGAIN_S)
 
     async def close(self) -> None:
-        """Idempotent."""
+        """Stop renewing the session. This method is idempotent."""
         if self._timer is not None:
             self._timer.cancel()
         if self._renewal is not None:
@@ -126,7 +137,7 @@ class Session:
 
 
 async def _present(secret: Secret, field: str) -> str:
-    """Raises InvalidArgument where a function returns something else than text."""
+    """Return the current value of a secret. Raises InvalidArgument if its function does not return a string."""
     if isinstance(secret, str):
         return secret
     made = secret() if inspect.iscoroutinefunction(secret) else await asyncio.to_thread(secret)
@@ -136,16 +147,16 @@ async def _present(secret: Secret, field: str) -> str:
     return found
 
 
-async def _token(source: Secret, _channel: NodeChannel) -> tuple[str, None]:
+async def _token(source: Secret, _channel: LoginChannel) -> tuple[str, None]:
     """A token of another system."""
     return await _present(source, "token"), None
 
 
 class PasswordLogin:
-    """Gets sessions of a user, whose password may change while the client runs.
+    """Logs a user in with a password that may change while the client runs.
 
-    The cluster and the file or function learn of a new password one after the other. So a client that was signed in
-    looks for another one for some seconds, if that which it finds is not taken any more.
+    The cluster and the password's file or function are not updated at the same moment. So if the password of a
+    previously authenticated client is rejected, the client polls for a new one for several seconds.
     """
 
     def __init__(self, user: str, password: Secret) -> None:
@@ -153,7 +164,7 @@ class PasswordLogin:
         self._password = password
         self._may_change = False
 
-    async def __call__(self, channel: NodeChannel) -> tuple[str, float]:
+    async def __call__(self, channel: LoginChannel) -> tuple[str, float]:
         refused: str | None = None
         problem: RaftmqError | None = None
         for pause_s in (0.0, *NEW_PASSWORD_S):
@@ -175,7 +186,9 @@ class PasswordLogin:
         raise problem
 
 
-async def _login(talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], channel: NodeChannel) -> tuple[str, float]:
+async def _login(
+    talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], channel: LoginChannel
+) -> tuple[str, float]:
     """A token of the cluster's own."""
     session = await channel.login(talk, timeout_ms=LOGIN_TIMEOUT_MS)
     return session.token, session.expires_at.ToSeconds() - time.time()
@@ -186,10 +199,10 @@ async def by_password(user: str, password: str, call: LoginCall) -> access_pb2.S
     exchange = ClientExchange(MECHANISM, user, password)
     try:
         await call.write(access_pb2.LoginRequest(mechanism=MECHANISM, data=exchange.first()))
-        challenge = await _answer(call)
+        challenge = await _read_response(call)
         proof = await asyncio.to_thread(exchange.proof, challenge.data)  # takes some milliseconds, by design
         await call.write(access_pb2.LoginRequest(data=proof))
-        last = await _answer(call)
+        last = await _read_response(call)
         exchange.finish(last.data)
     except ScramError as error:
         raise Unauthenticated(str(error)) from None
@@ -201,38 +214,38 @@ async def by_certificate(pems: Pems, call: LoginCall) -> access_pb2.Session:
     from raftmq.common.auth.assertions import make_assertion  # slow to import, and seldom needed
 
     await call.write(access_pb2.LoginRequest(mechanism=BY_CERTIFICATE))
-    challenge = (await _answer(call)).data.decode()
+    challenge = (await _read_response(call)).data.decode()
     shown = await asyncio.to_thread(make_assertion, pems, challenge)
     await call.write(access_pb2.LoginRequest(data=shown))
-    return (await _answer(call)).session
+    return (await _read_response(call)).session
 
 
-async def _by_certificate(credentials: Credentials, channel: NodeChannel) -> tuple[str, float]:
+async def _by_certificate(credentials: Credentials, channel: LoginChannel) -> tuple[str, float]:
     await asyncio.to_thread(credentials.refresh)  # it may have been renewed since
     return await _login(partial(by_certificate, credentials.pems), channel)
 
 
-async def _answer(call: LoginCall) -> access_pb2.LoginResponse:
-    answer = await call.read()
-    if answer is grpc.aio.EOF:  # type: ignore[attr-defined]  # the stubs do not know it
+async def _read_response(call: LoginCall) -> access_pb2.LoginResponse:
+    response = await call.read()
+    if response is grpc.aio.EOF:  # type: ignore[attr-defined]  # the stubs do not know it
         raise Unavailable("the node has ended the login")
-    found: access_pb2.LoginResponse = answer
+    found: access_pb2.LoginResponse = response
     return found
 
 
 def session_of(
     client_id: str, user: str | None, password: Secret | None, token: Secret | None, credentials: Credentials | None
 ) -> Session:
-    """The identity that the parameters of ``connect`` describe, else the environment. Raises InvalidArgument.
+    """Return the session for the arguments of ``connect``, or else for the environment. Raises InvalidArgument.
 
-    The environment counts with TLS only: a token must not go over a plain connection, and a cluster on this machine
-    should not be asked for the users of another one.
+    The environment is used only with TLS. A token must not travel in plain text, and a local cluster should not be sent
+    the credentials of another one.
     """
     if user is None and password is None and token is None and credentials is not None:
         user, password, token = _environment()
     if token is not None:
         if user is not None or password is not None:
-            raise InvalidArgument("names a user by itself: leave out 'user' and 'password'", field="token")
+            raise InvalidArgument("already identifies a user: leave out 'user' and 'password'", field="token")
         if credentials is None:
             raise InvalidArgument("is sent over TLS only: it needs 'tls'", field="token")
         if not isinstance(token, str):
@@ -264,11 +277,13 @@ def _environment() -> tuple[str | None, Secret | None, Secret | None]:
 
 
 class SecretFile:
-    """Gets what the first line of a file says now. A pipe, which can be read once only, is read once; and what was read
-    last counts while the file is being replaced."""
+    """Returns the current first line of a file when it is called.
+
+    A pipe is read only once. While the file is being replaced, the last value is returned.
+    """
 
     def __init__(self, path: Path) -> None:
-        """Raises InvalidArgument where it cannot be read."""
+        """Read the file for the first time. Raises InvalidArgument if it cannot be read."""
         self._path = path.absolute()  # the program may change its directory
         self._last = read_password(self._path)
 

@@ -1,7 +1,8 @@
-"""The client's metadata of the cluster (nodes, topics, leaders, the time), and calls to the right node.
+"""Caches cluster metadata (nodes, topics, leaders and the time), and routes requests to the right node.
 
-The metadata may always be stale. Stale metadata costs a forwarded call, never correctness: every node forwards. Answers
-are merged by two numbers that only grow: the metadata version (topics, nodes) and each partition's leader epoch.
+The metadata may be stale at any time. That costs a forwarded request but never correctness, because every node
+forwards. Responses are merged by two monotonic numbers: the metadata version for topics and nodes, and the leader epoch
+for each partition.
 """
 
 from __future__ import annotations
@@ -36,17 +37,22 @@ from raftmq.v1 import broker_pb2, types_pb2
 
 
 class ClusterClock:
-    """The cluster's time. Nodes report the time with their metadata; between reports this clock counts on by
-    ``elapsed_ms``, which no user or time server sets."""
+    """Tracks the cluster's time.
+
+    Nodes report the time with their metadata. Between reports, the clock advances by ``elapsed_ms``, which neither
+    users nor time servers can set.
+    """
 
     def __init__(self) -> None:
         self._ahead_ms: float | None = None
         """How far the cluster's time is ahead of ``elapsed_ms``; None: no node has reported the time."""
 
     def synchronize(self, time_ms: int, asked_ms: float) -> None:
-        """A node answered a request that was sent at `asked_ms` (by ``elapsed_ms``), and its clock showed `time_ms`. So
-        this clock is never behind the node's, and ahead of it by at most the time that the answer took: a record with a
-        delay is not delivered too early. `time_ms` 0: the node's version does not report the time."""
+        """Synchronize with a node whose clock showed `time_ms` for a request sent at `asked_ms` (by ``elapsed_ms``).
+
+        This clock is then never behind the node's, and ahead by at most the round trip, so a delayed record is never
+        delivered early. A `time_ms` of 0 means that the node's version does not report the time.
+        """
         if time_ms:
             self._ahead_ms = time_ms - asked_ms
 
@@ -69,13 +75,15 @@ QUICK_TIMEOUT_MS = 700
 
 @dataclass(frozen=True, slots=True)
 class Leader:
+    """The known leader of a partition, with its epoch."""
+
     node_id: int | None
-    """None: no leader is known."""
+    """The leader's node id, or None if no leader is known."""
     epoch: int
 
 
 class ClusterImage:
-    """The client's image of the cluster, merged from the answers of nodes. Does no IO."""
+    """The client's view of the cluster, merged from the responses of nodes. It does no I/O."""
 
     def __init__(self) -> None:
         self.cluster_id = ""
@@ -84,16 +92,16 @@ class ClusterImage:
         self.topics: dict[str, TopicDescription] = {}
         self._leaders: dict[tuple[str, int], Leader] = {}
 
-    def merge(self, answer: broker_pb2.GetMetadataResponse) -> None:
-        """Merge what is newer in `answer`. Raises PreconditionFailed where the answer comes from another cluster."""
-        self.check_cluster(answer.header.cluster_id)
-        if answer.metadata_version >= self.version:
-            self.version = answer.metadata_version
-            self.nodes = {n.node_id: convert.node(n) for n in answer.nodes}
-            topics = {t.name: convert.topic(t) for t in answer.topics}
+    def merge(self, response: broker_pb2.GetMetadataResponse) -> None:
+        """Merge what is newer in `response`. Raises PreconditionFailed where the answer comes from another cluster."""
+        self.check_cluster(response.header.cluster_id)
+        if response.metadata_version >= self.version:
+            self.version = response.metadata_version
+            self.nodes = {n.node_id: convert.node(n) for n in response.nodes}
+            topics = {t.name: convert.topic(t) for t in response.topics}
             self._forget_recreated(topics)
             self.topics = topics
-        for topic in answer.topics:
+        for topic in response.topics:
             known = self.topics.get(topic.name)
             if known is None or known.topic_id != topic.topic_id:
                 continue
@@ -112,7 +120,8 @@ class ClusterImage:
                 self.note_leader(name, new.partition, new.leader_node_id or None, new.leader_epoch)
 
     def check_cluster(self, cluster_id: str) -> None:
-        """Raises PreconditionFailed when a reply comes from another cluster than all replies before."""
+        """Check that a response comes from the same cluster as all earlier ones. Raises PreconditionFailed
+        otherwise."""
         if not self.cluster_id:
             self.cluster_id = cluster_id
         elif cluster_id and cluster_id != self.cluster_id:
@@ -155,7 +164,7 @@ class ClusterImage:
 
 
 class MetadataCache:
-    """Keeps a `ClusterImage` up to date. Callers that ask during a refresh share its result."""
+    """Keeps a `ClusterImage` up to date. Concurrent callers share one refresh."""
 
     def __init__(self, pool: ConnectionPool, bootstrap: Sequence[Address]) -> None:
         self.image = ClusterImage()
@@ -217,8 +226,10 @@ class MetadataCache:
         return self.image.topics[name]
 
     def learn(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> bool:
-        """Take what the answer to this client's own change says of a topic, instead of asking for all topics, of which
-        there may be thousands. False: the image has to be refreshed all the same."""
+        """Apply the result of this client's own change to a topic, instead of fetching possibly thousands of topics.
+
+        Returns False if the image still needs a refresh.
+        """
         if not self.image.nodes or version <= self.image.version:
             return False
         self.image.note_topic(name, topic, version)
@@ -251,24 +262,26 @@ class MetadataCache:
 
     async def _ask(self, channel: NodeChannel, timeout_ms: int = REQUEST_TIMEOUT_MS) -> None:
         asked_ms = elapsed_ms()
-        answer = await channel.call(channel.broker.GetMetadata, broker_pb2.GetMetadataRequest(), timeout_ms=timeout_ms)
+        response = await channel.call(
+            channel.broker.GetMetadata, broker_pb2.GetMetadataRequest(), timeout_ms=timeout_ms
+        )
         topics = self.image.topics
-        self.image.merge(answer)
-        self.clock.synchronize(answer.time_ms, asked_ms)
+        self.image.merge(response)
+        self.clock.synchronize(response.time_ms, asked_ms)
         if self.image.topics is not topics:
             for watcher in tuple(self.watchers):
                 watcher()
 
 
 class HasHeader(Protocol):
-    """Every reply of raftmq."""
+    """Any raftmq response, all of which have a header."""
 
     @property
     def header(self) -> types_pb2.ResponseHeader: ...
 
 
 SHARES = 3
-"""The number of silent nodes that use up the time of a call that may be repeated: each gets a third of it."""
+"""A retriable request gives each silent node this fraction of its timeout: one third."""
 
 Request = TypeVar("Request")
 Reply = TypeVar("Reply", bound=HasHeader)
@@ -277,7 +290,7 @@ Select = Callable[[NodeChannel], "grpc.aio.UnaryUnaryMultiCallable[Request, Repl
 
 
 class Router:
-    """Sends calls to nodes, and updates the metadata from their answers."""
+    """Sends requests to nodes, and updates the metadata from their responses."""
 
     def __init__(self, metadata: MetadataCache, policy: RetryPolicy) -> None:
         self.metadata = metadata
@@ -303,8 +316,8 @@ class Router:
         `timeout_ms`. `load`: see `NodeChannel.call`."""
         until = asyncio.get_running_loop().time() + (2 * timeout_ms if left_ms is None else left_ms) / 1000
         channel = (self._channel_in(rack, topic, partition) if rack else None) or self._channel_for(topic, partition)
-        answer = channel.call(select(channel), request, timeout_ms=timeout_ms, load=load)
-        return await self._learning(topic, partition, answer, until)
+        response = channel.call(select(channel), request, timeout_ms=timeout_ms, load=load)
+        return await self._learning(topic, partition, response, until)
 
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: Load | None
@@ -313,16 +326,21 @@ class Router:
         topic, partition = request.topic, request.partition
         if not stream:
             return await self.to_partition(
-                topic, partition, lambda node: node.broker.Produce, request,
-                timeout_ms=timeout_ms, left_ms=left_ms, load=load,
-            )  # fmt: skip
+                topic,
+                partition,
+                lambda node: node.broker.Produce,
+                request,
+                timeout_ms=timeout_ms,
+                left_ms=left_ms,
+                load=load,
+            )
         until = asyncio.get_running_loop().time() + left_ms / 1000
         channel = self._channel_for(topic, partition)
         return await self._learning(topic, partition, channel.produce(request, timeout_ms=timeout_ms, load=load), until)
 
-    async def _learning(self, topic: str, partition: int, answer: Awaitable[Reply], until: float) -> Reply:
+    async def _learning(self, topic: str, partition: int, response: Awaitable[Reply], until: float) -> Reply:
         try:
-            reply = await answer
+            reply = await response
         except RaftmqError as error:
             # A node that does not know a producer may lead another topic of the same name, or lead no more.
             is_doubtful = isinstance(error, (DeadlineExceeded, UnknownProducer))
@@ -340,9 +358,11 @@ class Router:
     async def to_any(
         self, select: Select[Request, Reply], request: Request, *, timeout_ms: int, judge: RetryCheck
     ) -> Reply:
-        """Call one node after the other while `judge` allows another attempt, for `timeout_ms` in all. If `judge`
-        allows another attempt after a node was silent, no node gets more than a third of the time. Raises the last
-        error; but if that only says that a node cannot be reached, and another gave a better reason, that."""
+        """Try one node after another while `judge` allows it, for `timeout_ms` in total.
+
+        If `judge` allows a retry after a timeout, no node gets more than a third of the time. Raises the last error,
+        unless that only says that a node is unreachable and another node gave a better reason.
+        """
         said: RaftmqError | None = None
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
         share_ms = timeout_ms // SHARES if judge(DeadlineExceeded("no answer")) else timeout_ms
@@ -405,7 +425,7 @@ DEFAULT_TIMEOUT_MS = 15_000
 
 
 class ClientPart:
-    """A part of the client, such as ``client.admin``: calls that any node takes."""
+    """The base class of administration APIs such as ``client.admin``, whose requests any node can handle."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
@@ -414,5 +434,5 @@ class ClientPart:
         return await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_read)
 
     async def _write(self, select: Select[Request, Reply], request: Request, timeout_ms: int) -> Reply:
-        """Make a change, again only if it surely was not applied."""
+        """Send a change, and retry it only if it certainly was not applied."""
         return await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_write)

@@ -1,1 +1,1 @@
-"""Private: batching, sending and retrying the records of a producer."""
+"""This private package batches, sends and retries the records of a producer."""

@@ -1,4 +1,4 @@
-"""Records that a producer holds until they are acknowledged: batches, and the budget that limits their bytes."""
+"""Holds a producer's records until they are acknowledged, in batches whose total size is limited by a budget."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BATCH_HEADER_BYTES = 128
 
 @dataclass(frozen=True, slots=True)
 class ProducerSettings:
-    """See `Client.producer`. Times in milliseconds."""
+    """The settings of a producer, with times in milliseconds. See `Client.producer`."""
 
     acks: Acks
     linger_ms: float
@@ -36,14 +36,14 @@ class ProducerSettings:
     stream: bool = False
     """Batches are sent on ProduceStream, not in a call each."""
     in_transaction: bool = False
-    """Records count with their transaction, which is none without one of them."""
+    """Whether records belong to a transaction, which must not commit if any of them fails."""
 
 
 _CERTAINTY = {Outcome.NOT_APPLIED: 0, Outcome.UNKNOWN: 1, Outcome.APPLIED: 2}
 
 
 class Identity(NamedTuple):
-    """The identity under which a producer numbers its batches. Producer id 0: the producer is not idempotent."""
+    """The producer id and epoch under which batches are numbered. A non-idempotent producer has id 0."""
 
     producer_id: int
     epoch: int
@@ -51,7 +51,7 @@ class Identity(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class EncodedRecords:
-    """Checked records, encoded as in a ``RecordSet``: they are not checked again."""
+    """Validated records, encoded as in a ``RecordSet``. They are not validated again."""
 
     data: bytes
     size: int
@@ -64,9 +64,10 @@ class EncodedRecords:
 
 
 class ProducerBatch:
-    """Records of a partition that are sent together, with the futures of the callers that wait for them.
+    """Records for one partition that are sent together, with the futures that wait for their receipts.
 
-    open (`add`) -> sealed (`seal`) -> numbered (`number`, idempotent producers only) -> `succeed` or `fail`, once.
+    A batch is open (`add`), then sealed (`seal`), then numbered if the producer is idempotent (`number`). It ends
+    exactly once, with `succeed` or `fail`.
     """
 
     def __init__(
@@ -236,8 +237,8 @@ class ProducerBatch:
                 future.set_exception(error)
         self._finish()
 
-    def excuse(self) -> None:
-        """The program is told of the error elsewhere: asyncio need not log that nobody has looked at the receipts."""
+    def mark_errors_retrieved(self) -> None:
+        """Mark the receipts' errors as retrieved, so that asyncio does not log them. They are reported elsewhere."""
         for future in self._futures:
             if not future.cancelled():
                 future.exception()
@@ -249,7 +250,7 @@ class ProducerBatch:
 
 
 class BufferBudget:
-    """Limits the bytes that wait in a producer. Callers that find no room wait in order."""
+    """Limits the bytes buffered in a producer. Callers that do not fit wait in FIFO order."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit

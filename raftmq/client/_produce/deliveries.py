@@ -1,5 +1,4 @@
-"""Tells a program what became of the records that it has posted: by their callbacks, or else, where they failed, by the
-log."""
+"""Reports the results of posted records to their delivery callbacks, and logs failures that have no callback."""
 
 from __future__ import annotations
 
@@ -18,17 +17,17 @@ LOG_EVERY_S = 1.0
 """Thousands of records may fail at once: they share a line in the log."""
 
 DeliveryCallback = Callable[[RecordReceipt | RaftmqError], object]
-"""Called once for each record, on the client's thread: it must be quick, and must not wait for the client. It may be an
-``async def``, which runs in the client's event loop."""
+"""Called once per record, on the client's thread. It must be fast, and must not make blocking calls to the client. It
+may be an ``async def``, which runs in the client's event loop."""
 
 
 class Deliveries:
-    """For the records of one producer, on the client's thread."""
+    """Runs the delivery callbacks of one producer on the client's thread."""
 
     def __init__(self, topic: str, thread: LoopThread) -> None:
         self._topic = topic
         self._thread = thread
-        self._telling: set[asyncio.Task[None]] = set()
+        self._callback_tasks: set[asyncio.Task[None]] = set()
         """Asynchronous callbacks that have not ended yet."""
         self._lost: list[RaftmqError] = []
         """Errors that are not logged yet."""
@@ -37,7 +36,7 @@ class Deliveries:
     def tell(
         self, callback: DeliveryCallback | None, end: RecordReceipt | RaftmqError, is_told: Callable[[], None]
     ) -> None:
-        """Tell the `end` of a record, and call `is_told` afterwards."""
+        """Report `end`, the receipt or error of a record, and then call `is_told`."""
         result: object = None
         try:
             if callback is not None:
@@ -47,9 +46,9 @@ class Deliveries:
         except BaseException as error:  # noqa: BLE001  it must not stop other records
             self._failed(error)
         if inspect.isawaitable(result):
-            telling = asyncio.create_task(self._await(result, is_told), name="raftmq-on-delivery")
-            self._telling.add(telling)
-            telling.add_done_callback(self._telling.discard)
+            task = asyncio.create_task(self._await(result, is_told), name="raftmq-on-delivery")
+            self._callback_tasks.add(task)
+            task.add_done_callback(self._callback_tasks.discard)
         else:
             is_told()
 
@@ -77,14 +76,18 @@ class Deliveries:
         lost, self._lost, self._logging = self._lost, [], None
         _log.error(
             "%d posted records were not delivered to topic %s, the first of them because of: %s (%s, outcome %s). "
-            "`on_delivery` is told of each",
-            len(lost), self._topic, lost[0], lost[0].reason, lost[0].outcome.value,
-        )  # fmt: skip
+            "`on_delivery` receives each error",
+            len(lost),
+            self._topic,
+            lost[0],
+            lost[0].reason,
+            lost[0].outcome.value,
+        )
 
     async def end(self) -> None:
         """Return when all asynchronous callbacks have ended, and all errors are logged."""
-        if self._telling:
-            await asyncio.wait(self._telling)
+        if self._callback_tasks:
+            await asyncio.wait(self._callback_tasks)
         if self._logging is not None:
             self._logging.cancel()
             self._log()

@@ -1,17 +1,17 @@
-"""One ProduceStream to one node: the requests of Produce, many under way at once, each with a result of its own.
+"""Multiplexes Produce requests over one ProduceStream per node. Each request has its own result.
 
     produce ──> queues ──> writer ──> node ──> reader ──> caller
                 by partition           a stream is opened for the first request, and after its end for the next one
 
-A message of a stream costs client and node less than a call. In return the client does what gRPC does for calls: each
-request has its own timeout, and requests that are under way when the stream ends fail with an error. Requests that had
-left by then may have been applied; the others surely were not.
+A stream message costs the client and the node less than a unary call. In return, the client must do what gRPC does for
+calls: each request has its own timeout, and pending requests fail when the stream ends. Those that had been sent may
+have been applied; the others certainly were not.
 
-A node stops reading a stream that has 128 requests or 16 MiB under way. Requests that have left would then wait in one
-line, and a partition that does not answer would soon hold up all others. So no request leaves that would have to wait
-there, and a partition never has more under way than there is room left in the window: a partition that is stuck leaves
-half of the window free, two leave a third, and n of them the (n + 1)th part (A. K. Choudhury and E. L. Hahne, "Dynamic
-queue length thresholds for shared-memory packet switches", 1998).
+A node stops reading a stream that has 128 requests or 16 MiB in flight. Further requests would then wait in a single
+queue, where one unresponsive partition would soon block all others. So the client never sends a request that would have
+to wait there, and a partition never has more in flight than the window has free. One stuck partition leaves half of the
+window free, two leave a third, and n leave 1/(n + 1) (A. K. Choudhury and E. L. Hahne, "Dynamic queue length thresholds
+for shared-memory packet switches", 1998).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ Partition = tuple[str, int]
 
 
 class ProduceStream:
-    """Sends requests to one node, on one stream after the other. `translate` turns gRPC errors into raftmq errors."""
+    """Sends Produce requests to one node, reopening the stream as needed. `translate` converts gRPC errors."""
 
     def __init__(self, open_call: Callable[[], Call], translate: Callable[[grpc.aio.AioRpcError], RaftmqError]) -> None:
         self._open_call = open_call
@@ -50,16 +50,18 @@ class ProduceStream:
         self._session: _Session | None = None
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """Requests that wait for their result."""
         return 0 if self._session is None else len(self._session.waiting)
 
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, more_ms: int = 0
     ) -> broker_pb2.ProduceResponse:
-        """The result of `request`. The node gets nine tenths of `timeout_ms`; `more_ms` is added for the time on the
-        wire. Requests for a partition leave in the order of these calls. Raises RaftmqError; the error is "bare"
-        (`status.is_bare`) where it does not come from the node."""
+        """Send `request`, and return its response. Requests for one partition are sent in call order.
+
+        The node gets nine tenths of `timeout_ms`, and `more_ms` is added for the transfer. Raises RaftmqError, which is
+        "bare" (`grpc_status.is_bare`) if it does not come from the node.
+        """
         if self._session is None or self._session.is_over:
             self._session = _Session(self._open_call, self._translate)
         return await self._session.produce(request, timeout_ms, more_ms)
@@ -71,53 +73,56 @@ class ProduceStream:
             await session.close()
 
 
-class _Waiting:
+class _PendingRequest:
     """A request that has no result yet."""
 
-    __slots__ = ("answer", "has_left", "message", "partition", "size")
+    __slots__ = ("future", "is_sent", "message", "partition", "size")
 
     def __init__(self, message: broker_pb2.ProduceStreamRequest) -> None:
         self.message = message
         self.partition = (message.produce.topic, message.produce.partition)
         self.size = message.ByteSize()
-        self.answer: asyncio.Future[broker_pb2.ProduceResponse] = asyncio.get_running_loop().create_future()
-        self.has_left = False
+        self.future: asyncio.Future[broker_pb2.ProduceResponse] = asyncio.get_running_loop().create_future()
+        self.is_sent = False
 
     def fail(self, error: RaftmqError) -> None:
-        """End the request with `error`. The outcome is UNKNOWN if the request has left, else NOT_APPLIED.
+        """Fail the request with `error`. The outcome is UNKNOWN if it was sent, and NOT_APPLIED otherwise.
 
-        A node that ends the stream with the client's session has answered all that it had read: its outcome holds.
+        If a node ends the stream because the client's session has ended, it has answered everything that it read, so
+        its outcome is kept.
         """
-        if not self.answer.done():
-            outcome = Outcome.UNKNOWN if self.has_left else Outcome.NOT_APPLIED
+        if not self.future.done():
+            outcome = Outcome.UNKNOWN if self.is_sent else Outcome.NOT_APPLIED
             outcome = error.outcome if isinstance(error, Unauthenticated) else outcome
-            self.answer.set_exception(with_outcome(error, outcome))
+            self.future.set_exception(with_outcome(error, outcome))
 
     def expire(self) -> None:
         # A request that never left is no sign of a slow node: other nodes need not be tried first.
-        metadata = {"grpc_code": LATE} if self.has_left else {}
+        metadata = {"grpc_code": LATE} if self.is_sent else {}
         self.fail(DeadlineExceeded("no result came in time", metadata=metadata))
 
 
 class _Window:
-    """The requests under way on a stream: their number and bytes, in all and by partition."""
+    """Counts the requests and bytes in flight on a stream, in total and per partition."""
 
     def __init__(self) -> None:
         self._count = self._bytes = 0
         self._parts: dict[Partition, tuple[int, int]] = {}
 
-    def fits(self, waiting: _Waiting) -> bool:
-        """Whether the request may leave now. With nothing under way any request may. While the window has room, each
-        partition may have a request under way."""
+    def fits(self, waiting: _PendingRequest) -> bool:
+        """Return whether the request may be sent now.
+
+        Any request may if nothing is in flight. While the window has capacity, each partition may have one in flight.
+        """
         if not self._count:
             return True
-        room, room_bytes = WINDOW - self._count - 1, WINDOW_BYTES - self._bytes - waiting.size
-        if room < 0 or room_bytes < 0:
+        free, free_bytes = WINDOW - self._count - 1, WINDOW_BYTES - self._bytes - waiting.size
+        if free < 0 or free_bytes < 0:
             return False
         count, size = self._parts.get(waiting.partition, (0, 0))
-        return not count or (count + 1 <= room and size + waiting.size <= room_bytes)
+        return not count or (count + 1 <= free and size + waiting.size <= free_bytes)
 
-    def note(self, waiting: _Waiting, change: int) -> None:
+    def note(self, waiting: _PendingRequest, change: int) -> None:
         """The request leaves (1), or is answered (-1)."""
         count, size = self._parts.get(waiting.partition, (0, 0))
         count, size = count + change, size + change * waiting.size
@@ -134,11 +139,11 @@ class _Session:
 
     def __init__(self, open_call: Callable[[], Call], translate: Callable[[grpc.aio.AioRpcError], RaftmqError]) -> None:
         self.is_over = False
-        self.waiting: dict[int, _Waiting] = {}
+        self.waiting: dict[int, _PendingRequest] = {}
         """By correlation id."""
         self._translate = translate
         self._numbers = count(1)
-        self._queues: dict[Partition, deque[_Waiting]] = {}
+        self._queues: dict[Partition, deque[_PendingRequest]] = {}
         """Requests that have not left, by partition. No queue is empty, and the first partition is the next in turn."""
         self._window = _Window()
         self._wake = asyncio.Event()
@@ -152,22 +157,22 @@ class _Session:
         number = next(self._numbers)
         request.timeout.FromMilliseconds(max(timeout_ms * 9 // 10, 1))
         message = broker_pb2.ProduceStreamRequest(correlation_id=number, produce=request, join_results=True)
-        waiting = self.waiting[number] = _Waiting(message)
+        waiting = self.waiting[number] = _PendingRequest(message)
         self._queues.setdefault(waiting.partition, deque()).append(waiting)
         self._wake.set()
         timer = asyncio.get_running_loop().call_later((timeout_ms + more_ms) / 1000, waiting.expire)
         try:
-            return await waiting.answer
+            return await waiting.future
         finally:
             timer.cancel()
             del self.waiting[number]
-            if waiting.has_left:
+            if waiting.is_sent:
                 self._window.note(waiting, -1)
                 self._wake.set()
             else:
                 self._forget(waiting)
 
-    def _forget(self, waiting: _Waiting) -> None:
+    def _forget(self, waiting: _PendingRequest) -> None:
         queue = self._queues.get(waiting.partition)
         if queue is not None and waiting in queue:
             queue.remove(waiting)
@@ -212,24 +217,24 @@ class _Session:
 
     def _settle(self, result: broker_pb2.ProduceStreamResponse) -> None:
         waiting = self.waiting.get(result.correlation_id)
-        if waiting is None or waiting.answer.done():
+        if waiting is None or waiting.future.done():
             return  # the result came too late
         if result.HasField("error"):
-            waiting.answer.set_exception(grpc_status.from_message(result.error))
+            waiting.future.set_exception(grpc_status.from_message(result.error))
         else:
-            waiting.answer.set_result(result.response)
+            waiting.future.set_result(result.response)
 
     async def _write(self, call: Call) -> None:
         while True:
             while (waiting := self._next()) is not None:
-                if not waiting.answer.done():  # else the request has failed with NOT_APPLIED, and must not leave
-                    waiting.has_left = True
+                if not waiting.future.done():  # else the request has failed with NOT_APPLIED, and must not leave
+                    waiting.is_sent = True
                     self._window.note(waiting, 1)
                     await call.write(waiting.message)
             self._wake.clear()
             await self._wake.wait()
 
-    def _next(self) -> _Waiting | None:
+    def _next(self) -> _PendingRequest | None:
         """The next request that may leave now. Partitions take turns."""
         fits = self._window.fits
         turn = next((partition for partition, queue in self._queues.items() if fits(queue[0])), None)

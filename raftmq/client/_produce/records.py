@@ -1,7 +1,7 @@
-"""Encodes records, with the broker's checks: an error names the field, and nothing was sent.
+"""Validates and encodes records with the same checks as the broker. An error names the field, and nothing is sent.
 
-A producer's records are checked and encoded each by itself: an invalid record must fail alone, not with its batch. One
-that has only a key, a value and headers is written without a message of protobuf: it is the common one.
+A producer's records are validated one by one, so that an invalid record fails alone and not with its batch. The common
+record, with only a key, a value and headers, is encoded without creating a protobuf message.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RECORD_BYTES = 16
 
 
 def to_record(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
-    """Raises InvalidArgument."""
+    """Convert a record to its protobuf message. Raises InvalidArgument."""
     try:
         message = types_pb2.Record(key=record.key, value=record.value, timestamp_ms=record.timestamp_ms or 0)
         for name, content in record.headers:
@@ -37,7 +37,7 @@ def to_record(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
 
 
 def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
-    """Raises InvalidArgument."""
+    """Validate and encode one record. Raises InvalidArgument."""
     try:
         stamp = record.timestamp_ms or 0
         if not 0 <= stamp <= TIMESTAMP_MAX_MS:
@@ -102,13 +102,13 @@ def check_types(record: NewRecord) -> None:
 
 
 def check_are_records(records: Sequence[object]) -> None:
-    """Raises InvalidArgument for a sequence of other objects, such as bytes. Checks only the first of them."""
+    """Check that a sequence holds `NewRecord` objects, by looking at the first. Raises InvalidArgument otherwise."""
     if records and not isinstance(records[0], NewRecord):
         raise InvalidArgument(f"raftmq.NewRecord is expected, not {_kind(records[0])}", field="records")
 
 
 def check_acks(acks: Acks) -> None:
-    """Raises InvalidArgument for values that clients of other brokers accept, such as "all" or 1."""
+    """Check that `acks` is an `Acks`. Raises InvalidArgument for other clients' values, such as "all" or 1."""
     if not isinstance(acks, Acks):
         raise InvalidArgument(f"acks is one of raftmq.Acks: ALL, QUORUM, LEADER or NONE, not {acks!r}", field="acks")
 

@@ -1,27 +1,27 @@
-"""One partition's batches on their way to its leader: in order, several at a time, and never twice.
+"""Sends one partition's batches to its leader: in order, pipelined, and without duplicates.
 
         append            take                 acknowledged
     open ─────> sealed ─────────> window ───────────────────> finished
                   ^                  │
                   └──── go back ─────┘   an attempt failed: every batch not acknowledged returns to the queue
 
-The sender is in one of two phases, as a Raft leader is with a follower:
+The sender is in one of two phases, like a Raft leader with a follower:
 
-* **probe**: the first batch travels alone and is tried until it is accepted, or until its delivery time is over. Only
-  here the sender acts on errors: no other batch is under way, so that an error has a single meaning.
-* **stream**: up to ``max_in_flight`` batches travel at once, numbered in order. The first failure of any of them ends
-  the phase: the sender waits for the batches still under way, then goes back to the first batch not acknowledged
-  (go-back-N) and probes. A server refuses gaps, so that nothing behind a lost batch can have been applied.
+* **probe**: the first batch is sent alone, and retried until it is accepted or its delivery timeout expires. The sender
+  acts on errors only in this phase, where no other batch is in flight and an error is unambiguous.
+* **stream**: up to ``max_in_flight`` batches are in flight, numbered in order. The first failure ends the phase. The
+  sender waits for the remaining batches, goes back to the first unacknowledged one (go-back-N), and probes. The broker
+  rejects sequence gaps, so nothing after a lost batch can have been applied.
 
-Linger: a batch that is not full waits only while others are under way (as in RFC 896). A producer that was idle
-sends at once; a busy one fills batches for up to ``linger_ms``.
+A batch that is not full lingers only while others are in flight (as in RFC 896). An idle producer sends immediately,
+and a busy one fills batches for up to ``linger_ms``.
 
-When the first batch fails for good, the batches behind it must not leave a gap in the sequence:
+When the first batch fails permanently, the batches after it must not leave a gap in the sequence:
 
-* If surely nothing of it or behind it was applied, the same sequence numbers are used again.
-* Otherwise the batches of unknown outcome fail too, with that outcome, and the others are sent under a higher epoch,
-  which fences batches that may still be under way. A batch of unknown outcome never gets another sequence number: it
-  could be stored twice.
+* If neither it nor any later batch can have been applied, the same sequence numbers are reused.
+* Otherwise, the batches with an unknown outcome also fail, with that outcome. The others are sent under a higher epoch,
+  which fences batches that may still be in flight. A batch with an unknown outcome is never renumbered, because it
+  could then be stored twice.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ from raftmq.v1 import broker_pb2, types_pb2
 
 
 class Identities(Protocol):
-    """Who tells the senders of a producer under which identity they number their batches."""
+    """Supplies a producer's senders with the producer id and epoch under which they number batches."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """An identity other than `stale`, under which this sender has numbered batches."""
+        """Return an identity other than `stale`, which is the one that this sender has used so far."""
 
     def transaction(self) -> types_pb2.Transaction | None:
-        """What a batch belongs to that leaves now."""
+        """Return the transaction that a batch sent now belongs to, if any."""
 
     async def close(self) -> None: ...
 
@@ -114,14 +114,14 @@ class ProducerIdManager:
             request.producer_id, request.producer_epoch = self._newest
         attempt_ms = self._settings.request_timeout_ms
         try:
-            answer = await self._router.to_any(
+            response = await self._router.to_any(
                 lambda node: node.broker.InitProducer, request, timeout_ms=attempt_ms, judge=lambda _: False
             )
         except RaftmqError as error:
             self._failure = error
             raise
         self._failure = None
-        return Identity(answer.producer_id, answer.producer_epoch)
+        return Identity(response.producer_id, response.producer_epoch)
 
 
 LOAD_BYTES = 8 * 1024
@@ -131,7 +131,7 @@ SLOW_S = 2.0
 
 
 class PartitionSender:
-    """The open batch, the queue and the window of a partition. Call `start` before use."""
+    """Manages the open batch, the send queue and the in-flight window of one partition. Call `start` before use."""
 
     def __init__(
         self,
@@ -160,7 +160,7 @@ class PartitionSender:
         # Invariant: in _window, followed by _sealed, numbered batches come before all others, in order.
         self._flights: set[asyncio.Task[None]] = set()
         self._in_flight = settings.max_in_flight
-        """How many batches may be under way now: fewer than ``max_in_flight`` while acknowledgements are slow."""
+        """The current limit on batches in flight. It drops below ``max_in_flight`` while acknowledgements are slow."""
         self._refused = False
         self._fatal: RaftmqError | None = None
         self._wake = asyncio.Event()
@@ -194,8 +194,10 @@ class PartitionSender:
     def append_plain(
         self, value: bytes, key: bytes | None, size: int, budget: BufferBudget
     ) -> asyncio.Future[RecordReceipt] | None:
-        """Add a record that has a value, perhaps a key, and nothing else, and take its `size` from `budget`. None: no
-        batch is open that has room for more than this record, or there is none in the budget."""
+        """Add a record that has only a value and an optional key, and take its `size` from `budget`.
+
+        Returns None if the budget is exhausted, or no open batch has capacity for this record and another.
+        """
         batch = self._open
         if (
             batch is None
@@ -362,7 +364,7 @@ class PartitionSender:
         for b in self._sealed:
             b.unnumber()
         for b in doubtful:
-            b.fail(Unavailable("a batch before this one failed while it was under way", outcome=b.outcome))
+            b.fail(Unavailable("a batch before this one failed while it was in flight", outcome=b.outcome))
 
     def _divide(self, batch: ProducerBatch) -> bool:
         """Split the first batch, which is too large. False: what may have been applied keeps its number."""
@@ -426,7 +428,7 @@ class PartitionSender:
         try:
             await self._send(batch)
         except RaftmqError:
-            # `_probe` acts on the error, when no other batch is under way.
+            # `_probe` acts on the error, when no other batch is in flight.
             self._refused = True
         else:
             if batch in self._window:
@@ -463,7 +465,7 @@ class PartitionSender:
         batch.attempts += 1
         try:
             left_ms, began = self._left_ms(batch), self._now()
-            answer = await self._router.produce(
+            response = await self._router.produce(
                 request,
                 timeout_ms=timeout_ms,
                 left_ms=left_ms,
@@ -480,15 +482,18 @@ class PartitionSender:
             batch.note(Outcome.UNKNOWN)
             raise
         self._keep_short(self._now() - began)
-        self._acked_epoch = max(self._acked_epoch, answer.receipt.leader_epoch)
+        self._acked_epoch = max(self._acked_epoch, response.receipt.leader_epoch)
         self._topic_id = self._topic_id or self._router.metadata.image.topic_id(self._topic)
         if not batch.finished.done():  # The batch has failed already if the sender was stopped meanwhile.
             latency_us = int((self._now() - batch.created) * 1_000_000)
-            batch.succeed(convert.receipt(answer.receipt, latency_us=latency_us, attempts=batch.attempts))
+            batch.succeed(convert.receipt(response.receipt, latency_us=latency_us, attempts=batch.attempts))
 
     def _keep_short(self, seconds: float) -> None:
-        """Adapt the number of batches under way to an attempt that took `seconds`. More batches than the connection
-        carries in `SLOW_S` would only wait on the wire, and have to be sent again if the connection broke."""
+        """Adapt the in-flight limit to an attempt that took `seconds`.
+
+        Batches beyond what the connection can carry in `SLOW_S` would only wait on the wire, and would have to be
+        resent if the connection broke.
+        """
         if not self._window:  # the batch travelled alone
             fits = int(SLOW_S / max(seconds, 0.001))
         else:

@@ -1,7 +1,7 @@
-"""The user of a transactional id: its identity, the producers that it sends by, and the calls to its coordinator.
+"""Manages one transactional id: its producer id and epoch, its producers, and the requests to its coordinator.
 
-A client uses an id for one transaction after the other. Each End tells the identity of the next one, so that Begin is
-called only once. Where an end is in doubt, it is asked for again before the next transaction.
+A client uses an id for one transaction at a time. Each End response carries the identity for the next transaction, so
+Begin is called only once. If the outcome of End is unknown, it is resolved before the next transaction.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from raftmq.client._consume.membership import CoordinatorCalls
+from raftmq.client._instrumentation import traced
 from raftmq.client._net.router import Router, Select
-from raftmq.client._produce.accumulator import Identity, ProducerBatch, ProducerSettings
-from raftmq.client.producer import Producer
+from raftmq.client._produce.accumulator import Identity, ProducerSettings
+from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client.retry import with_outcome
-from raftmq.client.tracing import traced
 from raftmq.client.types import Acks, Compression
 from raftmq.errors import (
     FencedProducer,
@@ -32,23 +32,22 @@ from raftmq.v1 import transactions_pb2, types_pb2
 Answer = TypeVar("Answer", transactions_pb2.BeginTransactionResponse, transactions_pb2.EndTransactionResponse)
 
 TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 1_000, 15 * 60_000
-BUFFER_BYTES = 64 * 1024 * 1024
-"""How many bytes of records for a topic may wait for their acknowledgement."""
 ATTEMPT_MS = 5_000
 """Time for one attempt of a call to the coordinator."""
 WITHIN_MS_MIN = 30_000
-"""Calls are repeated at least for so long: an election is over by then."""
+"""Requests are retried for at least this long. An election is over by then."""
 ABORT_MS = 5_000
-"""How long the end of a block that has failed tries to abort. Afterwards the time limit does."""
+"""How long a failed block tries to abort its transaction. After that, the transaction's timeout aborts it."""
 IDLE_S = 24 * 3_600
-"""Nodes forget ids that are not used for a week: before that, an id that was idle for so long is asked about."""
+"""Nodes forget ids that are unused for a week. An id that has been idle this long is checked before it is reused."""
 RETRY_MS = 2
-"""The first wait before a call is repeated: mostly the end of the transaction before is on its way to a partition."""
+"""The first retry delay. It is short, because the usual cause is that the previous transaction's marker is in
+flight."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransactionSettings:
-    """See `Client.transaction`."""
+    """The settings of a transaction. See `Client.transaction`."""
 
     timeout_ms: int
     compression: Compression
@@ -73,52 +72,8 @@ class TransactionSettings:
         )
 
 
-class TransactionProducer(Producer):
-    """Sends the records for a topic, of one transaction of `user` after the other."""
-
-    def __init__(self, topic: str, router: Router, settings: ProducerSettings, user: TransactionUser) -> None:
-        super().__init__(topic, router, settings, buffer_bytes=BUFFER_BYTES, identities=user)
-        self._user = user
-
-    def seal(self) -> None:
-        """Send everything at once, and take no more records: those of a task that still runs come too late."""
-        self._open = False
-        self._budget.close()
-        for _, sender in sorted(self._senders.items()):
-            sender.seal()
-
-    def start_over(self) -> None:
-        """Take the records of the next transaction."""
-        for sender in self._senders.values():
-            sender.start_over()
-        self._open = True
-
-    def fail(self, error: RaftmqError) -> None:
-        """Fail all records with `error`, and stop sending for good; `stopped` is still to be awaited."""
-        self._open = False
-        self._budget.close()
-        for _, sender in sorted(self._senders.items()):
-            sender.fail(error)
-
-    async def stopped(self) -> None:
-        for _, sender in sorted(self._senders.items()):
-            await sender.stop()
-
-    def _finished(self, batch: ProducerBatch) -> None:
-        super()._finished(batch)
-        if batch.error is not None:
-            batch.excuse()
-            self._user.fail(batch.error)
-
-    def _check_open(self) -> None:
-        if not self._open:
-            self._user.raise_failure()
-            raise RuntimeError("the transaction has ended, and takes no more records")
-        super()._check_open()
-
-
 class TransactionUser:
-    """Uses the id `name`, for one transaction at a time."""
+    """Owns the transactional id `name`, and runs one transaction at a time under it."""
 
     def __init__(self, name: str, router: Router) -> None:
         self.name = name
@@ -134,25 +89,25 @@ class TransactionUser:
         self._groups: dict[str, CoordinatorCalls] = {}
         self._settings: TransactionSettings | None = None
         self._transaction: types_pb2.Transaction | None = None
-        """The open transaction, or the next one. None: Begin is still to be called."""
+        """The open transaction or the next one. It is None until Begin has been called."""
         self._is_used = False
-        """Something may belong to the open transaction."""
+        """Whether anything may have been sent in the open transaction."""
         self._is_doubtful = False
-        """The end of the last transaction is not known."""
+        """Whether the outcome of the last transaction is unknown."""
         self._used_at = 0.0
-        """When the coordinator has last told an identity, by the event loop's clock."""
+        """When the coordinator last returned an identity, by the event loop's clock."""
         self._loss: FencedProducer | None = None
-        """Another process has taken the id over."""
+        """The fencing error, once another process has taken over the id."""
 
     # -- for who sends -----------------------------------------------------------------------------------------------
 
     async def after(self, _stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """See `sender.Identities`. A sender needs another identity only for another transaction."""
+        """Return the current transaction's identity. See `sender.Identities`."""
         assert self._transaction is not None
         return Identity(self._transaction.producer_id, self._transaction.producer_epoch)
 
     def transaction(self) -> types_pb2.Transaction:
-        """What is about to be sent belongs to it."""
+        """Return the current transaction, and mark it as used."""
         assert self._transaction is not None
         self._is_used = True
         return self._transaction
@@ -180,12 +135,12 @@ class TransactionUser:
                 producer.fail(error)
 
     def raise_failure(self) -> None:
-        """If the transaction has failed, raise why. Nothing of it will ever count."""
+        """Raise the error that failed the transaction, if any. A failed transaction can never commit."""
         if self.failure is not None:
             raise with_outcome(self.failure, Outcome.NOT_APPLIED)
 
     def raise_loss(self) -> None:
-        """Raises FencedProducer where another process has taken the id over."""
+        """Check that no other process has taken over the id. Raises FencedProducer otherwise."""
         if self._loss is not None:
             raise self._loss.copy()
 
@@ -213,7 +168,7 @@ class TransactionUser:
             producer.start_over()
 
     def seal(self) -> None:
-        """Everything leaves at once, and no more records come."""
+        """Send all batches immediately, and accept no more records."""
         for producer in self.producers.values():
             producer.seal()
 
@@ -224,7 +179,8 @@ class TransactionUser:
         self.raise_failure()
 
     async def commit(self) -> None:
-        """Commit. The error has the outcome NOT_APPLIED where nothing counts, and UNKNOWN where no node has told."""
+        """Commit. An error has the outcome NOT_APPLIED if the transaction is aborted, and UNKNOWN if no node
+        responded."""
         if not self._is_used:
             return
         assert self._settings is not None
@@ -236,7 +192,7 @@ class TransactionUser:
         except RaftmqError as error:
             if error.outcome is Outcome.NOT_APPLIED:
                 raise
-            text = f"nobody has told whether transaction {self.name} is committed: {error.message}"
+            text = f"no node has confirmed whether transaction {self.name} is committed: {error.message}"
             raise type(error)(text, outcome=error.outcome, field=error.field, metadata=error.metadata) from None
 
     async def abort(self) -> None:
@@ -272,7 +228,7 @@ class TransactionUser:
         self._become(await self._call(lambda node: node.transactions.BeginTransaction, request, settings.within_ms))
 
     async def _learn_end(self, within_ms: int) -> None:
-        """Abort the last transaction, unless it was committed all the same. Either way its end is known then."""
+        """Abort the last transaction unless it has committed. Either way, its outcome is then known."""
         try:
             await self._end(within_ms, commit=False)
         except PreconditionFailed as error:
@@ -288,7 +244,7 @@ class TransactionUser:
         self._is_doubtful = False
 
     async def _call(self, select: Select[Any, Answer], request: Any, within_ms: int) -> Answer:
-        """All calls to the coordinator may be repeated."""
+        """Send a request to the coordinator, with retries. All of its requests are idempotent."""
         try:
             return await self._calls.call(select, request, timeout_ms=within_ms, attempt_ms=ATTEMPT_MS)
         except FencedProducer as error:
@@ -296,9 +252,9 @@ class TransactionUser:
             self._loss = FencedProducer(text, field="id")
             raise with_outcome(self._loss, error.outcome) from None
 
-    def _become(self, answer: Answer) -> None:
-        """The identity in the next transaction."""
+    def _become(self, response: Answer) -> None:
+        """Adopt the identity for the next transaction."""
         self._used_at = asyncio.get_running_loop().time()
         self._transaction = types_pb2.Transaction(
-            id=self.name, producer_id=answer.producer_id, producer_epoch=answer.producer_epoch
+            id=self.name, producer_id=response.producer_id, producer_epoch=response.producer_epoch
         )

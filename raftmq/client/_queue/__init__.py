@@ -1,1 +1,1 @@
-"""Private: leases, acknowledgements and message handlers for queue workers."""
+"""This private package implements prefetching, leases, acknowledgements and message handlers for queue workers."""

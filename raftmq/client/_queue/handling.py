@@ -1,11 +1,11 @@
-"""``QueueWorker.run``: a function gets the messages of a worker, several at a time.
+"""Implements ``QueueWorker.run``, which passes a worker's messages to a handler concurrently.
 
     worker ──take──> a task for each message: handle ──> acknowledge
                                                 └──> the next message
 
-Nothing waits until a message is acknowledged, which takes as long as a log entry: a function that is quick would spend
-its time waiting. The tasks are started from one place, and not by so many loops that each wait for a message: that
-would cost more than many a program's work.
+The next message does not wait for an acknowledgement, which takes as long as committing a log entry. Otherwise a fast
+handler would spend most of its time waiting. One loop starts all tasks, because a separate receive loop per concurrent
+handler would cost more than many handlers do.
 """
 
 from __future__ import annotations
@@ -14,15 +14,13 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, cast
+from typing import Protocol, cast
 
 from raftmq.client._net.event_loop import is_cancelled
-from raftmq.client._net.functions import OnThreads, is_async
-from raftmq.client._queue.settling import SettleResult
+from raftmq.client._net.functions import ThreadedCallback, is_async
+from raftmq.client._queue.leases import Delivery
+from raftmq.client._queue.settling import SettleCallback, SettleResult
 from raftmq.client.queue_message import QueueMessage
-
-if TYPE_CHECKING:
-    from raftmq.client.queue import MessageSource
 
 _log = logging.getLogger("raftmq.queue")
 
@@ -31,8 +29,40 @@ Handle = Callable[[QueueMessage], object]
 AsyncHandle = Callable[[QueueMessage], Awaitable[object]]
 
 
+class MessageSource(Protocol):
+    """The operations that `MessageHandler` needs from a worker."""
+
+    changed: asyncio.Event
+    """Set when `take` may have a message, and when `is_over` may have changed."""
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the worker is closing, so that no more messages will arrive."""
+
+    def asks(self) -> None:
+        """Report that one more task is free to process a message."""
+
+    def around(self, handle: AsyncHandle) -> AsyncHandle:
+        """Return `handle`, wrapped in a tracing span if the worker is traced."""
+
+    def take(self, free: int) -> list[QueueMessage]:
+        """Return at most `free` prefetched messages. If there are none and the worker has failed, raise its error."""
+
+    def put_back(self, message: QueueMessage) -> None:
+        """Return a message that the application has not seen to the front of the prefetch buffer."""
+
+    def waits(self, free: int) -> None:
+        """Add `free`, which may be negative, to the number of tasks that wait for a message."""
+
+    def free_capacity(self, delivery: Delivery) -> None:
+        """Stop counting a processed message against the prefetch limit."""
+
+    def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None:
+        """Acknowledge `message` in the background, and report the result to `callback`."""
+
+
 class _Acknowledgement:
-    """See ``settling.SettleAnswer``. Tells `ended` what went wrong, or None."""
+    """A ``settling.SettleCallback`` that calls `ended` with the error, or with None on success."""
 
     __slots__ = ("_ended", "_message")
 
@@ -57,24 +87,24 @@ class _Acknowledgement:
 
 
 class MessageHandler:
-    """Gives the messages of `source` to `handle`, `concurrency` of them at a time."""
+    """Passes the messages of `source` to `handle`, up to `concurrency` at a time."""
 
     def __init__(self, source: MessageSource, handle: Handle, concurrency: int) -> None:
         self._source = source
         self._pool = ThreadPoolExecutor(concurrency, thread_name_prefix="raftmq-worker")  # starts threads when needed
-        called = cast(AsyncHandle, handle) if is_async(handle) else OnThreads(handle, self._pool)
+        called = cast(AsyncHandle, handle) if is_async(handle) else ThreadedCallback(handle, self._pool)
         self._handle = source.around(called)
         self._concurrency = concurrency
         self._tasks: dict[QueueMessage, asyncio.Task[None]] = {}
         """In order of their beginning, so that simulated runs are repeatable."""
         self._working = 0
         """Tasks whose function has not returned. The others settle their messages."""
-        self._unanswered = 0
-        """Acknowledgements under way."""
-        self._answered = asyncio.Event()
+        self._acks_in_flight = 0
+        """The number of acknowledgements in flight."""
+        self._acks_done = asyncio.Event()
         self._is_stopping = False
         self._exit: BaseException | None = None
-        """By which the function has ended the program: SystemExit, say."""
+        """The exception, such as SystemExit, with which the handler exited the application."""
 
     async def run(self, stop: asyncio.Event | None) -> None:
         """Return when `stop` is set or the source is over, and all that was begun has ended. Raises SystemExit where
@@ -95,9 +125,9 @@ class MessageHandler:
                     raise self._exit
             while working := [task for task in self._tasks.values() if not task.done()]:
                 await asyncio.wait(working)
-            while self._unanswered:
-                self._answered.clear()
-                await self._answered.wait()
+            while self._acks_in_flight:
+                self._acks_done.clear()
+                await self._acks_done.wait()
             if self._exit is not None:
                 raise self._exit
         finally:
@@ -110,7 +140,7 @@ class MessageHandler:
             self._pool.shutdown(wait=False)
 
     async def _wait(self, free: int) -> None:
-        """Until something has changed."""
+        """Wait until the source or the number of free tasks changes."""
         self._source.waits(free)
         try:
             self._source.changed.clear()
@@ -123,7 +153,7 @@ class MessageHandler:
         try:
             try:
                 await self._handle(message)
-                error = await message._find_refusal() if message._has_open_verdict else None
+                error = await message._find_settle_error() if message._has_pending_settlement else None
             except GeneratorExit:
                 raise
             except BaseException as raised:  # noqa: BLE001  `_hand_back` raises it again, or logs it
@@ -133,15 +163,15 @@ class MessageHandler:
                 await self._hand_back(message, error)
                 return
             if not self._is_stopping:
-                self._source.make_room(message.delivery)
+                self._source.free_capacity(message.delivery)
             if message._is_done:
-                self._unanswered += 1
+                self._acks_in_flight += 1
                 self._source.acknowledge(message, _Acknowledgement(message, self._acknowledged))
         finally:
             del self._tasks[message]
 
     async def _hand_back(self, message: QueueMessage, error: BaseException) -> None:
-        """The function has raised `error`. It is logged with its traceback: it may come from deep inside a library."""
+        """Handle an `error` from the handler. It is logged with its traceback, which may lead deep into a library."""
         if isinstance(error, SystemExit | KeyboardInterrupt):
             self._exit = error
             await message._hand_back(error)
@@ -161,9 +191,9 @@ class MessageHandler:
     def _acknowledged(self, message: QueueMessage, error: BaseException | None) -> None:
         if error is not None:  # the message is delivered again, and the others go on
             _log.warning("%r was not handled: %r", message, error)
-        self._unanswered -= 1
-        if not self._unanswered:
-            self._answered.set()
+        self._acks_in_flight -= 1
+        if not self._acks_in_flight:
+            self._acks_done.set()
 
     def _free(self) -> None:
         """The function could get another message."""

@@ -1,18 +1,18 @@
-"""Several messages of one key that a worker has leased at once, and hands to the program one after the other.
+"""Keeps messages with the same key in order when a worker leases several of them at once.
 
-    acknowledged | acknowledgement under way | ... held back | the program's | behind it
-    ------------------------------------------ offsets ------------------------------------>
+    acknowledged | acknowledgement in flight | ... held back | being processed | waiting
+    ------------------------------------------ offsets ---------------------------------->
 
-The broker gives nobody another message of the key until all of these are settled; their order is the worker's to keep.
-Two rules do that:
+The broker delivers no other message with that key until all of these are settled, and the worker must keep them in
+order. Two rules ensure that:
 
-- The program gets a message only when the one before it is acknowledged or parked, or its function has returned.
-  Whatever else becomes of that one, those behind it are given back unseen.
-- No message is acknowledged or parked before all earlier ones are: it goes in the same call, under the same lease, or
-  after their answer.
+- The application gets a message only after the previous one is acknowledged or parked, or its handler has returned. If
+  the previous one ends in any other way, the waiting messages are released unseen.
+- A message is never acknowledged or parked before the earlier ones. It is sent in the same request under the same
+  lease, or after their response.
 
-So what the broker has as done is always a beginning of the run. After any failure the rest comes again in its order;
-no message comes again after a later one is done.
+So the messages that the broker considers done are always a prefix of the run. After any failure, the rest are
+redelivered in order, and no message is redelivered after a later one is done.
 """
 
 from __future__ import annotations
@@ -20,22 +20,29 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from raftmq.client._queue.demand import IDLE_S
 from raftmq.client._queue.leases import Delivery
-from raftmq.client._queue.settling import SettleAnswer, SettleResult
-from raftmq.client.demand import IDLE_S
+from raftmq.client._queue.settling import SettleCallback, Settler, SettleResult
+from raftmq.client.queue_message import QueueMessage
 from raftmq.errors import LeaseExpired
-
-if TYPE_CHECKING:
-    from raftmq.client.queue import QueueWorker
-    from raftmq.client.queue_message import QueueMessage
 
 KEY_RUN_MAX = 1_000
 """Most messages of a run: their acknowledgements have to fit into one call beside others."""
 
 
-def first_of_keys(worker: QueueWorker, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
+class KeyRunOwner(Protocol):
+    """The operations that a `KeyRun` needs from its worker."""
+
+    _runs: dict[KeyRun, None]
+
+    def _offer(self, message: QueueMessage) -> None: ...
+    def _release(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]: ...
+    def _settler(self, partition: int) -> Settler: ...
+
+
+def first_of_keys(worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
     """Those of the `messages` of one answer that wait for no other. The rest are in the runs of these."""
     first: list[QueueMessage] = []
     by_key: dict[bytes, list[QueueMessage]] = {}
@@ -51,25 +58,28 @@ def first_of_keys(worker: QueueWorker, messages: Sequence[QueueMessage]) -> list
 
 
 class KeyRun:
-    """Of `messages`, two or more. It does not refer to the one that the program has: that may be dropped."""
+    """A run of two or more leased messages with the same key.
 
-    def __init__(self, worker: QueueWorker, messages: Sequence[QueueMessage]) -> None:
+    It holds no reference to the message that the application has, so that a dropped message can be garbage collected.
+    """
+
+    def __init__(self, worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> None:
         self.is_broken = False
-        """An acknowledgement has failed that the program has not waited for: no later message may be done."""
+        """Whether a background acknowledgement has failed, so that no later message may be acknowledged."""
         self._worker = worker
         self._current: Delivery = messages[0].delivery
         self._behind = deque(messages[1:])
-        self._held_back: list[tuple[bytes, SettleAnswer]] = []
-        self._under_way = 0
-        self._is_answered = asyncio.Event()
-        """Set while no acknowledgement is under way; none is held back then."""
-        self._is_answered.set()
+        self._held_back: list[tuple[bytes, SettleCallback]] = []
+        self._in_flight = 0
+        self._is_idle = asyncio.Event()
+        """Set while no acknowledgement is in flight, in which case none is held back either."""
+        self._is_idle.set()
         self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._check_slow)
         messages[0]._key_run = self
         worker._runs[self] = None
 
     def go_on(self) -> None:
-        """The program is done with its message, which will not come again before later ones: it may have the next."""
+        """Offer the next message, because the current one is finished and cannot be redelivered before it."""
         if self._behind:
             message = self._behind.popleft()
             message._key_run, self._current = self, message.delivery
@@ -86,7 +96,8 @@ class KeyRun:
             self._worker._release(back)
 
     def _check_slow(self) -> None:
-        """Messages do not wait long behind one: they take the room of other keys', and keep its lease from ending."""
+        """End the run if its current message is slow. Waiting messages take prefetch capacity from other keys, and keep
+        the shared lease from expiring."""
         loop, taken = asyncio.get_running_loop(), self._current.taken
         due = IDLE_S + (loop.time() if taken is None else taken)
         if due <= loop.time():
@@ -98,65 +109,67 @@ class KeyRun:
 
     async def until_acknowledged(self) -> None:
         """Return when all messages before the program's are done. Raises LeaseExpired where one of them may not be."""
-        await self._is_answered.wait()
+        await self._is_idle.wait()
         if self.is_broken:
             raise _overtakes()
 
-    def acknowledge(self, message: QueueMessage, answer: SettleAnswer) -> None:
-        """The program's function has returned from `message`. The next one does not wait for the answer, unless that
-        is in doubt: the lease may be over, or is not the one that the others have."""
+    def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None:
+        """Acknowledge `message`, whose handler has returned.
+
+        The next message does not wait for the response, unless the lease may have expired or differs from the others'.
+        """
         message._key_run, lease = None, message.delivery.lease
         is_sure = lease.left_ms > 0 and not lease.is_fixed
-        self._held_back.append((message.token, _Answer(self, answer, goes_on=not is_sure)))
-        if not self._under_way:
+        self._held_back.append((message.token, _RunCallback(self, callback, goes_on=not is_sure)))
+        if not self._in_flight:
             self._send()
         if is_sure:
             self.go_on()
 
     def _send(self) -> None:
         acks, self._held_back = self._held_back, []
-        self._under_way = len(acks)
+        self._in_flight = len(acks)
         if not acks:
-            self._is_answered.set()
+            self._is_idle.set()
             return
-        self._is_answered.clear()
+        self._is_idle.clear()
         if self.is_broken:
-            for _, answer in acks:
-                answer.set_exception(_overtakes())
+            for _, callback in acks:
+                callback.set_exception(_overtakes())
         else:
             self._worker._settler(self._current.partition).ack_together(acks)
 
-    def _answered(self, *, is_done: bool, goes_on: bool) -> None:
-        self._under_way -= 1
+    def _on_settled(self, *, is_done: bool, goes_on: bool) -> None:
+        self._in_flight -= 1
         if not is_done:
             self.is_broken = True
             self.end()
         elif goes_on:
             self.go_on()
-        if not self._under_way:
+        if not self._in_flight:
             self._send()
 
 
-class _Answer:
-    """See ``settling.SettleAnswer``. Tells `answer`, and then `run`."""
+class _RunCallback:
+    """A ``settling.SettleCallback`` that notifies `callback` first, and then `run`."""
 
-    __slots__ = ("_answer", "_goes_on", "_run")
+    __slots__ = ("_callback", "_goes_on", "_run")
 
-    def __init__(self, run: KeyRun, answer: SettleAnswer, *, goes_on: bool) -> None:
+    def __init__(self, run: KeyRun, callback: SettleCallback, *, goes_on: bool) -> None:
         self._run = run
-        self._answer = answer
+        self._callback = callback
         self._goes_on = goes_on
 
     def done(self) -> bool:
-        return self._answer.done()
+        return self._callback.done()
 
     def set_result(self, result: SettleResult, /) -> None:
-        self._answer.set_result(result)
-        self._run._answered(is_done=True, goes_on=self._goes_on)
+        self._callback.set_result(result)
+        self._run._on_settled(is_done=True, goes_on=self._goes_on)
 
     def set_exception(self, error: BaseException, /) -> None:
-        self._answer.set_exception(error)
-        self._run._answered(is_done=False, goes_on=False)
+        self._callback.set_exception(error)
+        self._run._on_settled(is_done=False, goes_on=False)
 
 
 def _overtakes() -> LeaseExpired:

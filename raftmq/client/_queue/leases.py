@@ -1,9 +1,10 @@
-"""The leases of a worker: extended until their messages are settled.
+"""Extends a worker's leases until their messages are settled.
 
     granted ──a third of its length──> extended ──> extended ──> ...     while one of its messages is not settled
                                            └ one call for all leases of a partition
 
-So a lease's length says how soon other workers get the messages of one that has died, not how long work may take.
+So a lease's duration determines how soon other workers get the messages of a dead worker. It does not limit how long
+processing may take.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ LONG_LEASES = 10
 
 @dataclass(slots=True, eq=False)
 class Lease:
-    """The lease that all messages of an answer share."""
+    """The lease that all messages from one Receive response share."""
 
     length_ms: int
     since: float
@@ -39,7 +40,7 @@ class Lease:
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop, repr=False)
     """The event loop of this clock. The program may read `left_ms` from a thread without an event loop."""
     is_fixed: bool = False
-    """It is that of one message, whose end the program has set."""
+    """Whether this is a single message's lease, whose end the application has set."""
 
     @property
     def left_ms(self) -> int:
@@ -55,7 +56,7 @@ class Lease:
 
 @dataclass(slots=True, eq=False)
 class Delivery:
-    """What a worker knows of a message, also after the program has dropped it."""
+    """The worker's state for one message, which is kept even after the application has dropped the message object."""
 
     topic: str
     partition: int
@@ -66,8 +67,8 @@ class Delivery:
     """When the program got the message; None: the message is prefetched."""
     abandoned: float | None = None
     """When the program dropped the message without settling it."""
-    takes_room: bool = True
-    """The program is not done with the message: it counts among those that the worker holds."""
+    uses_capacity: bool = True
+    """Whether the message counts against the prefetch limit, because the application has not finished it."""
     is_logged: bool = False
     """The warning that the work takes long has been logged."""
 
@@ -76,9 +77,12 @@ class Delivery:
 
 
 class Leases:
-    """The leases of a worker. ``freed`` is called for each message that the worker no longer holds. ``lease_ms``: set
-    by the program, and a limit for the work on a message: only the leases of prefetched messages are extended. None:
-    leases last as the group's settings say, and are extended until the message is settled."""
+    """Tracks and extends the leases of one worker.
+
+    ``freed`` is called for each message that the worker no longer holds. If the application sets ``lease_ms``, it
+    limits the processing time, and only the leases of prefetched messages are extended. If it is None, leases have the
+    group's duration and are extended until the message is settled.
+    """
 
     def __init__(self, settler: Callable[[int], Settler], freed: Callable[[], None], lease_ms: int | None) -> None:
         self._settler = settler
@@ -93,7 +97,7 @@ class Leases:
         self._timer_due = 0.0
         """When `_timer` runs. The handle itself does not say it where that is at once: uvloop then makes no timer."""
         self._calls: dict[int, asyncio.Task[None]] = {}
-        """Calls under way that extend leases, by partition."""
+        """The Extend requests in flight, by partition."""
         self._releases: set[asyncio.Future[SettleResult]] = set()
         self._has_warned = False
         self._is_closed = False
@@ -108,21 +112,23 @@ class Leases:
         lease = delivery.lease
         self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.due)
 
-    def make_room(self, delivery: Delivery) -> None:
-        """The program is done with the message: another may be fetched. Until it is settled its lease is extended."""
-        if delivery.takes_room and delivery in self._held:
-            delivery.takes_room = False
+    def free_capacity(self, delivery: Delivery) -> None:
+        """Free the message's prefetch capacity. Its lease is still extended until it is settled."""
+        if delivery.uses_capacity and delivery in self._held:
+            delivery.uses_capacity = False
             self._freed()
 
     def forget(self, delivery: Delivery) -> None:
         """The message is settled, or another process will settle it."""
-        self.make_room(delivery)
+        self.free_capacity(delivery)
         self._held.pop(delivery, None)
 
     def abandon(self, delivery: Delivery) -> bool:
-        """The program has dropped the message without settling it. The message is released after the time of a lease:
-        if it were released sooner, this worker would get it again at once. False: the message was settled, or
-        the program has said when it is to come again."""
+        """Handle a message that the application dropped without settling it.
+
+        It is released after one lease period, because otherwise this worker would get it again immediately. Returns
+        False if it was settled, or the application has set when its lease ends.
+        """
         if self._is_closed or delivery not in self._held:
             return False
         self.forget(delivery)
@@ -200,7 +206,7 @@ class Leases:
         return True
 
     def _release(self, delivery: Delivery) -> None:
-        """Release an abandoned message. If the call fails, the lease runs out by itself."""
+        """Release an abandoned message. If the request fails, the lease simply expires."""
         del self._abandoned[delivery]
         result = self._settler(delivery.partition).settle(delivery.token, SettleKind.RELEASE, None, "", "", b"")
         self._releases.add(result)

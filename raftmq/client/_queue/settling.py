@@ -1,7 +1,7 @@
-"""Settling messages: messages of a partition that are settled at the same time go in one call.
+"""Settles queue messages, batching those of one partition into a single request.
 
-A call may be repeated, because a token that is settled again in the same way gets the same answer. So every failed call
-is tried again for as long as its error allows.
+Settling a token again in the same way returns the same response. So every failed request is retried for as long as its
+error is retriable.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftmq.v1 import queue_pb2, types_pb2
 
 CALL_TIMEOUT_MS = 10_000
 IN_FLIGHT_MAX = 2
-"""Calls under way for a partition; meanwhile messages collect for the next call."""
+"""The limit on requests in flight per partition. Further messages are collected for the next request."""
 TOKENS_MAX = 1_000
 """Most tokens in a call, but for those that have to go with the last one."""
 ERROR_BYTES_MAX, REASON_BYTES_MAX = 1024, 128
@@ -33,7 +33,7 @@ ERROR_BYTES_MAX, REASON_BYTES_MAX = 1024, 128
 
 
 class SettleKind(Enum):
-    """How a worker settles a message."""
+    """The ways in which a worker can settle a message."""
 
     ACK = "ack"
     RELEASE = "release"
@@ -47,7 +47,7 @@ class SettleResult:
 
     already_processed: bool = False
     is_at_end: bool = False
-    """The message was to come again, but has failed, or was delivered, too often: it is parked or dropped."""
+    """Whether the message was parked or dropped instead of redelivered, after too many failures or deliveries."""
 
 
 _SETTLED = SettleResult()
@@ -55,31 +55,32 @@ _SETTLED = SettleResult()
 
 @dataclass(frozen=True, slots=True)
 class AckReceipt:
-    """The result of acknowledging messages and publishing records in one step."""
+    """The result of atomically acknowledging messages and publishing records."""
 
     receipt: BatchReceipt | None
-    """Receipt of the records, which are in the same log entry as the acknowledgements. None: nothing was published."""
+    """The receipt of the records, which share a log entry with the acknowledgements. None if nothing was published."""
     already_processed: tuple[int, ...] = ()
-    """Positions of messages whose work was done before, for others. They are acknowledged, the rest stays leased."""
+    """The positions of messages whose processed key was already recorded. They are acknowledged; the rest stay
+    leased."""
 
 
 class SettleOptions(NamedTuple):
-    """How a message is settled. Messages with equal options go in one call."""
+    """Describes how a message is settled. Messages with equal options share a request."""
 
     kind: SettleKind
     delay_ms: int | None = None
     reason: str = ""
     error: str = ""
     undelivered: bool = False
-    """Of a release: the program has not seen the message, so that it counts as no delivery."""
+    """For a release, whether the application never saw the message, so that it does not count as a delivery."""
 
 
 _ACK = SettleOptions(SettleKind.ACK)
 _UNDELIVERED = SettleOptions(SettleKind.RELEASE, undelivered=True)
 
 
-class SettleAnswer(Protocol):
-    """Takes what settling a message came to: a future, or whoever does not wait for it."""
+class SettleCallback(Protocol):
+    """Receives the result of settling a message. It is a future, or a callback object with the same methods."""
 
     def done(self) -> bool: ...
     def set_result(self, result: SettleResult, /) -> None: ...
@@ -87,12 +88,12 @@ class SettleAnswer(Protocol):
 
 
 class PendingSettle(NamedTuple):
-    """A message that is to be settled."""
+    """A message that is waiting to be settled."""
 
     options: SettleOptions
     token: bytes
     processed_key: bytes
-    answer: SettleAnswer
+    callback: SettleCallback
     is_doubtful: bool = False
     """It may have been settled by a call that failed."""
     is_joined: bool = False
@@ -100,7 +101,7 @@ class PendingSettle(NamedTuple):
 
 
 class Settler:
-    """Settles the messages of one partition and group. ``timeout_ms``: how long a failed call is repeated."""
+    """Settles the messages of one partition and group. A failed request is retried for up to ``timeout_ms``."""
 
     def __init__(self, router: Router, topic: str, group: str, partition: int, timeout_ms: int) -> None:
         self._router = router
@@ -111,8 +112,8 @@ class Settler:
         self._pending: list[PendingSettle] = []
         self._is_due = False
         self._calls: set[asyncio.Task[None]] = set()
-        self._travel_with_polls = True
-        """Until a node ignores acknowledgements that come with a poll."""
+        self._piggybacks = True
+        """Whether acknowledgements are piggybacked on polls. This stops once a node ignores them."""
 
     def settle(
         self, token: bytes, kind: SettleKind, delay_ms: int | None, reason: str, error: str, processed_key: bytes
@@ -120,24 +121,24 @@ class Settler:
         """Settle one message. The future raises LeaseExpired, InvalidArgument, or the last error if no node
         answered."""
         options = SettleOptions(kind, delay_ms, reason, error)
-        answer: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
-        self._pending.append(PendingSettle(options, token, processed_key, answer))
+        callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
+        self._pending.append(PendingSettle(options, token, processed_key, callback))
         self._wake()
-        return answer
+        return callback
 
     def give_back(self, token: bytes) -> asyncio.Future[SettleResult]:
         """Release a message that the program has not seen. The future raises as that of `settle`."""
-        answer: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
-        self._pending.append(PendingSettle(_UNDELIVERED, token, b"", answer))
+        callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
+        self._pending.append(PendingSettle(_UNDELIVERED, token, b"", callback))
         self._wake()
-        return answer
+        return callback
 
-    def ack(self, token: bytes, answer: SettleAnswer) -> None:
-        """Acknowledge a message, and tell `answer` what became of it: sooner than a future would, and for less."""
-        self._pending.append(PendingSettle(_ACK, token, b"", answer))
+    def ack(self, token: bytes, callback: SettleCallback) -> None:
+        """Acknowledge a message, and report the result to `callback`, which is faster and cheaper than a future."""
+        self._pending.append(PendingSettle(_ACK, token, b"", callback))
         self._wake()
 
-    def ack_together(self, acks: Sequence[tuple[bytes, SettleAnswer]]) -> None:
+    def ack_together(self, acks: Sequence[tuple[bytes, SettleCallback]]) -> None:
         """As `ack`, for tokens that go in one call, in this order."""
         self._pending += [PendingSettle(_ACK, token, b"", to, is_joined=at > 0) for at, (token, to) in enumerate(acks)]
         self._wake()
@@ -155,7 +156,7 @@ class Settler:
             alone=alone,
         )
         response, doubtful = await self._call(lambda node: node.queue.Extend, request)
-        refused = {failure.position: _refusal(failure.error, doubtful) for failure in response.failures}
+        refused = {failure.position: _rejection(failure.error, doubtful) for failure in response.failures}
         return int(response.lease.ToMilliseconds()), refused
 
     async def ack_and_publish(
@@ -188,8 +189,10 @@ class Settler:
         return AckReceipt(convert.receipt(response.receipt, latency_us=latency_us, attempts=attempts))
 
     async def ack_in(self, transaction: types_pb2.Transaction, tokens: Sequence[bytes]) -> None:
-        """Acknowledge messages, which counts with `transaction`. Raises the first error, if any of them is refused:
-        LeaseExpired, say. Then the transaction is to be aborted."""
+        """Acknowledge messages as part of `transaction`.
+
+        Raises the first error, such as LeaseExpired, if any message is rejected. The transaction must then be aborted.
+        """
         for first in range(0, len(tokens), TOKENS_MAX):
             request = queue_pb2.AckRequest(
                 topic=self._topic,
@@ -199,14 +202,17 @@ class Settler:
             )
             response, doubtful = await self._call(lambda node: node.queue.Ack, request)
             for failure in response.failures:
-                raise _refusal(failure.error, doubtful)
+                raise _rejection(failure.error, doubtful)
 
     # -- acknowledgements that travel with a poll ---------------------------------------------------------------------
 
     def take_acks(self) -> list[PendingSettle]:
-        """Acknowledgements that wait for a call, for a poll that leaves now: the leader then writes one log entry for
-        both. Either `acked` or `not_acked` is to be called with them."""
-        if not self._travel_with_polls:
+        """Take the pending acknowledgements for a poll that is sent now, so that the leader writes one log entry for
+        both.
+
+        The caller must pass them to `acked` or `not_acked`.
+        """
+        if not self._piggybacks:
             return []
         acks = [pending for pending in self._pending if pending.options == _ACK and not pending.processed_key]
         if len(acks) > TOKENS_MAX:
@@ -219,7 +225,7 @@ class Settler:
         if response.HasField("acked"):
             _resolve(messages, response.acked, doubtful=False)
         elif messages:
-            self._travel_with_polls = False
+            self._piggybacks = False
             self.not_acked(messages)
 
     def not_acked(self, messages: Sequence[PendingSettle]) -> None:
@@ -279,9 +285,9 @@ class Settler:
                 await asyncio.gather(self._settle(options, messages[:half]), self._settle(options, messages[half:]))
                 return
             for message in messages:
-                if not message.answer.done():
+                if not message.callback.done():
                     doubt = OutcomeTracker(message.is_doubtful)
-                    message.answer.set_exception(doubt.of(error).copy() if isinstance(error, RaftmqError) else error)
+                    message.callback.set_exception(doubt.of(error).copy() if isinstance(error, RaftmqError) else error)
             if not isinstance(error, RaftmqError):
                 raise
             return
@@ -301,32 +307,34 @@ class Settler:
                 raise
 
         try:
-            answer = await self._router.policy.call(attempt, lambda error: error.retriable, timeout_ms=self._timeout_ms)
+            response = await self._router.policy.call(
+                attempt, lambda error: error.retriable, timeout_ms=self._timeout_ms
+            )
         except RaftmqError as error:
             raise doubt.of(error) from None
-        return answer, doubt.is_there
+        return response, doubt.is_there
 
 
 def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool) -> None:
-    """Tell those who settled `messages` what became of them, by position in `response`."""
+    """Complete the callbacks of `messages` with their results, by position in `response`."""
     refused = {failure.position: failure.error for failure in response.failures}
     known = set(getattr(response, "already_processed", ()))
     ended = set(getattr(response, "at_end", ()))
     for position, message in enumerate(messages):
-        if message.answer.done():
+        if message.callback.done():
             continue
         if position in refused:
-            message.answer.set_exception(_refusal(refused[position], doubtful or message.is_doubtful))
+            message.callback.set_exception(_rejection(refused[position], doubtful or message.is_doubtful))
         elif position in known or position in ended:
-            message.answer.set_result(SettleResult(position in known, position in ended))
+            message.callback.set_result(SettleResult(position in known, position in ended))
         else:
-            message.answer.set_result(_SETTLED)
+            message.callback.set_result(_SETTLED)
 
 
-def _refusal(error: Any, doubtful: bool) -> RaftmqError:
-    """The error of a message that was not settled: UNKNOWN if an earlier attempt may have ended its lease."""
-    refusal = grpc_status.from_message(error)
-    return with_outcome(refusal, Outcome.UNKNOWN) if doubtful else refusal
+def _rejection(error: Any, doubtful: bool) -> RaftmqError:
+    """Return the error of a rejected message. It is UNKNOWN if an earlier attempt may have ended the lease."""
+    rejection = grpc_status.from_message(error)
+    return with_outcome(rejection, Outcome.UNKNOWN) if doubtful else rejection
 
 
 def settle_request(

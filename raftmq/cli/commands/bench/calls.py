@@ -1,5 +1,7 @@
-"""``raftmq bench calls``: single records, as a thin client of bare stubs sends them, in unary calls or on a stream; or
-handed in by as many callers of the Python client, which packs them.
+"""``raftmq bench calls`` measures single-record requests.
+
+They are sent with the generated stubs, as unary calls or on a stream, or by concurrent callers of the Python client,
+which batches them.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import AcksOption, PartitionsOption, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.connecting import connect, dialled
 from raftmq.cli.commands.bench.floor import MANY, Floors
-from raftmq.cli.commands.bench.loads import Produced, together
+from raftmq.cli.commands.bench.loads import ProduceResults, together
 from raftmq.cli.commands.bench.result import Figure, Latency, Result
 from raftmq.cli.commands.bench.workers import Signals
 from raftmq.cli.commands.produce import AcksName
@@ -36,19 +38,22 @@ DEADLINE_SECONDS = 30.0
 
 @dataclass(frozen=True)
 class CallsBenchmark:
-    """Single records, straight at the leader: one in each call, which is what a thin client gets, or packed."""
+    """Measure single-record requests sent directly to the leader: one per call, or batched by the Python client."""
 
     seconds: SecondsOption = 10
     size: SizeOption = 100
     acks: AcksOption = AcksName.ALL
     partitions: PartitionsOption = 1
-    concurrency: Annotated[int, typer.Option(min=1, help="Calls under way from each producer.")] = MANY
-    producers: Annotated[int, typer.Option(min=1, help="Processes that call.")] = 1
-    stream: Annotated[bool, typer.Option("--stream", help="On ProduceStream instead of in unary calls.")] = False
+    concurrency: Annotated[int, typer.Option(min=1, help="Number of requests in flight per producer.")] = MANY
+    producers: Annotated[int, typer.Option(min=1, help="Number of producer processes.")] = 1
+    stream: Annotated[
+        bool, typer.Option("--stream", help="Send requests on a ProduceStream instead of as unary calls.")
+    ] = False
     packed: Annotated[
         bool,
         typer.Option(
-            "--packed", help="By callers of the Python client, which packs what they hand in on ProduceStream."
+            "--packed",
+            help="Send through the Python client, which batches the records of concurrent callers on a ProduceStream.",
         ),
     ] = False
 
@@ -68,7 +73,7 @@ class CallsBenchmark:
     @property
     def _way(self) -> str:
         if self.packed:
-            return "from as many callers of the client, which packs what they hand in into messages of ProduceStream"
+            return "from as many callers of the client, which batches their records into messages of ProduceStream"
         return "on ProduceStream, a record a message, results joined" if self.stream else "in unary calls"
 
     @property
@@ -77,9 +82,9 @@ class CallsBenchmark:
 
     async def __call__(self, cluster: BenchCluster, floors: Floors) -> Result:
         topic = await cluster.create_topic("calls", self.partitions)
-        load: Calls | Callers = Callers(cluster.addresses, topic.name, self)
+        load: StubLoad | ClientLoad = ClientLoad(cluster.addresses, topic.name, self)
         if not self.packed:
-            load = Calls(topic.name, await cluster.leaders(topic), self)
+            load = StubLoad(topic.name, await cluster.leaders(topic), self)
         outcomes, usage = await cluster.run({f"caller {position}": load for position in range(1, self.producers + 1)})
         produced = together(outcomes)
         if not produced.samples:
@@ -103,16 +108,16 @@ class CallsBenchmark:
 
 
 @frozen
-class Calls:
-    """The load: so many callers, each with one record under way, straight at the partitions' leaders."""
+class StubLoad:
+    """A load of concurrent callers that send directly to the partition leaders, each with one record in flight."""
 
     topic: str
     leaders: Mapping[int, str]
     """Partition -> address of its leader."""
     setting: CallsBenchmark
 
-    async def run(self, signals: Signals) -> Produced:
-        produced = Produced()
+    async def run(self, signals: Signals) -> ProduceResults:
+        produced = ProduceResults()
         async with dialled(set(self.leaders.values())) as channels:
             targets = [
                 (partition, broker_pb2_grpc.BrokerStub(channels[address]))
@@ -128,7 +133,7 @@ class Calls:
                 await asyncio.gather(*(self._call(*targets[place % len(targets)], produced) for place in places))
         return produced
 
-    async def _call(self, partition: int, broker: broker_pb2_grpc.BrokerAsyncStub, produced: Produced) -> None:
+    async def _call(self, partition: int, broker: broker_pb2_grpc.BrokerAsyncStub, produced: ProduceResults) -> None:
         value = os.urandom(self.setting.size)
         while (began := time.monotonic()) - produced.began < self.setting.seconds:
             try:
@@ -140,27 +145,27 @@ class Calls:
                 produced.acknowledge(partition, 1, began)
 
     async def _stream(
-        self, partition: int, broker: broker_pb2_grpc.BrokerAsyncStub, produced: Produced, window: int
+        self, partition: int, broker: broker_pb2_grpc.BrokerAsyncStub, produced: ProduceResults, window: int
     ) -> None:
         """One stream, on which the results may come in any order; the correlation id is the time of sending."""
-        room = asyncio.Semaphore(window)
+        slots = asyncio.Semaphore(window)
 
         async def requests() -> AsyncIterator[broker_pb2.ProduceStreamRequest]:
             value = os.urandom(self.setting.size)
             while time.monotonic() - produced.began < self.setting.seconds:
-                await room.acquire()
+                await slots.acquire()
                 request = self._request(partition, value)
                 yield broker_pb2.ProduceStreamRequest(
                     correlation_id=time.monotonic_ns(), produce=request, join_results=True
                 )
 
         async for message in broker.ProduceStream(requests()):
-            for answer in (message, *message.more):
-                room.release()
-                if answer.HasField("response"):
-                    produced.acknowledge(partition, 1, answer.correlation_id / 1e9)
+            for response in (message, *message.more):
+                slots.release()
+                if response.HasField("response"):
+                    produced.acknowledge(partition, 1, response.correlation_id / 1e9)
                 else:
-                    produced.failures[answer.error.reason] += 1
+                    produced.failures[response.error.reason] += 1
                     produced.unknown += 1
 
     def _request(self, partition: int, value: bytes) -> broker_pb2.ProduceRequest:
@@ -171,16 +176,19 @@ class Calls:
 
 
 @frozen
-class Callers:
-    """The load: so many callers of one producer of the Python client, each with one record under way. While a batch is
-    under way the producer gathers what they hand in; what it has gathered is the next batch, and one message."""
+class ClientLoad:
+    """A load of concurrent callers that share one producer of the Python client, each with one record in flight.
+
+    While a batch is in flight, the producer collects the callers' records. They become the next batch, which is sent as
+    one message.
+    """
 
     addresses: str
     topic: str
     setting: CallsBenchmark
 
-    async def run(self, signals: Signals) -> Produced:
-        produced = Produced()
+    async def run(self, signals: Signals) -> ProduceResults:
+        produced = ProduceResults()
         async with (
             connect(self.addresses) as client,
             client.producer(self.topic, acks=self.setting.client_acks, stream=True) as producer,
@@ -191,7 +199,7 @@ class Callers:
             await asyncio.gather(*(self._call(producer, partition, produced) for partition in partitions))
         return produced
 
-    async def _call(self, producer: raftmq.Producer, partition: int, produced: Produced) -> None:
+    async def _call(self, producer: raftmq.Producer, partition: int, produced: ProduceResults) -> None:
         value = os.urandom(self.setting.size)
         while (began := time.monotonic()) - produced.began < self.setting.seconds:
             try:

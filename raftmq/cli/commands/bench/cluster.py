@@ -1,4 +1,4 @@
-"""The cluster that is measured: three nodes of its own in a fresh directory, or one that runs already."""
+"""Provides the cluster under test: three temporary nodes in a new directory, or a cluster that is already running."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SETTLE_SECONDS = 180.0
 
 
 class BenchCluster:
-    """A cluster, a client of it, and what may be done to it."""
+    """The cluster under test, with a client and the operations that benchmarks need."""
 
     def __init__(self, client: Client, addresses: str, nodes: LocalCluster | None, *, own: bool) -> None:
         self.client = client
@@ -41,7 +41,7 @@ class BenchCluster:
         self._nodes = nodes
 
     def require_own(self) -> None:
-        """Raises CommandError where `own` would."""
+        """Check that the nodes belong to the benchmark. Raises CommandError otherwise."""
         assert self.own is not None
 
     @property
@@ -76,7 +76,8 @@ class BenchCluster:
         return outcomes, watch.usage()
 
     async def create_topic(self, purpose: str, partitions: int, keep: int = 0) -> TopicDescription:
-        """A topic of a new name, all of whose partitions have a leader, and keep `keep` bytes each; 0: all."""
+        """Create a topic with a unique name, and wait for its leaders. Each partition retains `keep` bytes (0: no
+        limit)."""
         name = f"bench-{purpose}-{secrets.token_hex(3)}"
         within_ms = int(SETTLE_SECONDS * 1000)
         try:
@@ -147,9 +148,10 @@ async def counted(bench: BenchCluster, topic: str, acknowledged: int, unknown: i
 
 @asynccontextmanager
 async def bench_cluster(target: Target, directory: Path | None, *, tls: bool = False) -> AsyncIterator[BenchCluster]:
-    """The cluster of `target`; or, with a directory, one of its own in a new directory below that. `tls`: a closed one.
+    """Yield the cluster of `target` or, if `directory` is given, a temporary cluster in a new subdirectory of it.
 
-    Of its own cluster nothing is left if the block ends well. Raises CommandError, ConfigError, RaftmqError.
+    With `tls`, the temporary cluster is secured. It is removed if the block succeeds. Raises CommandError, ConfigError
+    or RaftmqError.
     """
     if directory is None:
         with using(target.tls):

@@ -1,4 +1,4 @@
-"""``raftmq bench``: the subcommands."""
+"""Registers the subcommands of ``raftmq bench``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftmq.cli.commands.bench.suite import everything
 from raftmq.cli.runtime import JsonOption, run
 
 app = typer.Typer(
-    help="How fast it is, beside how fast bare gRPC and the bare disk are on the same machine in the same run.",
+    help="Run benchmarks, and compare the results with raw gRPC and disk performance on the same machine.",
     no_args_is_help=True,
 )
 app.command()(benchmark_command(plain, without=("tls", "chart")))
@@ -38,7 +38,10 @@ app.command("all")(everything)
 
 @app.command("floor")
 def show_floor(seconds: SecondsOption = 3, directory: DirectoryOption = DIRECTORY, as_json: JsonOption = False) -> None:
-    """Only the bare machine: gRPC echo between two processes, and fdatasync. --seconds is for each measurement."""
+    """Measure only the machine's baseline: gRPC echo between two processes, and fdatasync.
+
+    --seconds applies to each measurement.
+    """
 
     async def command() -> None:
         with output.notices.status("measuring the bare machine"):

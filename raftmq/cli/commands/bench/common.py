@@ -1,4 +1,4 @@
-"""What all subcommands share: options, the order of things, and what is printed."""
+"""Provides what all benchmarks share: common options, the sequence of a run, and the output."""
 
 from __future__ import annotations
 
@@ -28,36 +28,47 @@ DIRECTORY = Path("data/bench")
 FLOOR_SECONDS = 1.0
 
 ClusterOption = Annotated[
-    bool, typer.Option("--cluster", help="Start three nodes for it in a new directory, and remove them afterwards.")
+    bool,
+    typer.Option(
+        "--cluster", help="Start a temporary three-node cluster in a new directory, and remove it afterwards."
+    ),
 ]
-TlsOption = Annotated[bool, typer.Option("--tls", help="With --cluster: with certificates and permissions.")]
+TlsOption = Annotated[bool, typer.Option("--tls", help="Enable TLS and ACLs on the temporary cluster of --cluster.")]
 DirectoryOption = Annotated[
-    Path, typer.Option("--directory", metavar="DIR", help="Where the nodes of --cluster keep their data.")
+    Path, typer.Option("--directory", metavar="DIR", help="The data directory for the temporary cluster of --cluster.")
 ]
 ChartOption = Annotated[
-    Path | None, typer.Option("--chart", metavar="FILE.svg", help="Draw throughput and latency over time.")
+    Path | None,
+    typer.Option("--chart", metavar="FILE.svg", help="Write a chart of throughput and latency over time to this file."),
 ]
-SecondsOption = Annotated[float, typer.Option("--seconds", min=0.1, help="How long.")]
+SecondsOption = Annotated[float, typer.Option("--seconds", min=0.1, help="Duration of the measurement, in seconds.")]
 RecordsOption = Annotated[
-    int | None, typer.Option("--records", min=1, metavar="N", help="End after N records instead of by time.")
+    int | None,
+    typer.Option("--records", min=1, metavar="N", help="Stop after N records instead of after a fixed time."),
 ]
-SizeOption = Annotated[int, typer.Option("--size", min=8, max=1_000_000, help="Bytes of a record's value.")]
-PartitionsOption = Annotated[int, typer.Option("--partitions", min=1)]
-ProducersOption = Annotated[int, typer.Option("--producers", min=1, help="Processes that produce.")]
+SizeOption = Annotated[int, typer.Option("--size", min=8, max=1_000_000, help="Size of each record's value, in bytes.")]
+PartitionsOption = Annotated[int, typer.Option("--partitions", min=1, help="Number of partitions in the topic.")]
+ProducersOption = Annotated[int, typer.Option("--producers", min=1, help="Number of producer processes.")]
 BatchOption = Annotated[
-    int, typer.Option("--batch", min=0, help="Records handed in at once; 0: one by one, the client gathers them.")
+    int,
+    typer.Option(
+        "--batch",
+        min=0,
+        help="Number of records per batch. With 0, records are enqueued one by one and the client batches them.",
+    ),
 ]
 InFlightOption = Annotated[
-    int, typer.Option("--in-flight", min=1, max=64, help="Batches of a partition under way from each producer.")
+    int,
+    typer.Option("--in-flight", min=1, max=64, help="Maximum number of batches in flight per partition and producer."),
 ]
-AcksOption = Annotated[AcksName, typer.Option("--acks", help="Which acknowledgement is waited for.")]
+AcksOption = Annotated[AcksName, typer.Option("--acks", help="The acknowledgement level that producers wait for.")]
 
 Benchmark = Callable[[BenchCluster, Floors], Awaitable[Result]]
 
 
 @dataclass(frozen=True)  # its signature is that of every command
 class Setup:
-    """Where a benchmark runs and where its result goes: the options of all benchmarks, beside those of each."""
+    """These options, common to all benchmarks, say where a benchmark runs and where its result goes."""
 
     cluster: ClusterOption = False
     tls: TlsOption = False
@@ -131,7 +142,7 @@ async def measure_floor(directory: Path, seconds: float) -> Floors:
 
 
 async def perform(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:
-    """One benchmark on its stage."""
+    """Run one benchmark on the cluster that `setup` selects."""
     with output.notices.status("running"):
         async with bench_cluster(setup.target, setup.directory if setup.cluster else None, tls=setup.tls) as cluster:
             result = await benchmark(cluster, floors)
@@ -140,7 +151,7 @@ async def perform(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:
 
 
 def where_the_load_is(*, own: bool) -> str:
-    """What a reader of any figure has to know."""
+    """Return a note that says which processes share this machine's cores."""
     cores = len(os.sched_getaffinity(0))
     nodes = "the three nodes, the load and the measuring itself" if own else "the load and the measuring itself"
     return f"{nodes} share {cores} core{'' if cores == 1 else 's'} of this machine"

@@ -1,4 +1,4 @@
-"""How a benchmark and the processes of its loads connect: as the environment says, as any program's client."""
+"""Connects a benchmark and its load processes to the cluster, using the environment like any other client."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ async def dialled(addresses: Iterable[str]) -> AsyncIterator[Mapping[str, grpc.a
     channels = {address: open_channel(address, certificate(), OPTIONS) for address in addresses}
     await asyncio.gather(*(channel.channel_ready() for channel in channels.values()))
     shown = await _identity(next(iter(channels)))
-    yield {address: cast(grpc.aio.Channel, _Signed(channel, shown)) for address, channel in channels.items()}
+    yield {
+        address: cast(grpc.aio.Channel, _AuthenticatedChannel(channel, shown)) for address, channel in channels.items()
+    }
     for channel in channels.values():
         await channel.close(grace=None)
 
@@ -56,7 +58,7 @@ async def _identity(address: str) -> Metadata | None:
         await session.close()
 
 
-class _Signed:
+class _AuthenticatedChannel:
     """A channel whose calls all have the same metadata. An interceptor would cost more than some calls take."""
 
     def __init__(self, channel: grpc.aio.Channel, metadata: Metadata | None) -> None:

@@ -1,4 +1,4 @@
-"""``raftmq bench consume``: read a backlog."""
+"""``raftmq bench consume`` measures how fast a backlog is read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import BatchOption, Benchmark, PartitionsOption, SizeOption
 from raftmq.cli.commands.bench.floor import Floors
-from raftmq.cli.commands.bench.loads import Consume, Setting
+from raftmq.cli.commands.bench.loads import ConsumeLoad, Setting
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
 from raftmq.cli.output import plural
 from raftmq.client import Acks
@@ -19,13 +19,15 @@ from raftmq.testing.history.charts import Line, Panel
 
 
 def consume(
-    records: Annotated[int, typer.Option(min=1, metavar="N", help="How long the backlog is.")] = 2_000_000,
+    records: Annotated[int, typer.Option(min=1, metavar="N", help="Number of records in the backlog.")] = 2_000_000,
     size: SizeOption = 100,
     partitions: PartitionsOption = 3,
-    consumers: Annotated[int, typer.Option(min=1, help="Processes that share the partitions.")] = 1,
+    consumers: Annotated[
+        int, typer.Option(min=1, help="Number of consumer processes, which share the partitions.")
+    ] = 1,
     batch: BatchOption = 1000,
 ) -> Benchmark:
-    """Fill a topic, then read it from the beginning to the end."""
+    """Fill a topic, then measure how fast it is read from beginning to end."""
     if consumers > partitions:
         raise typer.BadParameter("each needs a partition at least", param_hint="--consumers")
     setting = Setting(partitions, 1, size, batch, 8, Acks.ALL, None, records)
@@ -39,7 +41,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
     loads = {}
     for position in range(consumers):
         mine = {partition: end for partition, end in ends.items() if partition % consumers == position}
-        loads[f"consumer {position + 1}"] = Consume(cluster.addresses, topic.name, dict.fromkeys(mine, 0), mine)
+        loads[f"consumer {position + 1}"] = ConsumeLoad(cluster.addresses, topic.name, dict.fromkeys(mine, 0), mine)
     outcomes, usage = await cluster.run(loads)
     await cluster.drop_topic(topic.name)
     began = min(outcome.began for outcome in outcomes)

@@ -1,4 +1,4 @@
-"""``raftmq bench end-to-end``: produce, with consumers reading along."""
+"""``raftmq bench end-to-end`` measures producing while consumers read concurrently."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftmq.cli.commands.bench.common import (
     SizeOption,
 )
 from raftmq.cli.commands.bench.floor import Floors
-from raftmq.cli.commands.bench.loads import Consume, Consumed, Produced, Setting
+from raftmq.cli.commands.bench.loads import ConsumeLoad, ConsumeResults, ProduceResults, Setting
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.usage import Usage
 from raftmq.cli.commands.bench.workers import working
@@ -39,11 +39,13 @@ def end_to_end(
     acks: AcksOption = AcksName.ALL,
     partitions: PartitionsOption = 3,
     producers: ProducersOption = 1,
-    consumers: Annotated[int, typer.Option(min=1, help="Processes that each read the whole topic.")] = 1,
+    consumers: Annotated[
+        int, typer.Option(min=1, help="Number of consumer processes. Each reads the whole topic.")
+    ] = 1,
     batch: BatchOption = 1000,
     in_flight: InFlightOption = 8,
 ) -> Benchmark:
-    """Produce while consumers read along: how fast, and how long from handing in to being read."""
+    """Measure throughput and end-to-end latency while consumers read what is being produced."""
     setting = Setting(partitions, producers, size, batch, in_flight, Acks[acks.name], seconds, records)
     return lambda cluster, floors: measure(cluster, floors, setting, consumers)
 
@@ -73,7 +75,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
     )
 
 
-def all_read(there: int, read: Sequence[Consumed]) -> Check:
+def all_read(there: int, read: Sequence[ConsumeResults]) -> Check:
     """Every consumer got every record that the topic holds."""
     counts = [record.records for record in read]
     return Check("all read", all(count == there for count in counts), f"{there:,} there, read: {counts}")
@@ -81,9 +83,9 @@ def all_read(there: int, read: Sequence[Consumed]) -> Check:
 
 async def _load(
     cluster: BenchCluster, setting: Setting, topic: str, consumers: int
-) -> tuple[Produced, list[Consumed], Sequence[Usage]]:
+) -> tuple[ProduceResults, list[ConsumeResults], Sequence[Usage]]:
     starts = dict.fromkeys(range(setting.partitions), 0)
-    async with working([Consume(cluster.addresses, topic, starts)] * consumers) as readers:
+    async with working([ConsumeLoad(cluster.addresses, topic, starts)] * consumers) as readers:
         for reader in readers:
             reader.begin()
         produced, usage = await produce.load(
@@ -95,7 +97,7 @@ async def _load(
         return produced, [await reader.outcome() for reader in readers], usage
 
 
-def _panels(produced: Produced, read: Consumed) -> tuple[Panel, ...]:
+def _panels(produced: ProduceResults, read: ConsumeResults) -> tuple[Panel, ...]:
     throughput, latency = produce.panels(produced)
     reading = Line("read", statistics.throughput(read.samples, produced.began))
     return (

@@ -1,4 +1,4 @@
-"""``raftmq bench failover``: kill a node, again and again, and see how long produce stands still."""
+"""``raftmq bench failover`` kills a node repeatedly, and measures how long producing is unavailable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import BatchOption, Benchmark, SizeOption
 from raftmq.cli.commands.bench.floor import Floors
-from raftmq.cli.commands.bench.loads import Produce, Produced, Setting
+from raftmq.cli.commands.bench.loads import ProduceLoad, ProduceResults, Setting
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.workers import Worker, working
 from raftmq.client import Acks, TopicDescription
@@ -28,19 +28,21 @@ PAUSE_SECONDS = 0.005
 """Between two batches: a pause of produce is to be seen to some milliseconds, and the machine not to be busy."""
 IN_FLIGHT = 4
 DOWN_SECONDS = 2.0
-"""How long a killed node stays away: long enough that its return is not taken for its death."""
+"""A killed node stays down this long, so that the pause at its restart is not mistaken for the pause at its death."""
 QUIET_SECONDS = 1.0
 """Before the next kill, and up to as much again, so that kills do not fall into step with heartbeats."""
 
 
 class Victim(Enum):
+    """The replica that the failover benchmark kills."""
+
     LEADER = "leader"
     FOLLOWER = "follower"
 
 
 @frozen
 class Kill:
-    """Times of CLOCK_MONOTONIC in seconds."""
+    """The timeline of one kill, in seconds of CLOCK_MONOTONIC."""
 
     killed_at: float
     restarted_at: float
@@ -49,14 +51,14 @@ class Kill:
 
 
 def failover(
-    kills: Annotated[int, typer.Option(min=1, help="How often.")] = 30,
-    victim: Annotated[Victim, typer.Option(help="Whether the partition's leader dies, or one of its followers.")] = (
-        Victim.LEADER
-    ),
+    kills: Annotated[int, typer.Option(min=1, help="Number of times to kill a node.")] = 30,
+    victim: Annotated[
+        Victim, typer.Option(help="Which replica of the partition to kill: its leader or a follower.")
+    ] = (Victim.LEADER),
     size: SizeOption = 100,
     batch: BatchOption = 10,
 ) -> Benchmark:
-    """SIGKILL a node under produce with acks=all, and measure how long no acknowledgement came. Needs --cluster."""
+    """Measure failover time: kill a node with SIGKILL while producing with acks=all. Requires --cluster."""
     return lambda cluster, floors: measure(cluster, floors, kills, victim, size=size, batch=batch)
 
 
@@ -66,7 +68,7 @@ async def measure(
     cluster.require_own()
     topic = await cluster.create_topic("failover", 1)
     setting = Setting(1, 1, size, batch, IN_FLIGHT, Acks.ALL, None, None)
-    load = Produce(cluster.addresses, topic.name, (0,), setting, pause_seconds=PAUSE_SECONDS)
+    load = ProduceLoad(cluster.addresses, topic.name, (0,), setting, pause_seconds=PAUSE_SECONDS)
     async with working([load]) as (worker,):
         worker.begin()
         events = await _kill_often(cluster, topic.name, kills, victim, worker)
@@ -80,13 +82,13 @@ async def measure(
         setting=f"{kills} times SIGKILL to the {victim.value} of the one partition, {size:,} B, batches of {batch}, "
         f"{1 / PAUSE_SECONDS:.0f} a second at most, acks=all, three nodes",
         figures=(
-            Figure("produce stood still, median", at_kill.p50 * 1000, "ms"),
-            Figure("produce stood still, 95th percentile", at_kill.p95 * 1000, "ms"),
+            Figure("failover time, median", at_kill.p50 * 1000, "ms"),
+            Figure("failover time, 95th percentile", at_kill.p95 * 1000, "ms"),
             Figure("restarted node in sync again, median", recovery.p50, "s"),
         ),
         latencies=(
-            Latency("stood still at the kill", at_kill),
-            Latency("stood still at the return", at_return),
+            Latency("unavailable after the kill", at_kill),
+            Latency("unavailable after the restart", at_return),
             Latency("acknowledgement, kills and all", statistics.latencies(produced.samples)),
         ),
         checks=(*checks, Check("each kill was survived", len(events) == kills, f"{len(events)} kills")),
@@ -94,7 +96,7 @@ async def measure(
     )
 
 
-def pauses(produced: Produced, events: Sequence[Kill]) -> tuple[Percentiles, Percentiles]:
+def pauses(produced: ProduceResults, events: Sequence[Kill]) -> tuple[Percentiles, Percentiles]:
     """Longest pauses of produce, from each kill to the restart, and from each restart until all was well again."""
     at_kill = [statistics.longest_pause(produced.samples, event.killed_at, event.restarted_at) for event in events]
     at_return = [statistics.longest_pause(produced.samples, event.restarted_at, event.settled_at) for event in events]
@@ -102,7 +104,7 @@ def pauses(produced: Produced, events: Sequence[Kill]) -> tuple[Percentiles, Per
 
 
 async def _kill_often(
-    cluster: BenchCluster, topic: str, kills: int, victim: Victim, worker: Worker[Produced]
+    cluster: BenchCluster, topic: str, kills: int, victim: Victim, worker: Worker[ProduceResults]
 ) -> list[Kill]:
     generator = random.Random(kills)
     events = []

@@ -1,4 +1,4 @@
-"""``raftmq bench floor``: what bare gRPC calls and the bare disk do on this machine, now."""
+"""``raftmq bench floor`` measures the baseline of this machine: raw gRPC calls and raw disk syncs."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ BATCH = 100_000
 WRITES = (4_096, 100_000)
 MANY = 64
 STREAM_WINDOW = 8
-"""Messages of a stream under way: as many as a producer has batches."""
+"""The number of stream messages in flight, which equals a producer's default number of batches in flight."""
 
 
 @frozen
 class Floors:
-    """Latencies in seconds, rates per second."""
+    """The baseline measurements of a machine. Latencies are in seconds, and rates are per second."""
 
     unary_one: Percentiles
     unary_many: float
@@ -53,7 +53,7 @@ class Floors:
 
     @property
     def durable_call(self) -> Floor:
-        """Of a record that travels alone: there and back, and one sync."""
+        """The baseline for a single durable write: one round trip plus one sync."""
         return Floor("bare unary echo + fdatasync of 4 KB", self.unary_one.p50 + self.sync_small.p50)
 
     def result(self, directory: Path) -> Result:
@@ -128,7 +128,7 @@ async def _stream(channel: grpc.aio.Channel, size: int, seconds: float) -> float
 
 
 def _sync(directory: Path, size: int, seconds: float) -> Percentiles:
-    """Of appending `size` bytes to a file and making them durable."""
+    """Measure the latency of appending `size` bytes to a file and syncing it."""
     content = os.urandom(size)
     latencies: list[float] = []
     with tempfile.TemporaryFile(dir=directory) as file:
@@ -157,7 +157,7 @@ OPTIONS: tuple[tuple[str, int], ...] = (
 
 @frozen
 class Echo:
-    """Serve on a port of loopback until the word to end."""
+    """A load that runs a gRPC echo server on a loopback port until the end signal."""
 
     port: int
 

@@ -1,4 +1,4 @@
-"""``raftmq bench idle``: what partitions cost while nothing happens, and what they cost to create and to move."""
+"""``raftmq bench idle`` measures the cost of idle partitions, and the time to create them and to fail them over."""
 
 from __future__ import annotations
 
@@ -20,13 +20,16 @@ SETTLE_SECONDS = 5.0
 """After creating: what is still going on then is not what idle means."""
 
 
-def idle(partitions: Annotated[int, typer.Option(min=1, max=10_000)] = 1000, seconds: SecondsOption = 60) -> Benchmark:
-    """Create many partitions, leave them alone, and look at the nodes; with --cluster, kill one of them at the end."""
+def idle(
+    partitions: Annotated[int, typer.Option(min=1, max=10_000, help="Number of idle partitions to create.")] = 1000,
+    seconds: SecondsOption = 60,
+) -> Benchmark:
+    """Measure the CPU and memory cost of many idle partitions. With --cluster, also kill a node at the end."""
     return lambda cluster, floors: measure(cluster, floors, partitions, seconds)
 
 
 async def measure(cluster: BenchCluster, _floors: Floors, partitions: int, seconds: float) -> Result:
-    """Raises CommandError where the nodes do not run on this machine."""
+    """Run the idle benchmark. Raises CommandError if the nodes do not run on this machine."""
     if not cluster.processes:
         raise CommandError("the nodes do not run on this machine: nothing can be seen of them")
     began = time.monotonic()
@@ -52,7 +55,7 @@ async def measure(cluster: BenchCluster, _floors: Floors, partitions: int, secon
 
 
 def _figures(usage: tuple[Usage, ...]) -> tuple[Figure, Figure]:
-    """Of the node that needs most."""
+    """Return the CPU and memory figures of the node that uses the most."""
     return (
         Figure("CPU of the busiest node", max(process.cpu_share for process in usage) * 100, "% of a core"),
         Figure("memory of the largest node", max(process.memory_max for process in usage) / MEGABYTE, "MB"),

@@ -1,4 +1,4 @@
-"""``raftmq bench latency``: one record after the other."""
+"""``raftmq bench latency`` measures single-message latency."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from raftmq.testing.history.statistics import Sample
 
 
 @dataclass(slots=True)
-class Answered:
-    """Latencies in seconds, one per record; what the leader says of its part of each."""
+class LatencySamples:
+    """The latency of each record in seconds, with the leader's breakdown of its own share."""
 
     began: float = 0.0
     samples: list[Sample] = field(default_factory=list)
@@ -31,8 +31,8 @@ class Answered:
 
 
 @frozen
-class OneByOne:
-    """The load: the next record leaves when the last one is acknowledged."""
+class SequentialLoad:
+    """A load that sends the next record only when the previous one has been acknowledged."""
 
     addresses: str
     topic: str
@@ -40,48 +40,48 @@ class OneByOne:
     acks: Acks
     seconds: float
 
-    async def run(self, signals: Signals) -> Answered:
-        answered = Answered()
+    async def run(self, signals: Signals) -> LatencySamples:
+        results = LatencySamples()
         value = os.urandom(self.size)
         async with (
             connect(self.addresses) as client,
             client.producer(self.topic, acks=self.acks, linger_ms=0) as producer,
         ):
             await signals.started()
-            answered.began = now = time.monotonic()
-            while now - answered.began < self.seconds:
+            results.began = now = time.monotonic()
+            while now - results.began < self.seconds:
                 receipt = await producer.send(value, partition=0)
                 before, now = now, time.monotonic()
-                answered.samples.append(Sample(0, now, now - before, 1))
-                answered.queue.append(receipt.batch.queue_us / 1e6)
-                answered.sync.append(receipt.batch.sync_us / 1e6)
-                answered.replication.append(receipt.batch.replication_us / 1e6)
-        return answered
+                results.samples.append(Sample(0, now, now - before, 1))
+                results.queue.append(receipt.batch.queue_us / 1e6)
+                results.sync.append(receipt.batch.sync_us / 1e6)
+                results.replication.append(receipt.batch.replication_us / 1e6)
+        return results
 
 
 def latency(seconds: SecondsOption = 10, size: SizeOption = 100, acks: AcksOption = AcksName.ALL) -> Benchmark:
-    """One record in flight: the time from handing it in to its receipt."""
+    """Measure single-message latency, from send to acknowledgement, with one record in flight."""
     return lambda cluster, floors: measure(cluster, floors, size, Acks[acks.name], seconds)
 
 
 async def measure(cluster: BenchCluster, floors: Floors, size: int, acks: Acks, seconds: float) -> Result:
     topic = await cluster.create_topic("latency", 1)
-    load = OneByOne(cluster.addresses, topic.name, size, acks, seconds)
-    (answered,), usage = await cluster.run({"producer": load})
-    check = await counted(cluster, topic.name, len(answered.samples), 0)
+    load = SequentialLoad(cluster.addresses, topic.name, size, acks, seconds)
+    (results,), usage = await cluster.run({"producer": load})
+    check = await counted(cluster, topic.name, len(results.samples), 0)
     await cluster.drop_topic(topic.name)
     return Result(
         benchmark="latency",
         setting=f"{seconds:g} s, {size:,} B, acks={acks.name.lower()}, one record in flight",
-        figures=(Figure("acknowledged", statistics.rate(answered.samples, answered.began), "records/s"),),
+        figures=(Figure("acknowledged", statistics.rate(results.samples, results.began), "records/s"),),
         latencies=(
-            Latency("acknowledgement", statistics.latencies(answered.samples), floors.durable_call),
-            Latency("of it in the leader's queue", statistics.percentiles(answered.queue)),
-            Latency("of it until the leader's sync", statistics.percentiles(answered.sync)),
-            Latency("of it until the others have it", statistics.percentiles(answered.replication)),
+            Latency("acknowledgement", statistics.latencies(results.samples), floors.durable_call),
+            Latency("of it in the leader's queue", statistics.percentiles(results.queue)),
+            Latency("of it until the leader's sync", statistics.percentiles(results.sync)),
+            Latency("of it until the others have it", statistics.percentiles(results.replication)),
         ),
         usage=usage,
         checks=(check,),
-        panels=(latency_panel("time to acknowledgement", answered.samples, answered.began),),
-        payload_bytes=len(answered.samples) * size,
+        panels=(latency_panel("time to acknowledgement", results.samples, results.began),),
+        payload_bytes=len(results.samples) * size,
     )

@@ -1,4 +1,4 @@
-"""The loads of producers and consumers, which run in processes of their own."""
+"""Defines the producer and consumer loads, which run in separate processes."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from raftmq.errors import Outcome, RaftmqError
 from raftmq.testing.history.statistics import Sample
 
 STAMP = struct.Struct("!q")
-"""How a record begins: nanoseconds of CLOCK_MONOTONIC when it was handed in."""
+"""Each record starts with the time when it was enqueued, in nanoseconds of CLOCK_MONOTONIC."""
 SIZE_MIN = STAMP.size
 VARIANTS = 16
 """Different contents in turn, so that nothing along the way can profit from seeing one again."""
 IN_FLIGHT_MAX = 64
-"""Batches under way over all partitions of one producer: with a thousand partitions they take turns."""
+"""The limit on batches in flight across all partitions of one producer. With many partitions, they take turns."""
 BUFFER_BYTES = 256 * 1024 * 1024
 """The depth of the loop bounds what waits; the client's buffer is not to do it as well."""
 
 
 @dataclass(slots=True)
-class Produced:
-    """What became of the records. Times of CLOCK_MONOTONIC in seconds."""
+class ProduceResults:
+    """The results of a producer load. Times are in seconds of CLOCK_MONOTONIC."""
 
     began: float = 0.0
     samples: list[Sample] = field(default_factory=list)
@@ -45,10 +45,10 @@ class Produced:
     messages: int = 0
     """In which the acknowledged records travelled, where that was up to the client."""
 
-    def acknowledge(self, partition: int, records: int, handed_in: float) -> None:
+    def acknowledge(self, partition: int, records: int, enqueued_at: float) -> None:
         now = time.monotonic()
         self.acknowledged += records
-        self.samples.append(Sample(partition, now, now - handed_in, records))
+        self.samples.append(Sample(partition, now, now - enqueued_at, records))
 
     def fail(self, error: BaseException | None, records: int) -> None:
         assert isinstance(error, RaftmqError), error
@@ -59,20 +59,21 @@ class Produced:
 
 @frozen
 class Setting:
-    """What the person at the command line chose."""
+    """The benchmark parameters that the user chose on the command line."""
 
     partitions: int
     producers: int
     size: int
     """Bytes of a record's value, at least `SIZE_MIN`."""
     batch: int
-    """Records handed in at once; 0: one by one, and the client makes the batches."""
+    """The number of records per batch. With 0, records are enqueued one by one and the client batches them."""
     in_flight: int
-    """Batches of a partition under way; with `batch` 0, the client's own number of them."""
+    """The number of batches in flight per partition. If `batch` is 0, this limits the client's own batches."""
     acks: Acks
     seconds: float | None
     records: int | None
-    """Of all producers together. None: as many as fit into `seconds`; without either, until the word to end."""
+    """The total for all producers. With None, the load runs for `seconds` or, without that, until it is told to
+    stop."""
 
     def __str__(self) -> str:
         how_long = f"{self.records:,} records" if self.records is not None else f"{self.seconds:g} s"
@@ -82,32 +83,35 @@ class Setting:
             f"{plural(self.producers, 'producer')}, {batches}"
         )
 
-    def loads(self, addresses: str, topic: TopicDescription) -> list[Produce]:
+    def loads(self, addresses: str, topic: TopicDescription) -> list[ProduceLoad]:
         """One for each producer. The partitions are dealt out; where there are fewer, producers share some."""
         numbers = [partition.partition for partition in topic.partitions]
         return [
-            Produce(
-                addresses, topic.name, numbers[position :: self.producers] or [numbers[position % len(numbers)]], self,
+            ProduceLoad(
+                addresses,
+                topic.name,
+                numbers[position :: self.producers] or [numbers[position % len(numbers)]],
+                self,
                 None if self.records is None else _share(self.records, position, self.producers),
             )
             for position in range(self.producers)
-        ]  # fmt: skip
+        ]
 
 
 @frozen
-class Produce:
-    """What one producer does, to some partitions of a topic."""
+class ProduceLoad:
+    """A load in which one producer writes to some partitions of a topic."""
 
     addresses: str
     topic: str
     partitions: Sequence[int]
     setting: Setting
     records: int | None = None
-    """Of this producer."""
+    """The number of records that this producer sends."""
     pause_seconds: float = 0.0
     """Between two batches of a partition, for a load that is light on purpose."""
 
-    async def run(self, signals: Signals) -> Produced:
+    async def run(self, signals: Signals) -> ProduceResults:
         acks = self.setting.acks
         # Without idempotence the client sends one after the other, lest a retry change the order.
         window = self.setting.in_flight if acks in (Acks.ALL, Acks.QUORUM) else None
@@ -115,15 +119,15 @@ class Produce:
             connect(self.addresses) as client,
             client.producer(self.topic, acks=acks, buffer_bytes=BUFFER_BYTES, max_in_flight=window) as producer,
         ):
-            feeding = _Feeding(self, producer, signals)
+            feeding = _Feeder(self, producer, signals)
             await signals.started()
             await feeding.feed_all()
         return feeding.produced
 
 
-def together(outcomes: Sequence[Produced]) -> Produced:
+def together(outcomes: Sequence[ProduceResults]) -> ProduceResults:
     """What all producers did, from the first that began."""
-    return Produced(
+    return ProduceResults(
         began=min(outcome.began for outcome in outcomes),
         samples=[sample for outcome in outcomes for sample in outcome.samples],
         acknowledged=sum(outcome.acknowledged for outcome in outcomes),
@@ -137,16 +141,16 @@ def _share(total: int, position: int, shares: int) -> int:
     return total // shares + (position < total % shares)
 
 
-class _Feeding:
-    def __init__(self, plan: Produce, producer: Producer, signals: Signals) -> None:
-        self.produced = Produced()
+class _Feeder:
+    def __init__(self, plan: ProduceLoad, producer: Producer, signals: Signals) -> None:
+        self.produced = ProduceResults()
         self._plan = plan
         self._setting = setting = plan.setting
         self._producer = producer
         self._signals = signals
         self._left = plan.records
         self._last_batch: BatchReceipt | None = None
-        self._room = asyncio.Semaphore(IN_FLIGHT_MAX)
+        self._slots = asyncio.Semaphore(IN_FLIGHT_MAX)
         self._heads = [os.urandom(setting.size - STAMP.size) for _ in range(VARIANTS)]
         self._tails = [[NewRecord(os.urandom(setting.size)) for _ in range(setting.batch - 1)] for _ in range(VARIANTS)]
 
@@ -169,21 +173,21 @@ class _Feeding:
         return taken
 
     async def _feed_batches(self, partition: int) -> None:
-        room = asyncio.Semaphore(self._setting.in_flight)
+        slots = asyncio.Semaphore(self._setting.in_flight)
         turn = partition
         while True:
-            await room.acquire()
-            await self._room.acquire()
+            await slots.acquire()
+            await self._slots.acquire()
             count = self._take(self._setting.batch)
             if not count:
-                self._room.release()
+                self._slots.release()
                 return
             turn += 1
-            handed_in = time.monotonic_ns()
-            head = NewRecord(STAMP.pack(handed_in) + self._heads[turn % VARIANTS])
+            enqueued_at = time.monotonic_ns()
+            head = NewRecord(STAMP.pack(enqueued_at) + self._heads[turn % VARIANTS])
             records = [head, *self._tails[turn % VARIANTS][: count - 1]]
             future = await self._producer.enqueue_batch(records, partition)
-            future.add_done_callback(partial(self._batch_settled, partition, count, handed_in / 1e9, room))
+            future.add_done_callback(partial(self._batch_settled, partition, count, enqueued_at / 1e9, slots))
             if self._plan.pause_seconds:
                 await asyncio.sleep(self._plan.pause_seconds)
 
@@ -191,16 +195,16 @@ class _Feeding:
         self,
         partition: int,
         count: int,
-        handed_in: float,
-        room: asyncio.Semaphore,
+        enqueued_at: float,
+        slots: asyncio.Semaphore,
         future: asyncio.Future[BatchReceipt],
     ) -> None:
-        room.release()
-        self._room.release()
+        slots.release()
+        self._slots.release()
         if future.cancelled() or future.exception() is not None:
             self.produced.fail(None if future.cancelled() else future.exception(), count)
         else:
-            self.produced.acknowledge(partition, count, handed_in)
+            self.produced.acknowledge(partition, count, enqueued_at)
 
     async def _feed_records(self, partition: int) -> None:
         turn = partition
@@ -228,7 +232,9 @@ class _Feeding:
 
 
 @dataclass(slots=True)
-class Consumed:
+class ConsumeResults:
+    """The results of a consumer load."""
+
     began: float = 0.0
     samples: list[Sample] = field(default_factory=list)
     """One per stored batch; its latency is from the stamp of its first record to here."""
@@ -236,8 +242,8 @@ class Consumed:
 
 
 @frozen
-class Consume:
-    """Read from given offsets on. The client itself raises where a record is missing or comes twice."""
+class ConsumeLoad:
+    """A load that reads from the given offsets. The client itself raises an error for a missing or duplicate record."""
 
     addresses: str
     topic: str
@@ -246,8 +252,8 @@ class Consume:
     ends: Mapping[int, int] | None = None
     """Exclusive. None: they come with the word to end, and the reader waits for more until then."""
 
-    async def run(self, signals: Signals) -> Consumed:
-        consumed = Consumed()
+    async def run(self, signals: Signals) -> ConsumeResults:
+        consumed = ConsumeResults()
         async with connect(self.addresses) as client:
             await signals.started()
             consumed.began = time.monotonic()
@@ -255,13 +261,13 @@ class Consume:
             async with consumer:
                 reading = asyncio.ensure_future(_read(consumer, consumed))
                 if self.ends is None:
-                    await _until_told(reading, signals, consumed, sum(self.starts.values()))
+                    await _read_until_signalled(reading, signals, consumed, sum(self.starts.values()))
                 else:
                     await reading
         return consumed
 
 
-async def _read(consumer: Consumer, consumed: Consumed) -> None:
+async def _read(consumer: Consumer, consumed: ConsumeResults) -> None:
     async for batch in consumer.batches():
         now = time.monotonic()
         (stamp,) = STAMP.unpack_from(batch.records[0].value or b"")
@@ -269,7 +275,9 @@ async def _read(consumer: Consumer, consumed: Consumed) -> None:
         consumed.samples.append(Sample(batch.partition, now, now - stamp / 1e9, len(batch.records)))
 
 
-async def _until_told(reading: asyncio.Task[None], signals: Signals, consumed: Consumed, already: int) -> None:
+async def _read_until_signalled(
+    reading: asyncio.Task[None], signals: Signals, consumed: ConsumeResults, already: int
+) -> None:
     """Returns when all records below the ends that came with the word are read. Raises what `reading` raises."""
     ending = asyncio.ensure_future(signals.ending.wait())
     await asyncio.wait((reading, ending), return_when=asyncio.FIRST_COMPLETED)

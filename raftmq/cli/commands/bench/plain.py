@@ -1,4 +1,4 @@
-"""``raftmq bench plain``: what a plain program gets, which uses the client as its documentation shows."""
+"""``raftmq bench plain`` measures a typical application that uses the client as its documentation shows."""
 
 from __future__ import annotations
 
@@ -18,17 +18,19 @@ from raftmq.common.frozen import frozen
 from raftmq.testing.history import statistics
 
 CALLERS = 64
-HANDED_IN = 1_000
+BATCH_RECORDS = 1_000
 """Records between two looks at the clock, and records of a ready-made batch."""
 GROUP = "workers"
 
 
 @dataclass(slots=True)
-class Measured:
+class PlainResults:
+    """The results of a `PlainProgram`."""
+
     rates: dict[str, float] = field(default_factory=dict)
     """Records a second, by what the program did."""
     alone: list[float] = field(default_factory=list)
-    """Seconds from sending a record to its receipt, with no other under way."""
+    """The seconds from sending each record to its receipt, with no other record in flight."""
     acknowledged: int = 0
     read: int = 0
     worked_on: int = 0
@@ -36,15 +38,15 @@ class Measured:
 
 @frozen
 class PlainProgram:
-    """Sends, reads and works on the records of one topic, each for `seconds`, one way after the other."""
+    """A load that produces, consumes and processes the records of one topic, in each way in turn for `seconds`."""
 
     addresses: str
     topic: str
     size: int
     seconds: float
 
-    async def run(self, signals: Signals) -> Measured:
-        measured = Measured()
+    async def run(self, signals: Signals) -> PlainResults:
+        measured = PlainResults()
         async with raftmq.connect(self.addresses) as client:
             async with client.producer(self.topic) as producer:
                 await producer.send(self._value())
@@ -72,12 +74,12 @@ class PlainProgram:
         receipts: list[asyncio.Future[raftmq.RecordReceipt]] = []
         end, value = time.monotonic() + self.seconds, self._value()
         while time.monotonic() < end:
-            receipts += [await producer.enqueue(value) for _ in range(HANDED_IN)]
+            receipts += [await producer.enqueue(value) for _ in range(BATCH_RECORDS)]
         await producer.flush()
         return len([receipt.result() for receipt in receipts])
 
     async def _batches(self, producer: raftmq.Producer) -> int:
-        records = [raftmq.NewRecord(self._value()) for _ in range(HANDED_IN)]
+        records = [raftmq.NewRecord(self._value()) for _ in range(BATCH_RECORDS)]
         receipts, end = [], time.monotonic() + self.seconds
         while time.monotonic() < end:
             receipts.append(await producer.enqueue_batch(records))
@@ -97,17 +99,17 @@ class PlainProgram:
             latencies.append(now - before)
 
     @staticmethod
-    async def _timed(measured: Measured, name: str, work: Callable[[], Awaitable[int]]) -> None:
+    async def _timed(measured: PlainResults, name: str, work: Callable[[], Awaitable[int]]) -> None:
         began = time.monotonic()
         measured.rates[name] = await work() / (time.monotonic() - began)
 
-    async def _read(self, client: raftmq.Client, measured: Measured) -> int:
+    async def _read(self, client: raftmq.Client, measured: PlainResults) -> int:
         async with client.consumer(self.topic, start="earliest", until="high_watermark") as consumer:
             async for record in consumer:
                 measured.read += len(record.value or b"") == self.size
         return measured.read
 
-    async def _work(self, client: raftmq.Client, measured: Measured) -> int:
+    async def _work(self, client: raftmq.Client, measured: PlainResults) -> int:
         stop, end = asyncio.Event(), time.monotonic() + self.seconds
 
         async def handle(_: raftmq.QueueMessage) -> None:
@@ -121,8 +123,10 @@ class PlainProgram:
 
 
 def plain(seconds: SecondsOption = 3, size: SizeOption = 100) -> Benchmark:
-    """What a plain Python program gets: one process, one topic of one partition, all settings as they are. --seconds is
-    for each way of sending."""
+    """Measure a typical Python application: one process, one partition and default settings.
+
+    --seconds applies to each way of sending.
+    """
     return lambda cluster, floors: measure(cluster, floors, size, seconds)
 
 

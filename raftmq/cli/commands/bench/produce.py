@@ -1,4 +1,4 @@
-"""``raftmq bench produce``: as many records as the cluster acknowledges."""
+"""``raftmq bench produce`` measures maximum produce throughput."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftmq.cli.commands.bench.common import (
     SizeOption,
 )
 from raftmq.cli.commands.bench.floor import Floors
-from raftmq.cli.commands.bench.loads import Produced, Setting, together
+from raftmq.cli.commands.bench.loads import ProduceResults, Setting, together
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.usage import Usage
 from raftmq.cli.commands.produce import AcksName
@@ -40,7 +40,7 @@ def produce(
     batch: BatchOption = 1000,
     in_flight: InFlightOption = 8,
 ) -> Benchmark:
-    """As many records as the cluster acknowledges, with what the nodes use meanwhile."""
+    """Measure maximum produce throughput, and the resources that the nodes use meanwhile."""
     setting = Setting(partitions, producers, size, batch, in_flight, Acks[acks.name], seconds, records)
     return lambda cluster, floors: measure(cluster, floors, setting)
 
@@ -66,7 +66,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting) -> Re
 
 async def load(
     cluster: BenchCluster, setting: Setting, topic: str, others: Mapping[str, int] | None = None
-) -> tuple[Produced, Sequence[Usage]]:
+) -> tuple[ProduceResults, Sequence[Usage]]:
     """Produce to a topic, and what it cost; `others` are processes (name and pid) to look at as well.
 
     Raises CommandError if nothing was acknowledged.
@@ -86,8 +86,8 @@ def warm_up(setting: Setting) -> float:
     return min(WARM_UP_SHARE * (setting.seconds or 0.0), WARM_UP_SECONDS_MAX)
 
 
-async def checked(cluster: BenchCluster, topic: str, produced: Produced) -> tuple[Check, ...]:
-    """Of a topic that was empty before."""
+async def checked(cluster: BenchCluster, topic: str, produced: ProduceResults) -> tuple[Check, ...]:
+    """Check the results of a load on a topic that was empty before."""
     failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(produced.failures.items()))
     return (
         await counted(cluster, topic, produced.acknowledged, produced.unknown),
@@ -95,7 +95,7 @@ async def checked(cluster: BenchCluster, topic: str, produced: Produced) -> tupl
     )
 
 
-def rates(produced: Produced, size: int, floors: Floors) -> tuple[Figure, Figure]:
+def rates(produced: ProduceResults, size: int, floors: Floors) -> tuple[Figure, Figure]:
     per_second = statistics.rate(produced.samples, produced.began)
     return (
         Figure("acknowledged", per_second, "records/s"),
@@ -103,7 +103,7 @@ def rates(produced: Produced, size: int, floors: Floors) -> tuple[Figure, Figure
     )
 
 
-def panels(produced: Produced) -> tuple[Panel, ...]:
+def panels(produced: ProduceResults) -> tuple[Panel, ...]:
     throughput = Line("acknowledged", statistics.throughput(produced.samples, produced.began))
     return (
         Panel("throughput", "records/s", (throughput,)),

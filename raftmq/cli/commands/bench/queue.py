@@ -1,4 +1,4 @@
-"""``raftmq bench queue``: messages that are leased, scheduled and held, and what a committed offset costs."""
+"""``raftmq bench queue`` measures receiving, leasing and scheduling messages, and the cost of an offset commit."""
 
 from __future__ import annotations
 
@@ -45,17 +45,26 @@ LEASE_MS = 12 * 3600 * 1000
 
 @dataclass(frozen=True)
 class QueueBenchmark:
-    """Receive and Ack, the memory of leased messages, scheduled records, and committed offsets beside produced records.
+    """Measure queue throughput, the memory used by leased messages, scheduled delivery and offset commit latency.
 
-    --seconds is for receiving and acknowledging; committing has half of it.
+    --seconds applies to receiving and acknowledging. The commit measurement takes half as long.
     """
 
     seconds: SecondsOption = 10
     messages: Annotated[
-        int, typer.Option(min=1, metavar="N", help="How many wait, and how many are leased at once in the end.")
+        int,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Number of messages in the backlog. All of them are leased at once for the memory measurement.",
+        ),
     ] = 1_000_000
-    workers: Annotated[int, typer.Option(min=1, help="Each with one call under way; all in one process.")] = 8
-    batch: Annotated[int, typer.Option(min=1, max=10_000, help="Messages of one Receive, and of one Ack.")] = 100
+    workers: Annotated[
+        int, typer.Option(min=1, help="Number of workers. They run in one process, each with one request in flight.")
+    ] = 8
+    batch: Annotated[
+        int, typer.Option(min=1, max=10_000, help="Number of messages per Receive request and per Ack request.")
+    ] = 100
     size: SizeOption = 100
     partitions: PartitionsOption = 3
 
@@ -97,7 +106,7 @@ class QueueBenchmark:
 
 @frozen
 class Part:
-    """What one of the four parts has found."""
+    """The results of one of the four parts of the queue benchmark."""
 
     figures: Sequence[Figure]
     latencies: Sequence[Latency] = ()
@@ -111,7 +120,7 @@ class Part:
 
 
 async def _work(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark, topic: TopicDescription) -> Part:
-    load = await _taking(cluster, setting, topic, WORK, setting.messages, setting.seconds)
+    load = await _receive_load(cluster, setting, topic, WORK, setting.messages, setting.seconds)
     (taken,), usage = await cluster.run({"workers": load})
     if not taken.settled:
         raise CommandError(f"nothing was acknowledged; errors: {dict(taken.failures)}")
@@ -131,7 +140,7 @@ async def _work(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark, 
     )
 
 
-def _given_once(taken: Taken, what: str) -> tuple[Check, Check]:
+def _given_once(taken: ReceiveResults, what: str) -> tuple[Check, Check]:
     failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(taken.failures.items()))
     twice = taken.messages - taken.different
     return (
@@ -140,14 +149,14 @@ def _given_once(taken: Taken, what: str) -> tuple[Check, Check]:
     )
 
 
-def _acknowledged(taken: Taken, counts: Sequence[QueueCounts]) -> Check:
+def _acknowledged(taken: ReceiveResults, counts: Sequence[QueueCounts]) -> Check:
     """Whether the group counts what was acknowledged, and no more than that and what may have been."""
     done = sum(partition.acked for partition in counts)
     passed = taken.acknowledged <= done <= taken.acknowledged + taken.unknown
     return Check("worked on: counted", passed, f"{taken.acknowledged:,} acknowledged; the group counts {done:,}")
 
 
-def _panels(taken: Taken) -> tuple[Panel, ...]:
+def _panels(taken: ReceiveResults) -> tuple[Panel, ...]:
     received = Line("received", statistics.throughput(taken.received, taken.began))
     acknowledged = Line("acknowledged", statistics.throughput(taken.settled, taken.began))
     return (
@@ -161,7 +170,7 @@ def _panels(taken: Taken) -> tuple[Panel, ...]:
 
 
 async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, there: int) -> Part:
-    load = await _taking(cluster, setting, topic, HOLD, there, HOLD_SECONDS_MAX)
+    load = await _receive_load(cluster, setting, topic, HOLD, there, HOLD_SECONDS_MAX)
     (taken,), usage = await cluster.run({"workers": load})
     leased = sum(partition.leased for partition in await _counts(cluster, topic.name, HOLD))
     found = [Figure(f"leased, {HOLD_BATCH:,} at a time", statistics.rate(taken.received, taken.began), "messages/s")]
@@ -188,7 +197,7 @@ async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDesc
 
 async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
     topic = await cluster.create_topic("scheduled", setting.partitions)
-    load = await _taking(cluster, setting, topic, WORK, SCHEDULED, LATE_SECONDS_MAX)
+    load = await _receive_load(cluster, setting, topic, WORK, SCHEDULED, LATE_SECONDS_MAX)
     async with working([load]) as workers:
         due, spare = await _write_scheduled(cluster, topic, setting.size)
         (taken,) = await run_all(workers)
@@ -237,7 +246,7 @@ async def _commit(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark
         raise CommandError("no node knows the group's coordinator")
     nodes = await cluster.addresses_of_nodes()
     leader = (await cluster.leaders(topic))[0]
-    load = ProduceAndCommit(topic.name, group, leader, nodes[coordinator], setting.size, setting.seconds / 2)
+    load = CommitLoad(topic.name, group, leader, nodes[coordinator], setting.size, setting.seconds / 2)
     async with working([load]) as workers:
         (outcome,) = await run_all(workers)
     there = await counted(cluster, topic.name, len(outcome.produced), 0)
@@ -247,7 +256,7 @@ async def _commit(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark
     return _compared(outcome, floors, there, committed)
 
 
-def _compared(outcome: Committed, floors: Floors, there: Check, committed: int) -> Part:
+def _compared(outcome: CommitLatencies, floors: Floors, there: Check, committed: int) -> Part:
     produced, commits = statistics.percentiles(outcome.produced), statistics.percentiles(outcome.committed)
     last = len(outcome.committed)
     return Part(
@@ -266,13 +275,13 @@ def _compared(outcome: Committed, floors: Floors, there: Check, committed: int) 
 # -- what they share ---------------------------------------------------------------------------------------------
 
 
-async def _taking(
+async def _receive_load(
     cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, group: str, expected: int, seconds: float
-) -> Take:
+) -> ReceiveLoad:
     """The load of a new group."""
     await cluster.client.queues.set_group(topic.name, group)
     batch = HOLD_BATCH if group == HOLD else setting.batch
-    return Take(topic.name, group, await cluster.leaders(topic), setting.workers, batch, expected, seconds)
+    return ReceiveLoad(topic.name, group, await cluster.leaders(topic), setting.workers, batch, expected, seconds)
 
 
 async def _counts(cluster: BenchCluster, topic: str, group: str) -> Sequence[QueueCounts]:
@@ -292,8 +301,8 @@ PARTITION_SHIFT = 48
 
 
 @dataclass(slots=True)
-class Taken:
-    """What workers were given, and what was acknowledged of it. Times of CLOCK_MONOTONIC in seconds."""
+class ReceiveResults:
+    """The messages that workers received and acknowledged. Times are in seconds of CLOCK_MONOTONIC."""
 
     began: float = 0.0
     received: list[Sample] = field(default_factory=list)
@@ -317,11 +326,11 @@ class Taken:
 
 
 @dataclass
-class Take:
-    """So many workers, each with one call under way: Receive, and Ack of what came, unless the group is `HOLD`.
+class ReceiveLoad:
+    """A load of queue workers, each with one request in flight.
 
-    A worker goes on to the next partition where one has nothing. All end with the time, or when `expected` messages
-    have come.
+    A worker receives messages and acknowledges them, unless the group is `HOLD`. It moves to the next partition when
+    one is empty. All workers stop when the time is up or `expected` messages have arrived.
     """
 
     topic: str
@@ -332,10 +341,10 @@ class Take:
     batch: int
     expected: int
     seconds: float
-    _taken: Taken = field(default_factory=Taken)
+    _taken: ReceiveResults = field(default_factory=ReceiveResults)
     _seen: set[int] = field(default_factory=set)
 
-    async def run(self, signals: Signals) -> Taken:
+    async def run(self, signals: Signals) -> ReceiveResults:
         async with dialled(set(self.leaders.values())) as channels:
             stubs = [
                 (partition, queue_pb2_grpc.QueueStub(channels[address]))
@@ -359,48 +368,53 @@ class Take:
 
     async def _receive(self, partition: int, queue: queue_pb2_grpc.QueueAsyncStub, position: int) -> list[bytes]:
         request = queue_pb2.ReceiveRequest(
-            topic=self.topic, group=self.group, partition=partition, max_messages=self.batch, max_bytes=BYTES_MAX,
-            worker=f"worker {position}", no_forward=True,
-        )  # fmt: skip
+            topic=self.topic,
+            group=self.group,
+            partition=partition,
+            max_messages=self.batch,
+            max_bytes=BYTES_MAX,
+            worker=f"worker {position}",
+            no_forward=True,
+        )
         request.lease.FromMilliseconds(LEASE_MS)
         request.max_wait.FromMilliseconds(WAIT_MS)
         began = time.monotonic()
         try:
-            answer = await queue.Receive(request, timeout=DEADLINE_SECONDS)
+            response = await queue.Receive(request, timeout=DEADLINE_SECONDS)
         except grpc.aio.AioRpcError as error:
             self._taken.failures[error.code().name] += 1
             return []
         now = time.monotonic()
-        if answer.messages:
-            self._taken.received.append(Sample(partition, now, now - began, len(answer.messages)))
-        self._seen.update(partition << PARTITION_SHIFT | message.offset for message in answer.messages)
-        return [message.token for message in answer.messages]
+        if response.messages:
+            self._taken.received.append(Sample(partition, now, now - began, len(response.messages)))
+        self._seen.update(partition << PARTITION_SHIFT | message.offset for message in response.messages)
+        return [message.token for message in response.messages]
 
     async def _ack(self, partition: int, queue: queue_pb2_grpc.QueueAsyncStub, tokens: list[bytes]) -> None:
         request = queue_pb2.AckRequest(topic=self.topic, group=self.group, tokens=tokens)
         began = time.monotonic()
         try:
-            answer = await queue.Ack(request, timeout=DEADLINE_SECONDS)
+            response = await queue.Ack(request, timeout=DEADLINE_SECONDS)
         except grpc.aio.AioRpcError as error:
             self._taken.failures[error.code().name] += len(tokens)
             self._taken.unknown += len(tokens)
             return
         now = time.monotonic()
-        self._taken.failures.update(failure.error.reason for failure in answer.failures)
-        self._taken.settled.append(Sample(partition, now, now - began, len(tokens) - len(answer.failures)))
+        self._taken.failures.update(failure.error.reason for failure in response.failures)
+        self._taken.settled.append(Sample(partition, now, now - began, len(tokens) - len(response.failures)))
 
 
 @dataclass(slots=True)
-class Committed:
-    """Latencies in seconds of the two calls, in turns."""
+class CommitLatencies:
+    """The latencies of alternating Produce and CommitOffsets requests, in seconds."""
 
     produced: list[float] = field(default_factory=list)
     committed: list[float] = field(default_factory=list)
 
 
 @frozen
-class ProduceAndCommit:
-    """One record is produced, then one offset is committed, and so on: both meet the same machine."""
+class CommitLoad:
+    """A load that alternates between producing a record and committing an offset, so both see the same conditions."""
 
     topic: str
     group: str
@@ -410,13 +424,16 @@ class ProduceAndCommit:
     size: int
     seconds: float
 
-    async def run(self, signals: Signals) -> Committed:
-        """Raises AioRpcError."""
-        outcome = Committed()
+    async def run(self, signals: Signals) -> CommitLatencies:
+        """Run the load. Raises AioRpcError."""
+        outcome = CommitLatencies()
         request = broker_pb2.ProduceRequest(
-            topic=self.topic, partition=0, records=[types_pb2.Record(value=bytes(self.size))], acks=types_pb2.ACKS_ALL,
+            topic=self.topic,
+            partition=0,
+            records=[types_pb2.Record(value=bytes(self.size))],
+            acks=types_pb2.ACKS_ALL,
             no_forward=True,
-        )  # fmt: skip
+        )
         async with dialled({self.leader, self.coordinator}) as channels:
             broker = broker_pb2_grpc.BrokerStub(channels[self.leader])
             groups = groups_pb2_grpc.GroupsStub(channels[self.coordinator])

@@ -1,4 +1,4 @@
-"""What all benchmarks found as Markdown, whole or in a line each, and its place between two markers of a document."""
+"""Formats benchmark results as Markdown tables, and inserts them between two markers in a document."""
 
 from __future__ import annotations
 

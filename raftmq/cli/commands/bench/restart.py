@@ -1,4 +1,4 @@
-"""``raftmq bench restart``: how long a node with a long log takes to serve again."""
+"""``raftmq bench restart`` measures how long a node with a large log takes to serve again."""
 
 from __future__ import annotations
 
@@ -23,11 +23,13 @@ VOLUME_MEGABYTES = 1000
 
 
 def restart(
-    volume: Annotated[int, typer.Option(min=1, metavar="MB", help="How much is written first.")] = VOLUME_MEGABYTES,
+    volume: Annotated[
+        int, typer.Option(min=1, metavar="MB", help="Megabytes to write before the restart.")
+    ] = VOLUME_MEGABYTES,
     size: SizeOption = 1000,
     partitions: PartitionsOption = 3,
 ) -> Benchmark:
-    """Write, kill with SIGKILL, start again: one node first, then all of them at once. Needs --cluster."""
+    """Measure restart time after SIGKILL, first of one node and then of all nodes at once. Requires --cluster."""
     return lambda cluster, floors: measure(cluster, floors, volume, size=size, partitions=partitions)
 
 

@@ -1,4 +1,4 @@
-"""What a benchmark found, as values, as a table and as JSON."""
+"""Holds the results of a benchmark, and renders them as a table or as JSON."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MEGABYTE = 1_000_000
 
 
 class Check(NamedTuple):
-    """Whether what was counted is true."""
+    """The result of one correctness check on a benchmark run."""
 
     name: str
     passed: bool
@@ -29,7 +29,7 @@ class Check(NamedTuple):
 
 @frozen
 class Floor:
-    """What the bare machine does, that a figure is set against."""
+    """A baseline measurement of the machine, to which a figure is compared."""
 
     name: str
     value: float
@@ -38,7 +38,7 @@ class Floor:
 
 @frozen
 class Figure:
-    """One number; what it is for goes first."""
+    """One measured value, with its name and unit."""
 
     name: str
     value: float
@@ -64,10 +64,12 @@ class Figure:
 
 @frozen
 class Latency:
+    """A measured latency distribution."""
+
     name: str
     percentiles: Percentiles
     floor: Floor | None = None
-    """Of the median, in seconds."""
+    """The baseline for the median, in seconds."""
 
     @property
     def ratio(self) -> float | None:
@@ -82,6 +84,8 @@ class Latency:
 
 @frozen
 class Result:
+    """Everything that one benchmark run measured and checked."""
+
     benchmark: str
     setting: str
     """Everything that it takes to repeat the benchmark."""
@@ -105,11 +109,13 @@ class Result:
         document["figures"] = [{**asdict(figure), "ratio": figure.ratio} for figure in self.figures]
         document["latencies"] = [
             {
-                "name": latency.name, **latency.percentiles._asdict(),
-                "floor": None if latency.floor is None else asdict(latency.floor), "ratio": latency.ratio,
+                "name": latency.name,
+                **latency.percentiles._asdict(),
+                "floor": None if latency.floor is None else asdict(latency.floor),
+                "ratio": latency.ratio,
             }
             for latency in self.latencies
-        ]  # fmt: skip
+        ]
         return {**document, "passed": self.passed}
 
     def render(self) -> RenderableType:

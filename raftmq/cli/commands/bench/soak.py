@@ -1,4 +1,4 @@
-"""``raftmq bench soak``: full load for long: who is elected meanwhile, and what becomes of the nodes' memory."""
+"""``raftmq bench soak`` runs full load for a long time, and watches elections and the nodes' memory."""
 
 from __future__ import annotations
 
@@ -28,13 +28,14 @@ from raftmq.testing.history import statistics
 
 MINUTES = 10.0
 KEPT_MEGABYTES = 500
-"""Of each partition: ten minutes of all that a cluster takes would fill many a disk."""
+"""The default retention per partition. Without a limit, ten minutes of full load would fill many disks."""
 
 
 def soak(
-    minutes: Annotated[float, typer.Option("--minutes", min=0.01, help="How long.")] = MINUTES,
+    minutes: Annotated[float, typer.Option("--minutes", min=0.01, help="Duration of the run, in minutes.")] = MINUTES,
     keep: Annotated[
-        int, typer.Option("--keep", min=0, metavar="MB", help="What the topic keeps of each partition; 0: everything.")
+        int,
+        typer.Option("--keep", min=0, metavar="MB", help="Megabytes to retain per partition. 0 retains everything."),
     ] = KEPT_MEGABYTES,
     size: SizeOption = 100,
     acks: AcksOption = AcksName.ALL,
@@ -43,8 +44,10 @@ def soak(
     batch: BatchOption = 1000,
     in_flight: InFlightOption = 8,
 ) -> Benchmark:
-    """All that the cluster takes, for minutes: elections in all groups, memory of each node and its growth. Exit code 1
-    also if there was an election."""
+    """Run full load for minutes, and report leader elections and each node's memory growth.
+
+    Exits with code 1 if a check fails or any election took place.
+    """
     setting = Setting(partitions, producers, size, batch, in_flight, Acks[acks.name], minutes * 60, None)
     return lambda cluster, floors: measure(cluster, floors, setting, keep * MEGABYTE)
 
@@ -77,7 +80,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, keep:
 
 
 def _memory(nodes: Sequence[Usage]) -> tuple[Figure, ...]:
-    """Of the nodes that run on this machine; the table has each of them."""
+    """Return the memory figures of the nodes that run on this machine."""
     if not nodes:
         return ()
     return (

@@ -1,4 +1,4 @@
-"""``raftmq bench all``: the set whose figures stand in the documents."""
+"""``raftmq bench all`` runs the suite of benchmarks whose results appear in the documentation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from raftmq.version import __version__
 
 FLOOR_SECONDS = 3.0
 SUSTAINED = 3
-"""Benchmarks of what a cluster can sustain take so many times as long as the others: the disk has to keep up."""
+"""Sustained-load benchmarks run this many times as long as the others, so that the disk has to keep up."""
 BACKLOG_PER_SECOND = 100_000
 """Records to read, per second that the others get."""
 
@@ -51,24 +51,37 @@ QUEUED_PER_SECOND = 50_000
 def everything(
     seconds: Annotated[
         float,
-        typer.Option(min=0.1, help="Of each benchmark that goes by time; produce and end-to-end take thrice as long."),
+        typer.Option(
+            min=0.1,
+            help="Duration of each timed benchmark, in seconds. The produce and end-to-end benchmarks run three times "
+            "as long.",
+        ),
     ] = 20,
-    kills: Annotated[int, typer.Option(min=1, help="Of failover.")] = 30,
-    partitions: Annotated[int, typer.Option(min=1, help="Where many are meant.")] = 1000,
-    volume: Annotated[int, typer.Option(min=1, metavar="MB", help="Of restart.")] = VOLUME_MEGABYTES,
+    kills: Annotated[int, typer.Option(min=1, help="Number of times that the failover benchmark kills a node.")] = 30,
+    partitions: Annotated[
+        int, typer.Option(min=1, help="Number of partitions for the benchmarks that use many partitions.")
+    ] = 1000,
+    volume: Annotated[
+        int, typer.Option(min=1, metavar="MB", help="Megabytes that the restart benchmark writes first.")
+    ] = VOLUME_MEGABYTES,
     summary: Annotated[
         Path | None,
-        typer.Option("--readme", metavar="FILE", help="Write a line for each into it, between its two markers."),
+        typer.Option(
+            "--readme",
+            metavar="FILE",
+            help="Write a one-line summary of each benchmark between the two markers in this file.",
+        ),
     ] = None,
     details: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write the whole table into it, between its two markers.")
+        Path | None,
+        typer.Option(metavar="FILE", help="Write the full results table between the two markers in this file."),
     ] = None,
     tls: TlsOption = False,
     directory: DirectoryOption = DIRECTORY,
     config: ConfigOption = DEFAULT_CONFIG,
     as_json: JsonOption = False,
 ) -> None:
-    """Run all benchmarks, each on a new cluster of its own. Documents are written only if all of them pass."""
+    """Run all benchmarks, each on a new temporary cluster. Documents are updated only if all of them pass."""
 
     async def command() -> None:
         for document in filter(None, (summary, details)):

@@ -1,4 +1,4 @@
-"""CPU time, memory and bytes written of processes, from /proc, read once a second while something runs."""
+"""Samples the CPU time, memory and disk writes of processes from /proc, once per second."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 @frozen
 class Reading:
-    """Of one process at one moment."""
+    """The resource counters of one process at one moment."""
 
     at: float
     cpu_seconds: float
@@ -32,11 +32,11 @@ class Reading:
 
 @frozen
 class Usage:
-    """Of one process over the time that it was watched."""
+    """The resources that one process used while it was monitored."""
 
     name: str
     cpu_share: float
-    """Of one core: 1.0 is a core all the time."""
+    """The share of one core: 1.0 means that one core was busy all the time."""
     memory_first: int
     memory_max: int
     memory_last: int
@@ -47,7 +47,7 @@ class Usage:
 
 
 def read(pid: int) -> Reading:
-    """Raises OSError if there is no such process."""
+    """Read the counters of a process. Raises OSError if it does not exist."""
     process = Path("/proc") / str(pid)
     fields = (process / "stat").read_text().rpartition(")")[2].split()
     # Fields 14 and 15 of proc(5); the first two, with the name in parentheses, are cut off.
@@ -82,14 +82,14 @@ def summarise(name: str, readings: Sequence[Reading], warm_up: float = 0.0) -> U
 
 
 class Watch:
-    """Readings of some processes. One that ends keeps those it has."""
+    """Collects the readings of several processes. The readings of a process are kept after it exits."""
 
     def __init__(self, processes: Mapping[str, int], warm_up: float = 0.0) -> None:
         self._processes = dict(processes)
         self._warm_up = warm_up
         self._readings: dict[str, list[Reading]] = {name: [] for name in processes}
 
-    def look(self) -> None:
+    def sample(self) -> None:
         for name, pid in self._processes.items():
             with suppress(OSError):
                 self._readings[name].append(read(pid))
@@ -107,7 +107,7 @@ async def watching(processes: Mapping[str, int], warm_up: float = 0.0) -> AsyncI
 
     async def every_second() -> None:
         while True:
-            watch.look()
+            watch.sample()
             await asyncio.sleep(INTERVAL_SECONDS)
 
     task = asyncio.create_task(every_second())
@@ -116,4 +116,4 @@ async def watching(processes: Mapping[str, int], warm_up: float = 0.0) -> AsyncI
     finally:
         task.cancel()
         await asyncio.wait([task])
-        watch.look()
+        watch.sample()

@@ -1,4 +1,4 @@
-"""Loads in processes of their own: a client is bound by its CPU, and several must not share one interpreter.
+"""Runs each load in its own process, because clients are CPU-bound and must not share an interpreter.
 
 main process            worker
 Worker(load)  ───────>  connects, prepares
@@ -36,7 +36,7 @@ OutcomeT = TypeVar("OutcomeT")
 
 
 class Signals:
-    """A load's side of its connection to the main process."""
+    """The load's end of the connection to the main process."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -47,7 +47,7 @@ class Signals:
 
     async def started(self) -> None:
         """Say that all is prepared, and return when all loads are to begin."""
-        self._connection.send((_Word.READY, None))
+        self._connection.send((_Signal.READY, None))
         await self._begun.wait()
 
     def hear(self, load: asyncio.Task[Any]) -> None:
@@ -57,7 +57,7 @@ class Signals:
             asyncio.get_running_loop().remove_reader(self._connection.fileno())
             load.cancel()
             return
-        if word is _Word.BEGIN:
+        if word is _Signal.BEGIN:
             self._begun.set()
         else:
             self.payload = content
@@ -65,12 +65,12 @@ class Signals:
 
 
 class Load(Protocol[Outcome]):
-    """What a worker does. Itself and its outcome are pickled."""
+    """The work that one worker process runs. Both the load and its result are pickled."""
 
     async def run(self, signals: Signals) -> Outcome: ...
 
 
-class _Word(Enum):
+class _Signal(Enum):
     """What the two sides say to each other. Each word comes with something: a payload, an outcome, or None."""
 
     READY = auto()
@@ -82,7 +82,7 @@ class _Word(Enum):
 
 
 class Worker(Generic[OutcomeT]):
-    """One process that runs one load. Made by `working`."""
+    """A process that runs one load. `working` creates it."""
 
     def __init__(self, load: Load[OutcomeT]) -> None:
         self._connection, theirs = _CONTEXT.Pipe()
@@ -97,25 +97,25 @@ class Worker(Generic[OutcomeT]):
 
     async def ready(self) -> None:
         """Returns when it waits for `begin`. Raises CommandError as `outcome`."""
-        await self._hear(_Word.READY)
+        await self._hear(_Signal.READY)
 
     def begin(self) -> None:
-        self._connection.send((_Word.BEGIN, None))
+        self._connection.send((_Signal.BEGIN, None))
 
     def end(self, payload: object = None) -> None:
         """Tell a load that has no end of its own. Nothing happens if it has ended already."""
         try:
-            self._connection.send((_Word.END, payload))
+            self._connection.send((_Signal.END, payload))
         except OSError:
             return  # `outcome` says how it ended
 
     async def outcome(self) -> OutcomeT:
         """Waits for its end. Raises CommandError if the load raised anything, or the process died."""
-        outcome: OutcomeT = await self._hear(_Word.DONE)
+        outcome: OutcomeT = await self._hear(_Signal.DONE)
         return outcome
 
     def raise_if_dead(self) -> None:
-        """Raises CommandError if the process ended too early."""
+        """Check that the process is still running. Raises CommandError otherwise."""
         if not self._process.is_alive():
             raise CommandError(f"a load's process ended with status {self._process.exitcode}")
 
@@ -128,13 +128,13 @@ class Worker(Generic[OutcomeT]):
         if self._process.is_alive():
             self._process.kill()
 
-    async def _hear(self, expected: _Word) -> Any:
+    async def _hear(self, expected: _Signal) -> Any:
         try:
             word, content = await asyncio.to_thread(self._connection.recv)
         except (EOFError, OSError):
             await asyncio.to_thread(self._process.join, _TERMINATE_SECONDS)
             raise CommandError(f"a load's process ended with status {self._process.exitcode}") from None
-        if word is _Word.FAILED:
+        if word is _Signal.FAILED:
             text, trace = content
             raise CommandError(f"a load failed: {text}", hint=trace)
         assert word is expected, word
@@ -171,11 +171,11 @@ def _main(connection: Connection, load: Load[Any], certificate: str | None) -> N
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the main process's to handle
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            word: tuple[_Word, Any] = _Word.DONE, runner.run(_run(connection, load))
+            word: tuple[_Signal, Any] = _Signal.DONE, runner.run(_run(connection, load))
     except asyncio.CancelledError:
         return
     except Exception as error:  # noqa: BLE001  whatever it is, the main process has to know
-        word = _Word.FAILED, (f"{type(error).__name__}: {error}", traceback.format_exc())
+        word = _Signal.FAILED, (f"{type(error).__name__}: {error}", traceback.format_exc())
     os.set_blocking(connection.fileno(), True)  # the loop listened to it; an outcome may be more than the pipe holds
     connection.send(word)
 

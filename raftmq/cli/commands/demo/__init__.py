@@ -1,7 +1,7 @@
-"""``raftmq demo``: the claim that no acknowledged record is lost, tried on real processes and real data.
+"""``raftmq demo`` shows on real processes and real data that no acknowledged record is lost.
 
-dataset.py     rows of a file as records
-flights.py     produce, SIGKILL half way, restart, read back; the report
-flash_sale.py  ten times as much as can be worked off, against a topic of limited depth
-checks.py      what is claimed, as pure functions
+dataset.py     turns the rows of a file into records
+flights.py     produces, kills a node halfway, restarts it, reads back and reports
+flash_sale.py  overloads a topic that has a depth limit with ten times what workers can process
+checks.py      verifies the claims, in pure functions
 """

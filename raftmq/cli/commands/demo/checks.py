@@ -1,5 +1,8 @@
-"""What the demo claims: properties of ``raftmq.testing.history`` over what was acknowledged, what was read back, and
-what replicas say. Each ``Check`` has its evidence, and each can fail: the tests show how."""
+"""Checks the demo's claims.
+
+The properties of ``raftmq.testing.history`` are applied to the acknowledged records, the records read back, and the
+replicas' state. Each ``Check`` carries its evidence, and the tests show that each can fail.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +34,8 @@ SHOWN = 3
 
 
 @dataclass(slots=True)
-class Sent:
-    """A record of the input. ``offset`` is -1 until it is acknowledged."""
+class SentRecord:
+    """A record from the input. ``offset`` is -1 until the record is acknowledged."""
 
     row: int
     key: bytes | None
@@ -41,8 +44,8 @@ class Sent:
     offset: int = -1
 
 
-class Read(NamedTuple):
-    """A record that the consumer gave."""
+class ReadRecord(NamedTuple):
+    """A record that the consumer returned."""
 
     partition: int
     offset: int
@@ -53,6 +56,8 @@ class Read(NamedTuple):
 
 @frozen
 class Check:
+    """The result of one check, with its evidence."""
+
     name: str
     passed: bool
     evidence: str
@@ -80,7 +85,7 @@ def digest(value: bytes | None) -> bytes:
 
 
 def judge(
-    rows: int, sent: Sequence[Sent], read: Sequence[Read], replicas: Sequence[Replica], nodes: Iterable[int]
+    rows: int, sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica], nodes: Iterable[int]
 ) -> tuple[Check, ...]:
     """Whether all `rows` were acknowledged, and read back once, unchanged and in order, from `nodes` that are equal."""
     acknowledged = [record for record in sent if record.offset >= 0]
@@ -103,7 +108,7 @@ def judge(
     )
 
 
-def _history(sent: Sequence[Sent], read: Sequence[Read], replicas: Sequence[Replica]) -> History:
+def _history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica]) -> History:
     """Each key is a client whose records have an order. What was changed on the way counts as foreign."""
     history, contents = History(replicas=list(replicas)), {}
     for record in sent:

@@ -1,4 +1,4 @@
-"""``raftmq demo``: three nodes, real data, one SIGKILL, a verdict; or a flash sale."""
+"""``raftmq demo`` kills one of three nodes while producing real data, or simulates a flash sale."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ROWS_MIN = 4
 
 
 class Scenario(Enum):
-    """What is shown."""
+    """The demos that can be run."""
 
     FLIGHTS = "flights"
     FLASH_SALE = "flash-sale"
@@ -39,29 +39,40 @@ class Scenario(Enum):
 
 def demo(
     scenario: Annotated[
-        Scenario, typer.Argument(help="flights: no record is lost. flash-sale: ten times too much is offered.")
+        Scenario,
+        typer.Argument(
+            help="The demo to run. flights shows that no record is lost when a node dies, and flash-sale shows "
+            "backpressure under a tenfold overload."
+        ),
     ] = Scenario.FLIGHTS,
     source: Annotated[
-        Path | None, typer.Option("--input", metavar="FILE", help="A CSV or JSON-lines file instead of the flights.")
+        Path | None,
+        typer.Option("--input", metavar="FILE", help="Use this CSV or JSON Lines file instead of the flights dataset."),
     ] = None,
     key: Annotated[
-        str | None, typer.Option("--key", metavar="COLUMN", help="The input's column that orders records.")
+        str | None,
+        typer.Option("--key", metavar="COLUMN", help="The column of the input file to use as the record key."),
     ] = None,
     encoding: EncodingOption = None,
     delimiter: DelimiterOption = None,
-    records: Annotated[int | None, typer.Option(min=ROWS_MIN, metavar="N", help="Only the first N rows.")] = None,
-    seconds: Annotated[int, typer.Option(min=2, max=600, help="How long the flash sale takes.")] = 10,
-    tls: Annotated[bool, typer.Option("--tls", help="A closed cluster: with certificates and permissions.")] = False,
-    keep: Annotated[bool, typer.Option("--keep", help="Leave the cluster running, and its data.")] = False,
-    directory: Annotated[Path, typer.Option(metavar="DIR", help="Where the demo's nodes keep their data.")] = Path(
+    records: Annotated[
+        int | None, typer.Option(min=ROWS_MIN, metavar="N", help="Use only the first N rows of the data.")
+    ] = None,
+    seconds: Annotated[int, typer.Option(min=2, max=600, help="Duration of the flash sale, in seconds.")] = 10,
+    tls: Annotated[bool, typer.Option("--tls", help="Run on a secured cluster, with TLS and ACLs.")] = False,
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Leave the cluster running afterwards, and keep its data.")
+    ] = False,
+    directory: Annotated[Path, typer.Option(metavar="DIR", help="The data directory for the demo's nodes.")] = Path(
         "data/demo"
     ),
     config: ConfigOption = DEFAULT_CONFIG,
     as_json: JsonOption = False,
 ) -> None:
-    """Show that no acknowledged record is lost: produce real data, kill a node half way, read everything back, check.
+    """Show that no acknowledged record is lost when a node is killed.
 
-    It has nodes of its own, and does not touch those of 'raftmq up'. Exit code 1 if a check fails.
+    The demo produces real data, kills a node halfway, then reads everything back and verifies it. It starts its own
+    nodes, and does not touch those of 'raftmq up'. Exits with code 1 if a check fails.
     """
     if key is not None and source is None:
         raise typer.BadParameter("it names a column of --input FILE", param_hint="--key")
@@ -140,7 +151,7 @@ async def _end(cluster: LocalCluster, directory: Path, view: View, *, keep: bool
     if passed:
         await asyncio.to_thread(shutil.rmtree, directory)
     else:
-        view.event(f"data and logs are left for a look: {directory}")
+        view.event(f"data and logs are left for inspection: {directory}")
 
 
 # -- directory and ports -----------------------------------------------------------------------------------------------
@@ -181,9 +192,9 @@ def clear(directory: Path) -> None:
 
 
 def topology(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
-    """The nodes of `pattern`, if there are enough, on loopback and in `directory`, with free ports.
+    """Return a configuration with the nodes of `pattern`, if it has enough, on loopback and in `directory`.
 
-    Its ports are kept if all of them are free; if one is taken, all are chosen anew.
+    The ports of `pattern` are kept if all of them are free. Otherwise, all are replaced by free ones.
     """
     if pattern is not None and len(pattern.nodes) >= NODES_MIN:
         wanted = [(node.id, node.rack, (node.client_port, node.peer_port, node.http_port)) for node in pattern.nodes]

@@ -1,4 +1,4 @@
-"""``raftmq demo flash-sale``: ten times as much as can be worked off, against a topic of limited depth.
+"""``raftmq demo flash-sale`` offers ten times the load that workers can process to a topic with a depth limit.
 
 buyers, 10 x the rate ──> topic, at most so deep ──> workers, at their own rate
           <── QUEUE_FULL, come again ──┘
@@ -33,16 +33,16 @@ RUSH = 10
 RECORD_BYTES = 500
 BASKET = 20
 """Records of a request."""
-HANDS = 16
+CONCURRENCY = 16
 """Messages that workers have at once."""
-PATIENCE_MS = 60_000
+PRODUCE_TIMEOUT_MS = 60_000
 GROWTH_MAX_MIB = 64
-"""Of a node's memory, whatever is offered."""
+"""The most that a node's memory may grow, whatever the load."""
 
 
 @dataclass(slots=True)
 class Sale:
-    """What happened. Records are known by their numbers."""
+    """The results of a flash sale. Records are identified by their sequence numbers."""
 
     seconds: int
     offered: int = 0
@@ -50,7 +50,7 @@ class Sale:
     refused: int = 0
     """Refused: surely not stored."""
     untimely: int = 0
-    """Refusals that did not say when to come again."""
+    """The number of rejections that had no retry-after time."""
     doubtful: set[int] = field(default_factory=set)
     reasons: Counter[str] = field(default_factory=Counter)
     served: set[int] = field(default_factory=set)
@@ -92,7 +92,7 @@ class Sale:
 
 
 class FlashSale:
-    """One run on a cluster that is up."""
+    """Runs the flash sale on a running cluster."""
 
     def __init__(self, cluster: LocalCluster, seconds: int, view: View) -> None:
         self._cluster = cluster
@@ -104,7 +104,7 @@ class FlashSale:
         self._due = 0.0
 
     async def run(self) -> Sale:
-        """Raises RaftmqError where the cluster does not answer."""
+        """Run the sale. Raises RaftmqError if the cluster does not respond."""
         async with raftmq.connect(self._cluster.bootstrap, tls=self._cluster.config.client_tls) as client:
             await client.admin.create_topic(TOPIC, partitions=PARTITIONS, max_depth_records=DEPTH)
             tasks = {asyncio.create_task(self._work(client)), asyncio.create_task(self._watch())}
@@ -154,7 +154,7 @@ class FlashSale:
         records = [types_pb2.Record(value=str(number).encode().ljust(RECORD_BYTES)) for number in numbers]
         request = broker_pb2.ProduceRequest(topic=TOPIC, partition=partition % PARTITIONS, records=records)
         try:
-            await node.call(node.broker.Produce, request, timeout_ms=PATIENCE_MS)
+            await node.call(node.broker.Produce, request, timeout_ms=PRODUCE_TIMEOUT_MS)
         except RaftmqError as error:
             if error.outcome is Outcome.NOT_APPLIED:
                 sale.refused += BASKET
@@ -168,8 +168,8 @@ class FlashSale:
     # -- workers -------------------------------------------------------------------------------------------------------
 
     async def _work(self, client: raftmq.Client) -> None:
-        async with client.queue(TOPIC, WORKERS, prefetch=HANDS) as worker:
-            await worker.run(self._serve, concurrency=HANDS)
+        async with client.queue(TOPIC, WORKERS, prefetch=CONCURRENCY) as worker:
+            await worker.run(self._serve, concurrency=CONCURRENCY)
 
     async def _serve(self, message: QueueMessage) -> None:
         now = asyncio.get_running_loop().time()
@@ -201,7 +201,7 @@ class FlashSale:
                 )
 
     def _depth(self) -> int:
-        """Of the deepest partition, by the nodes' metrics."""
+        """Return the depth of the deepest partition, according to the nodes' metrics."""
         deepest = 0.0
         for node in self._cluster.config.nodes:
             with urllib.request.urlopen(f"http://{node.host}:{node.http_port}/metrics", timeout=10) as answer:
@@ -221,7 +221,7 @@ class FlashSale:
         growth = {node: sale.memory_peak[node] - mib for node, mib in sale.memory_before.items()}
         answered = len(sale.accepted) + sale.refused + len(sale.doubtful)
         sale.checks = [
-            Check("more was offered than there was room for", sale.refused > 0, f"{sale.refused:,} refused"),
+            Check("the load exceeded the topic's capacity", sale.refused > 0, f"{sale.refused:,} refused"),
             Check(
                 "every record was answered",
                 answered == sale.offered,
@@ -229,7 +229,7 @@ class FlashSale:
                 f"= {sale.offered:,} offered",
             ),
             Check(
-                "refusals have a reason and a time to try again",
+                "rejections have a reason and a retry-after time",
                 set(sale.reasons) <= {"QUEUE_FULL"} and not sale.untimely,
                 ", ".join(f"{count:,} {reason}" for reason, count in sorted(sale.reasons.items())),
             ),

@@ -1,4 +1,4 @@
-"""The demo's run: produce, kill, go on, restart, read back. What it all means is decided in checks.py."""
+"""Runs the flights demo: produce, kill a node, restart it, and read back. checks.py evaluates the results."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rich.console import RenderableType
 
 import raftmq
 from raftmq.cli.commands.demo import checks
-from raftmq.cli.commands.demo.checks import Check, Read, Sent
+from raftmq.cli.commands.demo.checks import Check, ReadRecord, SentRecord
 from raftmq.cli.commands.demo.dataset import ROW, Dataset
 from raftmq.cli.commands.demo.view import Advance, View
 from raftmq.cli.exits import CommandError, ExitCode
@@ -33,17 +33,17 @@ MIN_IN_SYNC = 2
 BUFFER_BYTES = 4 * 1024 * 1024
 """The producer's buffer: enough to keep all partitions busy, small enough that latencies mean something."""
 YIELD_EVERY = 64
-"""Making records is pure computing: after so many, the event loop gets its turn."""
+"""Creating records never blocks, so the demo yields to the event loop after this many."""
 SETTLE_SECONDS = 120.0
 POLL_SECONDS = 0.1
 NOBODY = NodeId(0)
 
 
 @dataclass(slots=True)
-class Produced:
-    """What the producer's side of the run saw. Times are of the event loop's clock, in seconds."""
+class ProduceResults:
+    """The producer's observations during the demo. Times are in seconds of the event loop's clock."""
 
-    sent: list[Sent] = field(default_factory=list)
+    sent: list[SentRecord] = field(default_factory=list)
     acknowledged: int = 0
     batches: list[Sample] = field(default_factory=list)
     payload_bytes: int = 0
@@ -58,7 +58,7 @@ class Produced:
 
 
 class Demo:
-    """One run on a cluster that is up and empty."""
+    """Runs the flights demo on a running, empty cluster."""
 
     def __init__(self, cluster: LocalCluster, dataset: Dataset, rows: int, view: View) -> None:
         self._cluster = cluster
@@ -68,7 +68,7 @@ class Demo:
         self._last_batch: BatchReceipt | None = None
 
     async def run(self) -> Report:
-        """Raises RaftmqError or CommandError where the run cannot even come to its checks."""
+        """Run the demo. Raises RaftmqError or CommandError if it fails before the checks."""
         async with raftmq.connect(self._cluster.bootstrap, tls=self._cluster.config.client_tls) as client:
             await client.admin.create_topic(
                 TOPIC, partitions=PARTITIONS, replication_factor=REPLICAS, min_in_sync_replicas=MIN_IN_SYNC
@@ -97,9 +97,9 @@ class Demo:
 
     # -- produce, kill, restart ------------------------------------------------------------------------------------
 
-    async def _produce(self, client: Client) -> Produced:
+    async def _produce(self, client: Client) -> ProduceResults:
         loop = asyncio.get_running_loop()
-        produced = Produced(began=loop.time())
+        produced = ProduceResults(began=loop.time())
         self._view.event(f"producing {self._rows:,} records of {self._dataset.name} with acks=all")
         with self._view.phase("produce", self._rows, "acknowledged") as advance:
             async with client.producer(TOPIC, acks=Acks.ALL, buffer_bytes=BUFFER_BYTES) as producer:
@@ -110,14 +110,14 @@ class Demo:
         self._view.event(f"all {produced.acknowledged:,} acknowledged")
         return produced
 
-    async def _send_all(self, client: Client, producer: Producer, produced: Produced, advance: Advance) -> None:
+    async def _send_all(self, client: Client, producer: Producer, produced: ProduceResults, advance: Advance) -> None:
         for record in self._dataset.records(self._rows):
             if record.row == self._rows // 2:
                 await self._kill_busiest(client, produced)
             elif record.row == self._rows * 3 // 4:
                 await self._restart(client, produced)
             receipt = await producer.enqueue(record.value, key=record.key)
-            sent = Sent(record.row, record.key, checks.digest(record.value))
+            sent = SentRecord(record.row, record.key, checks.digest(record.value))
             receipt.add_done_callback(partial(self._acknowledged, produced, sent))
             produced.sent.append(sent)
             produced.payload_bytes += len(record.value) + len(record.key or b"")
@@ -127,13 +127,13 @@ class Demo:
             if produced.failure is not None:
                 return
 
-    async def _drain(self, producer: Producer, produced: Produced, advance: Advance) -> None:
+    async def _drain(self, producer: Producer, produced: ProduceResults, advance: Advance) -> None:
         await producer.flush()
         await asyncio.sleep(0)  # receipts settle in callbacks, which come one turn of the loop later
         produced.ended = asyncio.get_running_loop().time()
         advance(self._rows)
 
-    def _acknowledged(self, produced: Produced, sent: Sent, receipt: asyncio.Future[RecordReceipt]) -> None:
+    def _acknowledged(self, produced: ProduceResults, sent: SentRecord, receipt: asyncio.Future[RecordReceipt]) -> None:
         if receipt.cancelled():
             return
         error = receipt.exception()
@@ -150,7 +150,7 @@ class Demo:
             now = asyncio.get_running_loop().time()
             produced.batches.append(Sample(batch.partition, now, batch.latency_us / 1e6, batch.count))
 
-    async def _kill_busiest(self, client: Client, produced: Produced) -> None:
+    async def _kill_busiest(self, client: Client, produced: ProduceResults) -> None:
         """SIGKILL the node that leads most partitions of the topic; of equal ones that with the lowest id."""
         topic = await client.admin.describe_topic(TOPIC)
         led = Counter(partition.leader for partition in topic.partitions if partition.leader is not None)
@@ -164,7 +164,7 @@ class Demo:
             style="bold red",
         )
 
-    async def _restart(self, client: Client, produced: Produced) -> None:
+    async def _restart(self, client: Client, produced: ProduceResults) -> None:
         """Start the killed node, and watch it from now on: it catches up while records go on being produced."""
         await self._cluster.start(produced.killed)
         produced.restarted_at = asyncio.get_running_loop().time()
@@ -183,15 +183,16 @@ class Demo:
         self._view.event(f"node {node} is in sync again")
         return asyncio.get_running_loop().time()
 
-    async def _read_back(self, client: Client) -> tuple[list[Read], float]:
+    async def _read_back(self, client: Client) -> tuple[list[ReadRecord], float]:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        read: list[Read] = []
+        read: list[ReadRecord] = []
         with self._view.phase("read back", self._rows, "records") as advance:
             async with client.consumer(TOPIC, start="earliest", until="high_watermark") as consumer:
                 async for batch in consumer.batches():
                     read += [
-                        Read(r.partition, r.offset, _row(r.value), r.key, checks.digest(r.value)) for r in batch.records
+                        ReadRecord(r.partition, r.offset, _row(r.value), r.key, checks.digest(r.value))
+                        for r in batch.records
                     ]
                     advance(len(read))
         self._view.event(f"{len(read):,} records read back")
@@ -244,14 +245,14 @@ MEGABYTE = 1_000_000
 
 @frozen
 class Report:
-    """Times in seconds, sizes in bytes."""
+    """The results of the flights demo. Times are in seconds, and sizes are in bytes."""
 
     dataset: str
     records: int
     payload_bytes: int
     """Keys and values, as handed to the producer."""
     produce_seconds: float
-    """From the first record handed in to the last acknowledgement, the kill included."""
+    """The time from the first record enqueued to the last acknowledgement, including the failover."""
     ack_latency: Percentiles
     killed_node: int
     standstill: Mapping[int, float]
@@ -287,7 +288,7 @@ class Report:
             ("ack latency p50", _milliseconds(self.ack_latency.p50)),
             ("ack latency p99", _milliseconds(self.ack_latency.p99)),
             ("ack latency max", _milliseconds(self.ack_latency.maximum)),
-            (f"produce stood still at the kill of node {self.killed_node}", _milliseconds(worst)),
+            (f"failover time after the kill of node {self.killed_node}", _milliseconds(worst)),
             ("killed node in sync again after its restart", f"{self.recovery_seconds:,.1f} s"),
             ("read back", f"{self.records / self.read_seconds:,.0f} records/s"),
         ]

@@ -1,4 +1,4 @@
-"""What a person sees while the demo works: events as they happen, and a bar for whatever takes long. All on stderr."""
+"""Prints the demo's events and progress bars to stderr."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ Advance = Callable[[int], None]
 
 
 class View:
+    """Shows the demo's progress on a console."""
+
     def __init__(self, console: Console) -> None:
         self._console = console
         self._began = time.monotonic()

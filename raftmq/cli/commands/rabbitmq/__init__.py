@@ -1,9 +1,9 @@
-"""``raftmq rabbitmq``: moving from RabbitMQ.
+"""``raftmq rabbitmq`` migrates definitions and messages from RabbitMQ.
 
-definitions.py  the file that RabbitMQ exports, read and checked
-policies.py     which policy holds for a queue or an exchange, and what it changes. Pure
-plan.py         what definitions are in raftmq's terms, and what is left out. Pure
-importing.py    makes what a plan has and the cluster lacks
-source.py       takes the messages of a queue from a broker that speaks AMQP 0-9-1
-moving.py       from there to a topic
+definitions.py  parses and validates the file that RabbitMQ exports
+policies.py     finds the policy that applies to a queue or an exchange, without I/O
+plan.py         translates definitions into an import plan and lists what is skipped, without I/O
+importing.py    creates the objects in a plan that the cluster does not have yet
+source.py       consumes a queue from an AMQP 0-9-1 broker
+moving.py       moves the messages from that queue to a topic
 """

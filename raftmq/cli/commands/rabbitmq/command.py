@@ -1,4 +1,4 @@
-"""``raftmq rabbitmq``: the commands that import definitions, and move messages."""
+"""``raftmq rabbitmq`` imports definitions and moves messages from RabbitMQ."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raftmq.cli import output
 from raftmq.cli.commands.rabbitmq import definitions, source
-from raftmq.cli.commands.rabbitmq.importing import KINDS, Imported, carry_out
+from raftmq.cli.commands.rabbitmq.importing import KINDS, ImportResult, carry_out
 from raftmq.cli.commands.rabbitmq.moving import Move
 from raftmq.cli.commands.rabbitmq.plan import Plan, Remarks, plan_of
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.input.options import reading_of
-from raftmq.cli.runtime import JsonOption, Target, Waits, client_command
+from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, client_command
 from raftmq.errors import UnknownTopic
 from raftmq.protocols.amqp.declarations import from_label, own_name
 
-app = typer.Typer(help="From RabbitMQ: import its definitions, move the messages of a queue.", no_args_is_help=True)
+app = typer.Typer(help="Migrate from RabbitMQ: import definitions and move messages.", no_args_is_help=True)
 
 SOURCE_VARIABLE = "RAFTMQ_MOVE_FROM"
 NAMES_SHOWN = 20
-TOLD_EVERY_S = 10.0
-"""Of progress, where no terminal shows it."""
+PROGRESS_INTERVAL_S = 10.0
+"""The interval between progress lines when the output is not a terminal."""
 
 
 @app.command("import")
@@ -37,21 +37,30 @@ async def import_definitions(
     target: Target,
     file: Annotated[
         Path,
-        typer.Argument(metavar="FILE", help="From 'rabbitmqctl export_definitions' or the UI; '-': standard input."),
+        typer.Argument(
+            metavar="FILE",
+            help="The definitions file from 'rabbitmqctl export_definitions' or the management UI. Use '-' for "
+            "standard input.",
+        ),
     ],
     vhost: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Which virtual host. Unset: the only one that is used, or /.")
+        str | None, typer.Option(metavar="NAME", help="The virtual host to import. Default: the only one in use, or /.")
     ] = None,
     encoding: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Of the file. Unset: UTF-8, -16 or -32, as it shows.")
+        str | None,
+        typer.Option(
+            metavar="NAME", help="The file's character encoding. By default, UTF-8, UTF-16 or UTF-32 is detected."
+        ),
     ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only tell what would be done.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show what would be imported without changing anything.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Make the durable queues, exchanges and bindings that RabbitMQ has exported, with the settings of their policies.
+    """Create the durable queues, exchanges and bindings that RabbitMQ exported, with the settings of their policies.
 
-    Names all that is left out. May be repeated: nothing is removed. Exit code 4 where something of the same name is
-    there and differs; the rest is made.
+    Everything that is skipped is listed. The import is safe to repeat, and never removes anything. If an object already
+    exists with different settings, the rest is created and the exit code is 4.
     """
     found = definitions.read(file, reading_of(encoding).encoding)
     plan = plan_of(found, _chosen(found, vhost))
@@ -62,7 +71,7 @@ async def import_definitions(
     if outcome.conflicts:
         raise CommandError(
             "some are here already, and differ from the file",
-            hint="'raftmq topic delete' and 'raftmq exchange delete' make way; then import again",
+            hint="'raftmq topic delete' and 'raftmq exchange delete' remove them; then import again",
             code=ExitCode.REFUSED,
         )
 
@@ -79,7 +88,7 @@ def _chosen(found: definitions.Definitions, vhost: str | None) -> str:
     return chosen
 
 
-def _show(plan: Plan, outcome: Imported, *, dry_run: bool, as_json: bool) -> None:
+def _show(plan: Plan, outcome: ImportResult, *, dry_run: bool, as_json: bool) -> None:
     counts = {"made": outcome.made, "altered": outcome.altered, "present": outcome.present}
     remarks = {"left_out": plan.left_out, "changed": plan.changed, "conflicts": outcome.conflicts}
     if as_json:
@@ -107,22 +116,38 @@ def _listed(remarks: Remarks) -> list[dict[str, object]]:
 @client_command
 async def move(
     target: Target,
-    queue: Annotated[str, typer.Argument(metavar="QUEUE", help="Its name at the source.", show_default=False)],
-    url: Annotated[
-        str, typer.Option("--from", envvar=SOURCE_VARIABLE, metavar="URL", help=f"{source.FORM}.", show_default=False)
+    queue: Annotated[
+        str, typer.Argument(metavar="QUEUE", help="The name of the queue in RabbitMQ.", show_default=False)
     ],
-    to: Annotated[str, typer.Option(metavar="QUEUE", help="Its name here, if that is another.")] = "",
-    follow: Annotated[bool, typer.Option("--follow", help="Also move all that come, until Ctrl-C.")] = False,
+    url: Annotated[
+        str,
+        typer.Option(
+            "--from",
+            envvar=SOURCE_VARIABLE,
+            metavar="URL",
+            help=f"The URL of the source broker: {source.FORM}.",
+            show_default=False,
+        ),
+    ],
+    to: Annotated[
+        str, typer.Option(metavar="QUEUE", help="The name of the destination queue in raftmq. Default: the same name.")
+    ] = "",
+    follow: Annotated[bool, typer.Option("--follow", help="Keep moving new messages until Ctrl-C.")] = False,
     ca: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", exists=True, dir_okay=False, help="With amqps: who has signed for the source."),
+        typer.Option(
+            metavar="FILE",
+            exists=True,
+            dir_okay=False,
+            help="The CA certificate that verifies the source broker, for amqps:// URLs.",
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Move the messages that a queue has at RabbitMQ to the queue here, in their order, with all their properties.
+    """Move a queue's messages from RabbitMQ to raftmq, preserving their order and properties.
 
-    Each is acknowledged there once it is safe here. Run it again to go on after any end. Ctrl-C leaves no message in
-    both places; a crash may.
+    Each message is acknowledged in RabbitMQ only after raftmq has stored it. Run the command again to resume after any
+    interruption. Ctrl-C leaves no message in both brokers, but a crash may.
     """
     try:
         address = source.Address.parse(url)
@@ -131,11 +156,11 @@ async def move(
     if ca is not None and not address.is_tls:
         raise typer.BadParameter("is for amqps://; amqp:// would send all in plain text", param_hint="--ca")
     name = own_name(to or queue)
-    async with target.client(Waits(name)) as client:
+    async with target.client(RetryNotifier(name)) as client:
         try:
             topic = await client.admin.describe_topic(name)
         except UnknownTopic:
-            hint = "'raftmq rabbitmq import' makes it, or a program that declares it; --to names another"
+            hint = "'raftmq rabbitmq import' creates it, as does an application that declares it; --to names another"
             raise CommandError(f"there is no queue {to or queue} here", hint=hint, code=ExitCode.REFUSED) from None
         async with client.producer(name) as producer, source.opened(address, queue, ca) as opened:
             ready, consumers = await opened.count()
@@ -147,14 +172,14 @@ async def move(
 
 
 async def _to_its_end(moving: Move, wanted: int | None, *, as_json: bool) -> None:
-    """The first Ctrl-C lets what is under way arrive."""
+    """Run the move. The first Ctrl-C waits for the messages in flight."""
     running, left = asyncio.create_task(moving.run(wanted)), None
     try:
         try:
             await asyncio.shield(running)
         except asyncio.CancelledError:
             moving.is_ending = True
-            output.notice("ending when those under way are moved")
+            output.notice("stopping once the messages in flight are moved")
             await running
         left, _ = await moving.source.count()
         await moving.source.close()
@@ -172,15 +197,15 @@ async def _to_its_end(moving: Move, wanted: int | None, *, as_json: bool) -> Non
 @contextmanager
 def _progress(total: int | None) -> Iterator[Callable[[int], None]]:
     columns = TextColumn("{task.completed:,.0f} moved"), BarColumn(), TimeRemainingColumn()
-    is_shown, told_s = output.notices.is_terminal, time.monotonic()
+    is_shown, reported_s = output.notices.is_terminal, time.monotonic()
     with Progress(*columns, console=output.notices, disable=not is_shown, transient=True) as bar:
         task = bar.add_task("move", total=total)
 
         def progress(moved: int) -> None:
-            nonlocal told_s
+            nonlocal reported_s
             bar.update(task, completed=moved)
-            if not is_shown and time.monotonic() >= told_s + TOLD_EVERY_S:
-                told_s = time.monotonic()
+            if not is_shown and time.monotonic() >= reported_s + PROGRESS_INTERVAL_S:
+                reported_s = time.monotonic()
                 output.notice(f"{moved:,} moved{'' if total is None else f' of {total:,}'}")
 
         yield progress

@@ -1,5 +1,7 @@
-"""Reads the definitions that ``rabbitmqctl export_definitions`` and the management UI write, of all virtual hosts or of
-one, as shells and editors leave them."""
+"""Parses the definitions that ``rabbitmqctl export_definitions`` and the management UI write.
+
+The file may cover one virtual host or all of them, and may have been re-encoded by a shell or an editor.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from raftmq.cli.input.line_splitter import RowError, text_of
 
 EXPORT = "'rabbitmqctl export_definitions FILE' writes the file that is needed"
 _BEGIN = re.compile(r"^[\s\ufeff]*?(?=\{\s*(?:[\"}]|$)|\[\s*[{\]])", re.MULTILINE)
-"""Of JSON. Before it may stand what rabbitmqctl and Erlang say."""
+"""Matches the start of the JSON, which may follow messages from rabbitmqctl and Erlang."""
 _ERLANG_TERM = b"\x83"
 _CONSOLE_CODE_PAGES = ("cp437", "cp850", "cp1252")
 
@@ -34,13 +36,15 @@ def _as_table(value: Any) -> Any:
 Table = Annotated[dict[str, Any], BeforeValidator(_as_table)]
 
 
-class Placed(BaseModel):
+class VhostObject(BaseModel):
+    """An exported object that belongs to a virtual host."""
+
     vhost: str | None = None
-    """None: the file is of one virtual host."""
+    """The virtual host, or None if the file covers only one."""
 
 
-class Thing(Placed):
-    """A queue or an exchange."""
+class QueueOrExchange(VhostObject):
+    """The exported definition of a queue or an exchange."""
 
     name: str
     type: str = ""
@@ -50,7 +54,9 @@ class Thing(Placed):
     arguments: Table = {}
 
 
-class Bound(Placed):
+class ExportedBinding(VhostObject):
+    """The exported definition of a binding."""
+
     source: str
     destination: str
     destination_type: Literal["queue", "exchange"]
@@ -61,7 +67,9 @@ class Bound(Placed):
         return f"{self.source} -> {self.destination}{f' ({self.routing_key})' if self.routing_key else ''}"
 
 
-class Policy(Placed):
+class Policy(VhostObject):
+    """An exported policy or operator policy."""
+
     name: str
     pattern: str
     apply_to: str = Field("all", alias="apply-to")
@@ -69,33 +77,39 @@ class Policy(Placed):
     definition: Table
 
 
-class Parameter(Placed):
-    """A shovel, an upstream of a federation, limits."""
+class Parameter(VhostObject):
+    """An exported runtime parameter, such as a shovel, a federation upstream or a limit."""
 
     component: str
     name: str
 
 
-class Named(BaseModel):
+class NamedObject(BaseModel):
+    """An exported object of which only the name is needed."""
+
     name: str
 
 
-class Permission(Placed):
+class Permission(VhostObject):
+    """A user's exported permissions in a virtual host."""
+
     user: str
 
 
 class Definitions(BaseModel):
-    queues: list[Thing] = []
-    exchanges: list[Thing] = []
-    bindings: list[Bound] = []
+    """The contents of a definitions file."""
+
+    queues: list[QueueOrExchange] = []
+    exchanges: list[QueueOrExchange] = []
+    bindings: list[ExportedBinding] = []
     policies: list[Policy] = []
     operator_policies: list[Policy] = []
     parameters: list[Parameter] = []
-    global_parameters: list[Named] = []
-    users: list[Named] = []
+    global_parameters: list[NamedObject] = []
+    users: list[NamedObject] = []
     permissions: list[Permission] = []
     topic_permissions: list[Permission] = []
-    vhosts: list[Named] = []
+    vhosts: list[NamedObject] = []
 
     @model_validator(mode="before")
     @classmethod
@@ -119,7 +133,7 @@ class Definitions(BaseModel):
 
 
 def read(file: Path, encoding: str | None = None) -> Definitions:
-    """`file` "-": standard input. Raises CommandError."""
+    """Read the definitions from `file`, or from standard input if it is "-". Raises CommandError."""
     try:
         with nullcontext(sys.stdin.buffer) if file == lines.STDIN else file.open("rb") as opened:
             return parse(b"".join(lines.chunks(opened.read, unpacks=True)), encoding)
@@ -129,7 +143,7 @@ def read(file: Path, encoding: str | None = None) -> Definitions:
 
 
 def parse(data: bytes, encoding: str | None = None) -> Definitions:
-    """Raises RowError."""
+    """Parse the contents of a definitions file. Raises RowError."""
     document = _document(_text(data, encoding))
     if not isinstance(document, dict) or not document.keys() & Definitions.model_fields.keys():
         raise RowError("this is JSON, but no definitions: it is no object with queues, exchanges or bindings")

@@ -1,7 +1,8 @@
-"""Makes what a plan has and the cluster lacks. Nothing is removed, so an import may be repeated, whole or after a part.
+"""Creates the objects in an import plan that the cluster does not have yet.
 
-What is there already stays. It is compared as the AMQP port compares declarations; where it differs, it is another
-thing than the file means, and gets no bindings.
+Nothing is removed, so a complete or partial import can be repeated. Existing objects are kept, and compared in the same
+way as the AMQP listener compares declarations. One that differs is not the object that the file describes, so it gets
+no bindings.
 """
 
 from __future__ import annotations
@@ -33,15 +34,15 @@ from raftmq.protocols.amqp.errors import Refusal
 from raftmq.settings import QueueSettings
 
 AT_ONCE = 64
-"""Changes under way: the controller writes them together."""
+"""The number of concurrent changes. The controller writes them in one batch."""
 TOPICS_MS = 120_000
 KINDS = ("queues", "exchanges", "bindings")
 Change = Callable[[], Awaitable[object]]
 
 
 @dataclass
-class Imported:
-    """Counts are by `KINDS`."""
+class ImportResult:
+    """The result of an import. Each counter is keyed by `KINDS`."""
 
     made: Counter[str] = field(default_factory=Counter)
     altered: Counter[str] = field(default_factory=Counter)
@@ -50,7 +51,7 @@ class Imported:
     conflicts: Remarks = field(default_factory=Remarks)
 
 
-async def carry_out(client: Client, plan: Plan, *, dry_run: bool) -> Imported:
+async def carry_out(client: Client, plan: Plan, *, dry_run: bool) -> ImportResult:
     """Adds to what the plan has left out. Raises RaftmqError."""
     return await _Import(client, plan, dry_run).run()
 
@@ -60,11 +61,11 @@ class _Import:
         self._client = client
         self._plan = plan
         self._dry_run = dry_run
-        self._outcome = Imported()
+        self._outcome = ImportResult()
         self._different: set[tuple[str, str]] = set()
         """Kind and name."""
 
-    async def run(self) -> Imported:
+    async def run(self) -> ImportResult:
         present = {exchange.name: exchange for exchange in await self._client.exchanges.list()}
         # Queues first: a cluster that has no room for them, or is too old, refuses before anything leads anywhere.
         await self._queues()
@@ -82,8 +83,8 @@ class _Import:
     def _agrees(self, kind: str, key: str, present: Declared, wanted: Declared) -> bool:
         try:
             expect_same(present, wanted)
-        except Refusal as refusal:
-            self._outcome.conflicts.add(kind, str(refusal).partition(" - ")[2], wanted.name)
+        except Refusal as error:
+            self._outcome.conflicts.add(kind, str(error).partition(" - ")[2], wanted.name)
             self._different.add((kind, key))
             return False
         return True
@@ -161,12 +162,20 @@ class _Import:
 
     async def _bindings(self, present: dict[str, ExchangeDescription]) -> None:
         known = {
-            (name, Binding(
-                one.topic, one.exchange, one.routing_key, tuple(BindingHeader(*header) for header in one.headers),
-                one.match == "any", one.label,
-            ))
-            for name, exchange in present.items() for one in exchange.bindings
-        }  # fmt: skip
+            (
+                name,
+                Binding(
+                    one.topic,
+                    one.exchange,
+                    one.routing_key,
+                    tuple(BindingHeader(*header) for header in one.headers),
+                    one.match == "any",
+                    one.label,
+                ),
+            )
+            for name, exchange in present.items()
+            for one in exchange.bindings
+        }
         changes: list[Change] = []
         for (source, binding), bound in self._plan.bindings.items():
             if self._different & {("exchanges", source), ("exchanges", binding.exchange), ("queues", binding.topic)}:
@@ -180,9 +189,15 @@ class _Import:
 
     async def _bind(self, source: str, binding: Binding) -> None:
         await self._client.exchanges.bind(
-            source, topic=binding.topic, to_exchange=binding.exchange, routing_key=binding.routing_key,
-            headers=binding.headers, match="any" if binding.any else "all", label=binding.label, brief=True,
-        )  # fmt: skip
+            source,
+            topic=binding.topic,
+            to_exchange=binding.exchange,
+            routing_key=binding.routing_key,
+            headers=binding.headers,
+            match="any" if binding.any else "all",
+            label=binding.label,
+            brief=True,
+        )
 
 
 def _new_topic(key: str, queue: Queue) -> NewTopic:

@@ -1,8 +1,8 @@
-"""Moves the messages of a queue at another broker to a topic, as the records that the AMQP port would make of them.
+"""Moves messages from a queue at another broker to a topic, as the records that the AMQP listener would create.
 
-A message is acknowledged at its source when its receipt has come, and not before: whenever this process ends, each one
-is there, or here, or in both places. Both only where the process or a connection dies in between; an end that is asked
-for waits until all that was taken is here, and acknowledged there.
+A message is acknowledged at the source only after its receipt has arrived. So whenever this process ends, each message
+is in the source, in raftmq, or in both. Duplicates arise only if the process or a connection dies between the two
+steps. A requested stop waits until every received message is stored and acknowledged.
 """
 
 from __future__ import annotations
@@ -25,15 +25,17 @@ from raftmq.protocols.amqp.records import written_record
 from raftmq.v1 import types_pb2
 
 QUIET_S = 0.5
-"""When nothing has come for so long, the source is asked whether there is more."""
+"""After this time without a delivery, the source is asked whether it has more messages."""
 STARVED_S = 30.0
 TRICKLE_S = 2.0
-"""So long an end waits for a pause in a queue that is empty, and gets more all the time."""
+"""How long a stop waits for a pause in a queue that is empty but keeps receiving messages."""
 
 
 def record_of(delivery: Delivery, queue: Declared | None, now_ms: int) -> NewRecord:
-    """`queue` None: the topic was not declared as one. A message's time to live begins anew: AMQP does not tell how
-    much of it is left. Raises Refusal."""
+    """Convert a delivery to a record. `queue` is None if the topic was not declared as an AMQP queue.
+
+    The message's TTL restarts, because AMQP does not report how much of it is left. Raises Refusal.
+    """
     envelope = Envelope(delivery.route, delivery.properties)
     (record,) = types_pb2.RecordSet.FromString(written_record(envelope, b"")).records
     return NewRecord(
@@ -47,6 +49,8 @@ def record_of(delivery: Delivery, queue: Declared | None, now_ms: int) -> NewRec
 
 @dataclass
 class Move:
+    """Moves the messages of one source queue to a producer."""
+
     source: Source
     producer: Producer
     queue: Declared | None
@@ -59,8 +63,8 @@ class Move:
     """Tags of messages that are here, and not acknowledged yet."""
 
     async def run(self, wanted: int | None) -> None:
-        """Until `wanted` are moved, with those that are under way then, or the source has no more; None: until
-        `is_ending`. Raises CommandError."""
+        """Move messages until `wanted` are moved, plus those in flight, or the source is empty. If `wanted` is None,
+        run until `is_ending` is set. Raises CommandError."""
         await self.source.consume()
         loop = asyncio.get_running_loop()
         last_s = loop.time()
@@ -82,8 +86,12 @@ class Move:
         await self._run_out()
 
     async def _run_out(self) -> None:
-        """Move those that are under way: a quorum queue would put them behind all others, also those that have not left
-        the broker when it is told to stop. So first it gets no acknowledgements, until it may send no more."""
+        """Move the messages that are still in flight.
+
+        A quorum queue would requeue them behind all others, including those that had not left the broker when the
+        consumer was cancelled. So acknowledgements are first withheld until the prefetch limit stops the broker from
+        sending.
+        """
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         while len(self._stored) < PREFETCH and loop.time() < began_s + STARVED_S:
@@ -101,7 +109,7 @@ class Move:
             self._stored.clear()
 
     async def _store(self, deliveries: list[Delivery]) -> None:
-        """Raises CommandError for the first one that is not stored, once all that are have been acknowledged."""
+        """Store the deliveries. If any fails, acknowledge the stored ones and raise CommandError for the first."""
         receipts: list[asyncio.Future[RecordReceipt]] = []
         failures: list[BaseException] = []
         now_ms = self.now_ms()
@@ -109,9 +117,12 @@ class Move:
             for delivery in deliveries:
                 record = record_of(delivery, self.queue, now_ms)
                 receipt = await self.producer.enqueue(
-                    record.value, headers=record.headers, timestamp_ms=record.timestamp_ms,
-                    expires_at_ms=record.expires_at_ms, priority=record.priority,
-                )  # fmt: skip
+                    record.value,
+                    headers=record.headers,
+                    timestamp_ms=record.timestamp_ms,
+                    expires_at_ms=record.expires_at_ms,
+                    priority=record.priority,
+                )
                 receipts.append(receipt)
         except (RaftmqError, Refusal) as error:
             failures.append(error)

@@ -1,7 +1,8 @@
-"""What the definitions of one virtual host are in raftmq's terms. Pure.
+"""Translates the definitions of one virtual host into an import plan. This module does no I/O.
 
-Queues, exchanges and bindings are what the AMQP port makes of the same declarations, so that programs may declare them
-again. Policies only change settings: an argument that a program does not send would make its declaration differ.
+Queues, exchanges and bindings become exactly what the AMQP listener creates from the same declarations, so applications
+can redeclare them. Policies change only settings, because an argument that the application does not send would make its
+declaration differ.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
 
-from raftmq.cli.commands.rabbitmq.definitions import Bound, Definitions, Placed, Policy, Thing
+from raftmq.cli.commands.rabbitmq.definitions import Definitions, ExportedBinding, Policy, QueueOrExchange, VhostObject
 from raftmq.cli.commands.rabbitmq.policies import ALTERNATE, EXCHANGE, OF_QUEUES, Policies, with_policy
 from raftmq.common.frozen import frozen
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
@@ -20,7 +21,7 @@ from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declare
 from raftmq.protocols.amqp.errors import Refusal
 from raftmq.protocols.amqp.fields import SHORT_BYTES_MAX
 
-P = TypeVar("P", bound=Placed)
+P = TypeVar("P", bound=VhostObject)
 
 TEMPORARY = "temporary: programs declare them when they connect"
 NOT_NEEDED = "about where and how RabbitMQ keeps a queue; here all are replicated, on disk"
@@ -33,7 +34,7 @@ _VOID = "undefined"
 
 
 class Remarks(dict[tuple[str, str], dict[str, None]]):
-    """Names, by what they are and by what there is to say of them."""
+    """Collects object names for the import report, grouped by object type and remark."""
 
     def add(self, what: str, why: str, *names: str) -> None:
         if names:
@@ -42,6 +43,8 @@ class Remarks(dict[tuple[str, str], dict[str, None]]):
 
 @frozen
 class Queue:
+    """A queue to import, with and without the effects of its policies."""
+
     declared: Declared
     governed: Declared
     """With what policies add."""
@@ -59,6 +62,8 @@ class Queue:
 
 @frozen
 class Exchange:
+    """An exchange to import."""
+
     declared: Declared
     alternate: str = ""
     """Stands before it in the plan."""
@@ -66,11 +71,11 @@ class Exchange:
 
 @dataclass
 class Plan:
-    """All names are raftmq's."""
+    """The queues, exchanges and bindings to import, keyed by their names in raftmq."""
 
     queues: dict[str, Queue] = field(default_factory=dict)
     exchanges: dict[str, Exchange] = field(default_factory=dict)
-    bindings: dict[tuple[str, Binding], Bound] = field(default_factory=dict)
+    bindings: dict[tuple[str, Binding], ExportedBinding] = field(default_factory=dict)
     """By their exchange, and what they are there."""
     left_out: Remarks = field(default_factory=Remarks)
     changed: Remarks = field(default_factory=Remarks)
@@ -130,7 +135,7 @@ class _Planner:
         others = {*definitions.used_vhosts, *(vhost.name for vhost in definitions.vhosts)} - {self._vhost}
         leave_out("virtual hosts", "a cluster has one; --vhost chooses it", *sorted(others))
 
-    def _is_new(self, thing: Thing, what: str, known: Mapping[str, object]) -> bool:
+    def _is_new(self, thing: QueueOrExchange, what: str, known: Mapping[str, object]) -> bool:
         if not 0 < len(thing.name.encode()) <= SHORT_BYTES_MAX:
             self._leave_out(what, f"a name has 1 to {SHORT_BYTES_MAX} bytes", thing.name)
         elif thing.name.startswith("amq."):
@@ -143,7 +148,7 @@ class _Planner:
 
     # -- queues ------------------------------------------------------------------------------------------------------
 
-    def _queue(self, queue: Thing) -> None:
+    def _queue(self, queue: QueueOrExchange) -> None:
         kind = queue.arguments.get("x-queue-type")
         kind = kind if kind not in (None, _VOID) else queue.type or "classic"
         if not queue.durable or queue.auto_delete:
@@ -202,7 +207,7 @@ class _Planner:
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
-    def _exchange(self, exchange: Thing) -> None:
+    def _exchange(self, exchange: QueueOrExchange) -> None:
         if exchange.name in BUILT_IN or not exchange.name:
             return
         if not exchange.durable:
@@ -213,8 +218,8 @@ class _Planner:
                 self._exchanges[own_name(exchange.name)] = declarations.declared_exchange(
                     exchange.name, exchange.type, True, exchange.auto_delete, exchange.internal, arguments
                 )
-            except Refusal as refusal:
-                self._leave_out("exchanges", str(refusal).partition(" - ")[2], exchange.name)
+            except Refusal as error:
+                self._leave_out("exchanges", str(error).partition(" - ")[2], exchange.name)
                 return
             for name, value in exchange.arguments.items():
                 if name not in arguments:
@@ -248,7 +253,7 @@ class _Planner:
 
     # -- bindings ----------------------------------------------------------------------------------------------------
 
-    def _binding(self, bound: Bound) -> None:
+    def _binding(self, bound: ExportedBinding) -> None:
         source, to = own_name(bound.source), own_name(bound.destination)
         if not source:
             return  # every queue is bound to the exchange without a name

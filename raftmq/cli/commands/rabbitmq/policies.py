@@ -1,7 +1,7 @@
-"""RabbitMQ's policies: which one holds for a queue or an exchange, and what it makes of their arguments. Pure.
+"""Finds the RabbitMQ policy that applies to a queue or an exchange, and merges it with their arguments.
 
-Of the policies that fit, only the one of the highest priority holds, and beside it one of the operator's. One that has
-a key which a type of queue does not know fits no queue of that type, whatever its other keys are.
+Only the matching policy with the highest priority applies, together with one operator policy. A policy with a key that
+a queue type does not support matches no queue of that type, whatever its other keys are. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftmq.cli.commands.rabbitmq.definitions import Policy
 EXCHANGE = "exchange"
 """Beside "classic" and "quorum": what a policy may hold for."""
 LIMITS = ("x-message-ttl", "x-expires", "x-max-length", "x-max-length-bytes", "x-delivery-limit")
-"""Of several, the lowest counts."""
+"""If several sources set one of these limits, the lowest value applies."""
 OF_QUEUES = (*LIMITS, "x-overflow", "x-dead-letter-exchange", "x-dead-letter-routing-key")
 """The arguments that a policy can give, which spells them without ``x-``."""
 ALTERNATE = "alternate-exchange"
@@ -40,7 +40,11 @@ _UNKNOWN_TO = {
 
 
 class Policies:
-    """`unreadable` is called with each policy whose pattern means something else in Python, or nothing, and why."""
+    """Matches names against a set of policies.
+
+    `unreadable` is called with each policy whose pattern is invalid in Python or means something else there, and with
+    the reason.
+    """
 
     def __init__(self, policies: Iterable[Policy], unreadable: Callable[[Policy, str], None]) -> None:
         self._ranked: list[tuple[re.Pattern[str], Policy]] = []

@@ -1,7 +1,7 @@
-"""A consumer of one queue at a broker that speaks AMQP 0-9-1.
+"""Consumes one queue from an AMQP 0-9-1 broker.
 
-It is made of the port's own codec: a library would take the properties of a message apart, and put them together as it
-likes. All of it raises CommandError.
+It uses the AMQP listener's own codec, because a client library would decode and re-encode message properties in its own
+way. All functions raise CommandError.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PREFETCH = 2_000
 FRAME_BYTES = 128 * 1024
 HEARTBEAT_S = 30
 SILENCE_S = 60.0
-"""A broker that has sent nothing for so long, though it was asked, is taken for dead."""
+"""A broker that stays silent this long after a request is considered dead."""
 _CHANNEL = 1
 _PORTS = {"amqp": 5672, "amqps": 5671}
 _ABOUT_ME = {
@@ -39,6 +39,8 @@ _ABOUT_ME = {
 
 @dataclass(frozen=True)
 class Address:
+    """The parts of an AMQP URL."""
+
     host: str
     port: int
     vhost: str
@@ -48,7 +50,8 @@ class Address:
 
     @classmethod
     def parse(cls, url: str) -> Address:
-        """Raises ValueError, which quotes nothing: there may be a password anywhere in it."""
+        """Parse an AMQP URL. Raises ValueError, whose message never quotes the URL because it may contain a
+        password."""
         try:
             parts = urlsplit(url)
             port = parts.port or _PORTS[parts.scheme]
@@ -64,6 +67,8 @@ class Address:
 
 
 class Delivery(NamedTuple):
+    """A message received from the source broker."""
+
     tag: int
     route: bytes
     properties: bytes
@@ -93,8 +98,11 @@ async def opened(address: Address, queue: str, ca: Path | None) -> AsyncIterator
 
 
 class Source:
-    """Reads from its connection only while somebody waits for it: what is not taken yet stays at the broker. Every call
-    may be cancelled."""
+    """A connection that consumes one queue at the source broker.
+
+    It reads from the socket only while a caller is waiting, so unread messages stay at the broker. Every method can be
+    cancelled.
+    """
 
     def __init__(self, address: Address, queue: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter):
         self.queue = queue
@@ -119,9 +127,11 @@ class Source:
         self._send("connection.start_ok", properties=_ABOUT_ME, mechanism="PLAIN", response=response, locale="en_US")
         offered = await self._answer("connection.tune")
         self._send(
-            "connection.tune_ok", channels=_CHANNEL, frame_bytes=offered.frame_bytes or FRAME_BYTES,
+            "connection.tune_ok",
+            channels=_CHANNEL,
+            frame_bytes=offered.frame_bytes or FRAME_BYTES,
             heartbeat_s=HEARTBEAT_S,
-        )  # fmt: skip
+        )
         await self._ask("connection.open", vhost=address.vhost)
         await self._ask("channel.open")
 
@@ -143,7 +153,7 @@ class Source:
         self._consumer = (await self._ask("basic.consume", name=self.queue)).tag
 
     def stop(self) -> None:
-        """Ask for no more. `take` still returns those that are under way."""
+        """Cancel the consumer. `take` still returns the messages in flight."""
         self._send("basic.cancel", tag=self._consumer)
 
     @property
@@ -210,9 +220,9 @@ class Source:
                     break
                 self._on_frame(kind, data[at + FRAME_HEAD.size : end])
                 at = end + 1
-        except Refusal as refusal:
+        except Refusal as error:
             hint = "AMQP is mostly at port 5672, and with TLS (amqps://) at 5671"
-            said = f"{self._address} does not speak AMQP 0-9-1: {refusal}"
+            said = f"{self._address} does not speak AMQP 0-9-1: {error}"
             raise CommandError(said, hint=hint, code=ExitCode.UNAVAILABLE) from None
         self._unread = data[at:]
         return True

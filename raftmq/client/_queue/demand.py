@@ -1,7 +1,7 @@
-"""How many messages a worker prefetches.
+"""Decides how many messages a worker prefetches.
 
-A prefetched message saves a round trip if the program is quick; if it is slow, the message is kept from workers that
-are free. So the number follows the time that the program takes for a message.
+Prefetching saves a round trip if the application is fast, but keeps messages from idle workers if it is slow. So the
+number adapts to the application's processing time per message.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ WEIGHT = 1 / 16
 
 
 class Demand:
-    """The number of messages that a worker needs. ``prefetch``: a number that the program has set, and that is fetched
-    however long the program works; None: the number adapts. Times in seconds, by the same clock."""
+    """Estimates how many messages a worker needs.
+
+    If the application sets ``prefetch``, that many are fetched regardless of processing time. If it is None, the number
+    adapts. All times are in seconds on one clock.
+    """
 
     def __init__(self, prefetch: int | None) -> None:
         self.most = PREFETCH_MAX if prefetch is None else prefetch
@@ -37,7 +40,7 @@ class Demand:
         self._given = 0.0
 
     def widen(self, tasks: int) -> int:
-        """`tasks` tasks of the program work at once. Returns for how many more messages there is room."""
+        """Raise the limit for `tasks` concurrent handlers, and return by how many messages it grew."""
         before = self.most
         if self._adapts:
             self.most = max(before, tasks + PREFETCH_MAX)

@@ -1,0 +1,65 @@
+"""The producer that sends the records of transactions to one topic."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from raftmq.client._net.router import Router
+from raftmq.client._produce.accumulator import ProducerBatch, ProducerSettings
+from raftmq.client._produce.sender import Identities
+from raftmq.client.producer import Producer
+from raftmq.errors import RaftmqError
+
+BUFFER_BYTES = 64 * 1024 * 1024
+"""How many bytes of records for a topic may wait for their acknowledgement."""
+
+
+class TransactionOwner(Identities, Protocol):
+    """The operations that a `TransactionProducer` needs from the owner of its transactional id."""
+
+    def fail(self, error: RaftmqError) -> None: ...
+    def raise_failure(self) -> None: ...
+
+
+class TransactionProducer(Producer):
+    """Sends the records of successive transactions to one topic."""
+
+    def __init__(self, topic: str, router: Router, settings: ProducerSettings, user: TransactionOwner) -> None:
+        super().__init__(topic, router, settings, buffer_bytes=BUFFER_BYTES, identities=user)
+        self._user = user
+
+    def seal(self) -> None:
+        """Send everything at once, and take no more records: those of a task that still runs come too late."""
+        self._open = False
+        self._budget.close()
+        for _, sender in sorted(self._senders.items()):
+            sender.seal()
+
+    def start_over(self) -> None:
+        """Take the records of the next transaction."""
+        for sender in self._senders.values():
+            sender.start_over()
+        self._open = True
+
+    def fail(self, error: RaftmqError) -> None:
+        """Fail all records with `error`, and stop sending for good; `stopped` is still to be awaited."""
+        self._open = False
+        self._budget.close()
+        for _, sender in sorted(self._senders.items()):
+            sender.fail(error)
+
+    async def stopped(self) -> None:
+        for _, sender in sorted(self._senders.items()):
+            await sender.stop()
+
+    def _finished(self, batch: ProducerBatch) -> None:
+        super()._finished(batch)
+        if batch.error is not None:
+            batch.mark_errors_retrieved()
+            self._user.fail(batch.error)
+
+    def _check_open(self) -> None:
+        if not self._open:
+            self._user.raise_failure()
+            raise RuntimeError("the transaction has ended, and takes no more records")
+        super()._check_open()
