@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import Any
 
 LOADED_LATER = (
-    "raftmq.protocols.amqp.listener",
+    "raftmq.protocols.amqp.front_end",
     "raftmq.server.console.pages",
-    "raftmq.protocols.kafka.port",
+    "raftmq.protocols.kafka.front_end",
     "raftmq.server.observe.pages",
     "raftmq.protocols.sqs.handler",
     "raftmq.client.blocking",

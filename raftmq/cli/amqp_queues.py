@@ -11,9 +11,9 @@ from typing import Any
 
 from raftmq.client import Client
 from raftmq.protocols.amqp import fields
-from raftmq.protocols.amqp.declarations import GROUP, Declared, from_label, own_name, printable
+from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label, own_name, printable
 from raftmq.protocols.amqp.envelopes import Envelope
-from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.records import ENVELOPE
 
 _NUMBERS = ("delivery_mode", "priority", "timestamp")
@@ -24,17 +24,17 @@ def topic_of(name: str, group: str) -> str:
     return own_name(name) if group == GROUP else name
 
 
-async def declared_as(client: Client, topic: str, group: str) -> Declared | None:
+async def declared_as(client: Client, topic: str, group: str) -> Declaration | None:
     """Return the AMQP declaration of a queue, or None if it is not an AMQP queue. Raises RaftmqError."""
     return from_label((await client.admin.describe_topic(topic)).amqp_settings) if group == GROUP else None
 
 
-def in_words(declared: Declared) -> str:
+def in_words(declared: Declaration) -> str:
     arguments = ", ".join(f"{name}={value!r}" for name, value in declared.arguments.items())
     return f"{declared.name!r}{f' with {arguments}' if arguments else ''}"
 
 
-def declaration_field(declared: Declared | None) -> dict[str, object]:
+def declaration_field(declared: Declaration | None) -> dict[str, object]:
     """Return the declaration as a field of a JSON document."""
     return {} if declared is None else {"amqp": {"name": declared.name, "arguments": declared.arguments}}
 
@@ -45,7 +45,7 @@ def envelope_in(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
         return None
     try:
         return Envelope.parse(b"".join(value for name, value in headers if name == ENVELOPE))
-    except Refusal:
+    except AmqpError:
         return None
 
 
@@ -68,7 +68,7 @@ def compared_value(value: bytes) -> str:
     if value == b"\0":
         return '""'
     if value.startswith(b"\0"):
-        with suppress(Refusal, ValueError):
+        with suppress(AmqpError, ValueError):
             [typed] = fields.table_of(value).values()  # the zero reads as a name that is empty
             return f"{_plain(typed)} ({type(typed).__name__})"
     return value.decode(errors="replace")

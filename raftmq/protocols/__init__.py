@@ -1,1 +1,1 @@
-"""The front ends for Kafka, AMQP and SQS clients. Each translates its protocol into calls to the broker."""
+"""The front ends for Kafka, AMQP and SQS clients, which translate into broker calls. See README.md."""

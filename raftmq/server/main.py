@@ -71,9 +71,7 @@ from raftmq.server.observe.port import HttpPort
 from raftmq.version import __version__
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp.listener import AmqpPort
-    from raftmq.protocols.kafka.port import KafkaPort
-    from raftmq.protocols.sqs.listener import SqsDoor
+    from raftmq.protocols.listener import FrontEnd, Listener
     from raftmq.server.observe.pages import AddRoutes
 
 _log = structlog.get_logger(__name__)
@@ -108,8 +106,8 @@ class Node:
         self._closers = AsyncExitStack()
         self._security: Security = PLAIN_TEXT
         self._plain_text = PlainTextClients()
-        self._ports: list[KafkaPort | AmqpPort | SqsDoor] = []
-        """For clients of other protocols."""
+        self._listeners: list[Listener] = []
+        """The ports for Kafka, AMQP and SQS clients."""
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     # -- start and stop ----------------------------------------------------------------------------------------------
@@ -193,71 +191,72 @@ class Node:
         await server.start()
         closers.push_async_callback(server.stop, CLIENT_GRACE_S)
         if port is not None:
-            from raftmq.protocols.kafka.port import KafkaPort  # a node without the port does not pay for its code
-
-            kafka = KafkaPort(
-                config,
-                port,
-                node_core.kafka_address,
-                for_kafka,
-                node_core.dispatcher,
-                node_core.view,
-                node_core.coordinator,
-                self._counts,
-                security,
-                self._plain_text,
-            )
-            await self._open(kafka)
+            await self._serve_kafka(node_core, for_kafka)
         if any(node.amqp_port for node in config.cluster.nodes):
             await self._serve_amqp(node_core, for_amqp)
         if any(node.sqs_port for node in config.cluster.nodes):
             await self._serve_sqs(node_core, for_sqs)
         return server
 
+    async def _serve_kafka(self, node_core: NodeCore, connections_max: int) -> None:
+        """Start the Kafka front end. Like the other two, it is imported only by nodes that need it."""
+        from raftmq.protocols.kafka.front_end import KafkaFrontEnd
+
+        kafka = KafkaFrontEnd(
+            self._config,
+            node_core.view,
+            node_core.dispatcher,
+            self._counts,
+            coordinator=node_core.coordinator,
+            address_of=node_core.kafka_address,
+            connections_max=connections_max,
+        )
+        await self._listen(kafka, self._config.entry.kafka_port)
+
     async def _serve_amqp(self, node_core: NodeCore, connections_max: int) -> None:
-        """A cluster without such a port pays nothing for it, not even the imports."""
-        from raftmq.protocols.amqp.context import Parts
-        from raftmq.protocols.amqp.listener import AmqpPort
-        from raftmq.protocols.amqp.vhost import VirtualHost
+        """Start the AMQP front end. A node without the port still routes the dead letters of the queues it leads."""
+        from raftmq.protocols.amqp.context import AmqpContext
+        from raftmq.protocols.amqp.front_end import AmqpFrontEnd
 
         config, links = self._config, self._observed.transport
         assert links is not None
-        parts = Parts(
+        context = AmqpContext(
             config.cluster, node_core.view, node_core.dispatcher, self._counts, node_core.forward, links.is_connected
         )
-        host = self._observed.amqp = VirtualHost(parts)
-        node_core.dead_letters.carrier = host.dead_letters.carrier
-        self._closers.push_async_callback(parts.cancel)
-        parts.spawn(host.run()).add_done_callback(self._upkeep_ended)
-        if (port := config.entry.amqp_port) is not None:
-            listen_at = config.entry.bind_host, port
-            await self._open(AmqpPort(host, listen_at, connections_max, self._security, self._plain_text))
+        amqp = self._observed.amqp = AmqpFrontEnd(context, connections_max)
+        node_core.dead_letters.carrier = amqp.vhost.dead_letters.carrier
+        self._closers.push_async_callback(context.cancel)
+        context.spawn(amqp.vhost.run()).add_done_callback(self._upkeep_ended)
+        await self._listen(amqp, config.entry.amqp_port)
 
     async def _serve_sqs(self, node_core: NodeCore, connections_max: int) -> None:
-        """Also a node without the port carries out the move tasks of the queues that it leads."""
-        from raftmq.protocols.sqs.context import Parts
-        from raftmq.protocols.sqs.listener import SqsDoor
+        """Start the SQS front end. A node without the port still runs the move tasks of the queues it leads."""
+        from raftmq.protocols.sqs.context import SqsContext
+        from raftmq.protocols.sqs.front_end import SqsFrontEnd
         from raftmq.protocols.sqs.moves import Mover
 
-        config = self._config
-        parts = self._observed.sqs = Parts(config.cluster, node_core.view, node_core.dispatcher, self._counts)
-        moving = asyncio.create_task(Mover(parts).run(), name="sqs-moves")
+        context = SqsContext(self._config.cluster, node_core.view, node_core.dispatcher, self._counts)
+        sqs = self._observed.sqs = SqsFrontEnd(context, connections_max)
+        moving = asyncio.create_task(Mover(context).run(), name="sqs-moves")
         moving.add_done_callback(self._upkeep_ended)
         self._closers.callback(moving.cancel)
-        if (port := config.entry.sqs_port) is not None:
-            listen_at = config.entry.bind_host, port
-            await self._open(SqsDoor(parts, listen_at, connections_max, self._security, self._plain_text))
+        await self._listen(sqs, self._config.entry.sqs_port)
 
-    async def _open(self, port: KafkaPort | AmqpPort | SqsDoor) -> None:
-        self._ports.append(port)
-        await port.start()
-        self._closers.push_async_callback(port.close, CLIENT_GRACE_S)
+    async def _listen(self, front_end: FrontEnd, port: int | None) -> None:
+        """Serve `front_end` on `port`, if this node has one for it."""
+        from raftmq.protocols.listener import Listener
+
+        if port is not None:
+            listener = Listener(front_end, self._security, self._plain_text)
+            self._listeners.append(listener)
+            await listener.start(self._config.entry.bind_host, port)
+            self._closers.push_async_callback(listener.close, CLIENT_GRACE_S)
 
     async def _renew_listeners(self, pages: HttpPort) -> None:
         """Take new certificates into use where gRPC does not do so by itself."""
         await pages.renew()
-        for port in self._ports:
-            await port.renew()
+        for listener in self._listeners:
+            await listener.renew()
 
     def _console(self) -> AddRoutes:
         from raftmq.server.console.pages import Console
@@ -415,8 +414,8 @@ class Node:
     async def _forwarded(self, call: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
         if self._node_core is None:
             raise NotReady(self._observed.waiting or "this node is still starting")
-        if (amqp := self._observed.amqp) is not None and amqp.answers(call.method):
-            return peer_pb2.ForwardResponse(response=await amqp.answer(call.method, call.request))
+        if (amqp := self._observed.amqp) is not None and amqp.vhost.answers(call.method):
+            return peer_pb2.ForwardResponse(response=await amqp.vhost.answer(call.method, call.request))
         return await self._node_core.serve_forwarded(call)
 
 

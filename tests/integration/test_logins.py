@@ -265,6 +265,7 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         await user.open("rabbit", PASSWORD)
         await other.open("", "", "EXTERNAL")
         await other.declare("theirs")
+        generated = (await other.declare()).queue
         await user.declare("mine.work")
         await user.publish("mine.work", b"allowed", user_id="rabbit")
         await user.declare(lasts=False, exclusive=True)  # a queue for replies takes no rule
@@ -274,6 +275,8 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
             user.publish("", b"", exchange="amq.fanout"), user.call(Queue.Purge(queue="mine.work")),
             user.declare("mine.trick", x_dead_letter_exchange="", x_dead_letter_routing_key="theirs"),
             user.declare("mine.trick", x_dead_letter_exchange=""),
+            # A generated name opens a transient queue only: a durable one is a topic, whose name can be listed.
+            user.declare(), user.get(generated), user.publish(generated, b""), user.call(Queue.Delete(queue=generated)),
         ):  # fmt: skip
             assert (await amqp.rejection(call)).code in (403, 404)
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)

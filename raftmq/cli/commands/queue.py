@@ -42,7 +42,7 @@ from raftmq.cli.times import moment, time_option
 from raftmq.client.queue_admin import QueueCounts, QueueGroupDescription, QueueSettings
 from raftmq.client.temporary_queues import TemporaryQueue
 from raftmq.errors import RaftmqError
-from raftmq.protocols.amqp.declarations import GROUP, Declared, from_label
+from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
 app = typer.Typer(
@@ -132,7 +132,7 @@ async def list_groups(
         topics = await client.admin.list_topics() if any(found.group == GROUP for found in groups) else ()
     labels = {(topic.name, GROUP): topic.amqp_settings for topic in topics}
 
-    def declared(found: QueueGroupDescription) -> Declared | None:
+    def declared(found: QueueGroupDescription) -> Declaration | None:
         return from_label(labels.get((found.topic, found.group), ""))
 
     def row(found: QueueGroupDescription) -> tuple[object, ...]:

@@ -1,7 +1,7 @@
-"""A port whose server is made when somebody first connects: a node pays nothing for a door that nobody knocks at.
+"""A port whose server is created when the first client connects, so that an unused port costs a node nothing.
 
-The port is taken at once, so that a node which cannot have it does not start. Until the server is there, connections
-wait in the kernel's queue, and none is lost.
+The port is bound at once, so a node that cannot bind it does not start. Until the server exists, connections wait in
+the kernel's backlog, and none is lost.
 """
 
 from __future__ import annotations
@@ -16,19 +16,21 @@ from typing import Generic, Protocol, TypeVar
 import structlog
 
 from raftmq.common.tls.node import Security
-from raftmq.node.net.listener import Door, MakeContext
-from raftmq.node.net.tcp import PortListener, listening_sockets, readable
+from raftmq.node.net.listener import ClientPort, MakeContext
+from raftmq.node.net.tcp import listening_sockets, readable
 from raftmq.node.net.tls_sniffing import PlainTextClients
 
 AGAIN_S = 1.0
-"""After a server could not be made, the next visitor waits so long."""
+"""The pause before another attempt, after a server could not be created."""
 
 _log = structlog.get_logger(__name__)
 
 
 class Server(Protocol):
+    """A server that takes over the sockets of a `LazyListener`."""
+
     async def take(self, sockets: list[socket.socket]) -> None:
-        """Serve the connections of sockets that listen already, by copies of them."""
+        """Accept connections on duplicates of sockets that are already listening."""
 
     async def renew(self) -> None:
         """Use a new TLS context for new connections."""
@@ -36,25 +38,18 @@ class Server(Protocol):
     async def close(self) -> None: ...
 
 
-class Accepting(PortListener):
-    """A `Server` whose connections are its site's to close."""
-
-    async def close(self) -> None:
-        self.stop()
-
-
 class Site(Protocol):
-    """What is behind a door."""
+    """The application behind a `LazyPort`."""
 
     def server(self, tls: MakeContext | None) -> Server:
-        """`tls`: makes its TLS contexts; None: it speaks plain text."""
+        """Return a new server. `tls` creates its TLS contexts; without it, the server speaks plain text."""
 
 
 SiteT = TypeVar("SiteT", bound=Site)
 
 
-class LazyDoor(Generic[SiteT]):
-    """A `Door` whose site is loaded once, for its first visitor. What takes long, `load` has to do on a thread."""
+class LazyPort(Generic[SiteT]):
+    """A `ClientPort` whose site is loaded when the first client connects. `load` must do slow work on a thread."""
 
     def __init__(
         self,
@@ -64,27 +59,32 @@ class LazyDoor(Generic[SiteT]):
         plain_text: PlainTextClients | None = None,
         *,
         for_strangers: bool = False,
+        on_rejected: Callable[[str], None] | None = None,
     ) -> None:
         self._load = load
         self._site: SiteT | None = None
         self._loading = asyncio.Lock()
-        self._door = Door(
-            lambda tls: OnFirstVisit(partial(self._server, tls)), security, connections_max, plain_text,
+        self._port = ClientPort(
+            lambda tls: LazyListener(partial(self._server, tls)),
+            security,
+            connections_max,
+            plain_text,
             for_strangers=for_strangers,
-        )  # fmt: skip
+            on_rejected=on_rejected,
+        )
 
     async def open(self, host: str, port: int) -> int:
         """Listen, and return the port. Raises OSError."""
-        return await self._door.open(host, port)
+        return await self._port.open(host, port)
 
     async def renew(self) -> None:
-        """Take new certificates into use, for new connections."""
-        await self._door.renew()
+        """Use the current certificates for new connections."""
+        await self._port.renew()
 
     async def close(self) -> SiteT | None:
-        """Stop listening, and close the servers. Returns the site, for its owner to close; None: nobody has come."""
-        self._door.shut()
-        for server in self._door.servers:
+        """Stop listening, and close the servers. Return the site for its owner to close, if it was loaded."""
+        self._port.shut()
+        for server in self._port.servers:
             await server.close()
         return self._site
 
@@ -95,8 +95,8 @@ class LazyDoor(Generic[SiteT]):
         return self._site.server(tls)
 
 
-class OnFirstVisit:
-    """One listener. `make`: its server."""
+class LazyListener:
+    """Holds the listening sockets until a client connects, and then hands them to the server that `make` returns."""
 
     def __init__(self, make: Callable[[], Awaitable[Server]]) -> None:
         self._make = make
@@ -107,7 +107,7 @@ class OnFirstVisit:
     async def start(self, host: str, port: int) -> int:
         """Listen, and return the port. Raises OSError if the address is taken, or is no address of this machine."""
         self._sockets = await listening_sockets(host, port)
-        self._waiting = asyncio.create_task(self._wait(), name="first visit")
+        self._waiting = asyncio.create_task(self._wait(), name="first connection")
         taken: int = self._sockets[0].getsockname()[1]
         return taken
 
@@ -121,7 +121,7 @@ class OnFirstVisit:
         if self._waiting is not None:
             self._waiting.cancel()
             await asyncio.wait((self._waiting,))
-        self._let_go()
+        self._close_sockets()
         if self._server is not None:
             await self._server.close()
 
@@ -132,10 +132,10 @@ class OnFirstVisit:
                 await self._serve()
             except Exception as error:  # noqa: BLE001  one port that fails must cost neither the others nor the node
                 _log.error("a port cannot be served", port=self._sockets[0].getsockname()[1], exc_info=error)
-                self._turn_away()
+                self._reject_backlog()
                 await asyncio.sleep(AGAIN_S)
             else:
-                return self._let_go()
+                return self._close_sockets()
 
     async def _serve(self) -> None:
         server = self._server = await self._make()
@@ -146,12 +146,12 @@ class OnFirstVisit:
             await server.close()
             raise
 
-    def _turn_away(self) -> None:
+    def _reject_backlog(self) -> None:
         for listener in self._sockets:
             with suppress(OSError):  # nobody waits any more
                 while True:
                     listener.accept()[0].close()
 
-    def _let_go(self) -> None:
+    def _close_sockets(self) -> None:
         while self._sockets:
             self._sockets.pop().close()

@@ -1,7 +1,7 @@
-"""A port for clients that asyncio serves, not gRPC: TLS, plain text, or both while the cluster moves between them.
+"""A client port that asyncio serves instead of gRPC. It speaks TLS, plain text, or both during a migration to TLS.
 
-Every such port is made here, and asks for the certificate that the client port asks for. Where clients sign in instead,
-whoever they are, ``raftmq.node.broker.security.admission`` has the rule for their calls.
+All such ports are created here, and ask for the same client certificate as the gRPC port. Which clients may then make
+calls is decided in ``raftmq.node.broker.security.admission``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MakeContext = Callable[[], ssl.SSLContext]
 
 
 class Served(Protocol):
-    """What serves the connections of a port."""
+    """A server for the connections of a port."""
 
     async def start(self, host: str, port: int) -> int:
         """Listen, and return the port. Raises OSError."""
@@ -31,7 +31,14 @@ class Served(Protocol):
 ServedT = TypeVar("ServedT", bound=Served)
 
 
-class Door(Generic[ServedT]):
+class ClientPort(Generic[ServedT]):
+    """One port with a server for TLS, a server for plain text, or both.
+
+    `serve` creates a server from a factory of TLS contexts, or from None for plain text. For `for_strangers`, see
+    ``NodeTls.context``. The other arguments apply only while both are accepted: `plain_text` records the clients
+    without TLS, and `on_rejected` gets the address of each client beyond `connections_max`.
+    """
+
     def __init__(
         self,
         serve: Callable[[MakeContext | None], ServedT],
@@ -40,13 +47,13 @@ class Door(Generic[ServedT]):
         plain_text: PlainTextClients | None = None,
         *,
         for_strangers: bool = False,
+        on_rejected: Callable[[str], None] | None = None,
     ) -> None:
-        """`serve`: makes a server from what makes its TLS contexts; None: it speaks plain text. `plain_text`: notes who
-        comes without TLS. `for_strangers`: see ``NodeTls.context``."""
         tls = partial(security.context, for_strangers=for_strangers) if isinstance(security, NodeTls) else None
         self.servers = [serve(context) for context in ((tls, None) if security.accepts_both else (tls,))]
         self._connections_max = connections_max
         self._plain_text = plain_text
+        self._on_rejected = on_rejected
         self._shared: SharedPort | None = None
 
     async def open(self, host: str, port: int) -> int:
@@ -54,15 +61,15 @@ class Door(Generic[ServedT]):
         if len(self.servers) == 1:
             return await self.servers[0].start(host, port)
         secured, plain = [await server.start(_LOOPBACK, 0) for server in self.servers]
-        self._shared = SharedPort(secured, plain, self._connections_max, self._plain_text)
+        self._shared = SharedPort(secured, plain, self._connections_max, self._plain_text, self._on_rejected)
         return await self._shared.listen(host, port)
 
     async def renew(self) -> None:
-        """Take new certificates into use, for new connections."""
+        """Use the current certificates for new connections."""
         for server in self.servers:
             await server.renew()
 
     def shut(self) -> None:
-        """Accept no more connections where both are spoken. The servers are to be closed after this. Idempotent."""
+        """Close the port that relays to both servers, if there is one. The caller closes the servers afterwards."""
         if self._shared is not None:
             self._shared.close()

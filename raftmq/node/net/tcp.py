@@ -1,4 +1,4 @@
-"""Listens for connections that asyncio serves, not gRPC, and takes new certificates into use."""
+"""TCP listeners for the ports that asyncio serves instead of gRPC, with certificate renewal."""
 
 from __future__ import annotations
 
@@ -6,19 +6,18 @@ import asyncio
 import os
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from typing import Any
 
 from raftmq.config import is_wildcard
 
-Connected = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
-BUFFER_BYTES = 64 * 1024
-
 
 class PortListener:
-    """`accept`: makes the protocol of each new connection. `tls`: makes the context of new connections; None: plain
-    text."""
+    """Accepts TCP connections, and gives each the protocol that `accept` returns.
+
+    `tls` returns the current TLS context. Without it, the listener speaks plain text.
+    """
 
     def __init__(
         self,
@@ -32,13 +31,13 @@ class PortListener:
         self._servers: list[asyncio.Server] = []
 
     async def start(self, host: str, port: int) -> int:
-        """Listen, and return the port. Raises OSError if the address is taken, or is no address of this machine."""
+        """Listen, and return the port. Raise OSError if the address is taken, or is no address of this machine."""
         self._servers = [await self._listen(**_where(host, port))]
         taken: int = self._servers[0].sockets[0].getsockname()[1]
         return taken
 
     async def take(self, sockets: Iterable[socket.socket]) -> None:
-        """Accept the connections of sockets that listen already, by copies of them. Raises OSError."""
+        """Accept connections on duplicates of sockets that are already listening. This can raise OSError."""
         for listener in sockets:
             self._servers.append(await self._listen(sock=_copy(listener)))
 
@@ -48,7 +47,7 @@ class PortListener:
         return await asyncio.get_running_loop().create_server(self._accept, **where)
 
     async def renew(self) -> None:
-        """Use a new TLS context for new connections. They are accepted all the while, and open connections stay."""
+        """Use a new TLS context for new connections. Accepting is not interrupted, and open connections stay."""
         if self._tls is None:
             return
         before = self._servers
@@ -58,31 +57,19 @@ class PortListener:
             server.close()
 
     def stop(self) -> list[asyncio.Server]:
-        """Accept no more connections. Returns what may be waited for. Idempotent."""
+        """Stop accepting connections, and return the closed servers for the caller to wait for. This is idempotent."""
         servers, self._servers = self._servers, []
         for server in servers:
             server.close()
         return servers
 
-
-class StreamListener(PortListener):
-    """`connected`: serves a connection. `limit`: bytes that are read ahead."""
-
-    def __init__(
-        self,
-        connected: Connected,
-        tls: Callable[[], ssl.SSLContext] | None,
-        handshake_timeout_s: float,
-        limit: int = BUFFER_BYTES,
-    ) -> None:
-        def accept() -> asyncio.BaseProtocol:
-            return asyncio.StreamReaderProtocol(asyncio.StreamReader(limit=limit), connected)
-
-        super().__init__(accept, tls, handshake_timeout_s)
+    async def close(self) -> None:
+        """Stop accepting connections. Those that are open are left to their owner."""
+        self.stop()
 
 
 async def listening_sockets(host: str, port: int) -> list[socket.socket]:
-    """Listen where a `PortListener` would, and accept nothing. Raises OSError as its ``start`` does."""
+    """Bind and listen as ``PortListener.start`` does, but accept no connections."""
     server = await asyncio.get_running_loop().create_server(asyncio.Protocol, start_serving=False, **_where(host, port))
     try:
         with ExitStack() as on_failure:
@@ -97,7 +84,7 @@ async def listening_sockets(host: str, port: int) -> list[socket.socket]:
 
 
 async def readable(*sockets: socket.socket) -> None:
-    """Return when one of them has bytes, or a connection that waits."""
+    """Wait until one of the sockets has data or a pending connection."""
     loop, event = asyncio.get_running_loop(), asyncio.Event()
     for each in sockets:
         loop.add_reader(each.fileno(), event.set)
@@ -109,12 +96,12 @@ async def readable(*sockets: socket.socket) -> None:
 
 
 def _where(host: str, port: int) -> dict[str, Any]:
-    """As ``create_server`` takes it. Raises OSError."""
+    """Return the address arguments for ``create_server``."""
     return {"sock": listen_everywhere(port)} if is_wildcard(host) else {"host": host, "port": port}
 
 
 def _copy(listener: Any) -> socket.socket:
-    """Of a socket, or of what an event loop shows of one."""
+    """Duplicate a socket, or an event loop's wrapper of one."""
     return socket.socket(fileno=os.dup(listener.fileno()))
 
 

@@ -74,8 +74,16 @@ class SharedPort:
     """A listener that proxies each connection to the loopback port `secured` or `plain`. Connections beyond
     `connections_max` are rejected."""
 
-    def __init__(self, secured: int, plain: int, connections_max: int, clients: PlainTextClients | None = None) -> None:
+    def __init__(
+        self,
+        secured: int,
+        plain: int,
+        connections_max: int,
+        clients: PlainTextClients | None = None,
+        on_rejected: Callable[[str], None] | None = None,
+    ) -> None:
         self.connections_max = connections_max
+        self.on_rejected = on_rejected
         self.connections = 0
         self._secured = secured
         self._plain = plain
@@ -149,6 +157,8 @@ class _Arrival(_Side):
         self._port.connections += 1
         self._silence = asyncio.get_running_loop().call_later(FIRST_BYTE_TIMEOUT_S, transport.close)
         if self._port.connections > self._port.connections_max:
+            if self._port.on_rejected is not None:
+                self._port.on_rejected(_peer(self.transport, "peername")[0])
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:

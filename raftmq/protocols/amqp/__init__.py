@@ -1,1 +1,1 @@
-"""AMQP 0-9-1 at a port of its own: for programs that were written for RabbitMQ. README.md has the picture."""
+"""The AMQP 0-9-1 front end, for RabbitMQ clients. README.md describes its design."""

@@ -1,7 +1,8 @@
-"""One channel: takes its frames in their order, and answers its methods.
+"""An AMQP channel: processes its frames in order, and handles its methods.
 
-A frame is dealt with at once where that can be. Where it has to wait for the cluster, those behind it wait, too, and
-other channels go on. A refusal closes the channel: then all is ignored until the client has taken note.
+A frame is handled at once if possible. If it has to wait for the cluster, later frames of the same channel wait behind
+it, while other channels continue. An error closes the channel, which then ignores all frames until the client confirms
+the close.
 """
 
 from __future__ import annotations
@@ -10,49 +11,46 @@ import asyncio
 import re
 import struct
 from collections import deque
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from raftmq.errors import RaftmqError
-from raftmq.protocols.amqp import declarations, methods, session
-from raftmq.protocols.amqp.consuming import Consuming
+from raftmq.protocols.amqp import declarations, methods, permissions
+from raftmq.protocols.amqp.base import BaseChannel, BaseConnection
+from raftmq.protocols.amqp.consuming import ChannelSubscriber
 from raftmq.protocols.amqp.declarations import own_name
-from raftmq.protocols.amqp.errors import Code, Refusal, not_found, precondition_failed, refusal_of
+from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, to_amqp_error
 from raftmq.protocols.amqp.methods import BODY, HEADER, METHOD
-from raftmq.protocols.amqp.publishing import PUBLISH, Publishing, Waiting
-from raftmq.protocols.amqp.queue import Verdict
+from raftmq.protocols.amqp.publishing import PUBLISH, ChannelPublisher, Waiting
+from raftmq.protocols.amqp.queue import Settlement
 from raftmq.protocols.amqp.queues import REPLIES
+from raftmq.protocols.amqp.session import METHOD_S
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp.connection import Connection
+    from raftmq.protocols.amqp import requests
 
-METHOD_S = 60.0
-"""A method that the cluster has not answered by then ends the connection."""
+
 FRAME_BYTES = 100
-"""What a frame that waits takes in memory beside its payload."""
+"""The memory overhead of a waiting frame, in addition to its payload."""
 _ACK, _CLOSE, _CLOSE_OK = (methods.METHODS[name].code for name in ("basic.ack", "channel.close", "channel.close_ok"))
 _ACK_BYTES = 13
 _COUNT_MAX = 2**32 - 1
 _LINE_ENDS = re.compile("[\r\n]")
 
 
-class Channel:
-    """A method of AMQP is one of this class: "queue.bind" is `_queue_bind`."""
+class Channel(BaseChannel):
+    """One channel of a connection. `_HANDLERS` maps each AMQP method to the method of this class that handles it."""
 
-    def __init__(self, connection: Connection, number: int) -> None:
-        self.connection = connection
-        self.number = number
-        self.is_open = True
-        self.publishing = Publishing(self)
-        self.consuming = Consuming(self)
-        self.busy: asyncio.Task[None] | None = None
-        self._topology = connection.host.topology
-        self._who = connection.session
+    def __init__(self, connection: BaseConnection, number: int) -> None:
+        super().__init__(connection, number)
+        self.publisher = ChannelPublisher(self)
+        self.subscriber = ChannelSubscriber(self)
+        self._topology = connection.vhost.topology
+        self._session = connection.session
         self._backlog: deque[tuple[int, bytes]] = deque()
-        self._notices: list[bytes] = []
         self._code = b""
-        """Of the method that is being answered."""
+        """The class and method id of the method being handled."""
         self._last_queue = ""
 
     # -- frames in ---------------------------------------------------------------------------------------------------
@@ -70,34 +68,33 @@ class Channel:
                 self._while_closing(kind, payload)
                 return None
             if kind == BODY:
-                return self.publishing.on_body(payload)
+                return self.publisher.on_body(payload)
             if kind == HEADER:
-                return self.publishing.on_header(payload)
+                return self.publisher.on_header(payload)
             return self._on_method(payload)
-        except Exception as error:  # noqa: BLE001  whatever it is, it ends this connection at most
+        except Exception as error:  # noqa: BLE001  a bug closes at most this connection
             self._failed(error)
             return None
 
     def _on_method(self, payload: bytes) -> Waiting:
         code = self._code = payload[:4]
-        if self.publishing.is_arriving:
-            raise Refusal(Code.UNEXPECTED_FRAME, "expected the content of a message, got a method")
+        if self.publisher.is_arriving:
+            raise AmqpError(Code.UNEXPECTED_FRAME, "expected the content of a message, got a method")
         if code == PUBLISH:
-            self.publishing.on_method(payload)
+            self.publisher.on_method(payload)
             return None
         if code == _ACK and len(payload) == _ACK_BYTES and not payload[-1]:
-            self.consuming.acknowledge(int.from_bytes(payload[4:-1], "big"))
+            self.subscriber.acknowledge(int.from_bytes(payload[4:-1], "big"))
             return None
-        self.consuming.pass_on()
-        name, asked = methods.decode(payload)
-        answer: Callable[[Any], Waiting] | None = getattr(self, f"_{name.replace('.', '_')}", None)
-        if answer is None:
-            raise Refusal(Code.COMMAND_INVALID, f"a client does not send {name} on a channel")
-        waiting = answer(asked)
+        self.subscriber.pass_on()
+        name, request = methods.decode(payload)
+        if (handler := self._HANDLERS.get(name)) is None:
+            raise AmqpError(Code.COMMAND_INVALID, f"a client does not send {name} on a channel")
+        waiting = handler(self, request)
         return waiting and _in_time(waiting)
 
     def _while_closing(self, kind: int, payload: bytes) -> None:
-        if kind == METHOD and payload[:4] == _CLOSE:  # the two have crossed
+        if kind == METHOD and payload[:4] == _CLOSE:  # both sides closed at the same time
             self.connection.write(methods.frame(METHOD, self.number, methods.encode("channel.close_ok")))
         elif kind == METHOD and payload[:4] == _CLOSE_OK:
             self.connection.remove(self)
@@ -111,7 +108,7 @@ class Channel:
                     self._failed(error)
                 waiting = None
                 self._send_notices()
-                while self._backlog and waiting is None and self.connection.channels.get(self.number) is self:
+                while self._backlog and waiting is None and self.connection.has(self):
                     kind, payload = self._backlog.popleft()
                     self.connection.hold(-len(payload) - FRAME_BYTES)
                     waiting = self._try(kind, payload)
@@ -119,251 +116,263 @@ class Channel:
             self.busy = None
             backlog, self._backlog = self._backlog, deque()
             self.connection.hold(-sum(len(payload) + FRAME_BYTES for _, payload in backlog))
-        for kind, payload in backlog:  # of the next channel that has this number
+        for kind, payload in backlog:  # these belong to the next channel with this number
             self.connection.on_frame(kind, self.number, payload)
 
     def _failed(self, error: Exception) -> None:
         if isinstance(error, RaftmqError):
-            error = refusal_of(error)
-        if isinstance(error, Refusal):
-            self.refuse(error, self._code)
+            error = to_amqp_error(error)
+        if isinstance(error, AmqpError):
+            self.close_with(error, self._code)
         else:
             self.connection.failed(error)
 
-    def refuse(self, refusal: Refusal, method: bytes = b"") -> None:
-        """`method`: class and number of the one that is refused."""
-        if refusal.closes_connection:
-            self.connection.refuse(refusal, method)
+    def close_with(self, error: AmqpError, method: bytes = b"") -> None:
+        if error.closes_connection:
+            self.connection.close_with(error, method)
         elif self.is_open:
-            self.connection.note(refusal)
-            self.send("channel.close", **closing_fields(refusal, method))
+            self.connection.log_error(error)
+            self.send("channel.close", **closing_fields(error, method))
             self.end()
 
     def end(self) -> None:
-        """Consumers leave, and their messages are put back. Idempotent."""
+        """Cancel the consumers and requeue their unacknowledged messages. This is idempotent."""
         self.is_open = False
-        self.publishing.end()
-        self.consuming.end()
-
-    # -- frames out --------------------------------------------------------------------------------------------------
-
-    def send(self, name: str, /, **values: Any) -> None:
-        """Nothing follows the end of a channel, not even a confirm: some clients take that for an error."""
-        if self.is_open:
-            self.connection.write(methods.frame(METHOD, self.number, methods.encode(name, **values)))
-
-    def answer(self, asked: Any, name: str, /, **values: Any) -> None:
-        if not getattr(asked, "no_wait", False):
-            self.send(name, **values)
-
-    def send_content(self, method: bytes, properties: bytes, body: bytes) -> None:
-        if self.is_open:
-            self.connection.write_message(
-                methods.content(self.number, method, properties, body, self.connection.frame_bytes)
-            )
-
-    def send_when_idle(self, name: str, /, **values: Any) -> None:
-        self._notices.append(methods.frame(METHOD, self.number, methods.encode(name, **values)))
-        if self.busy is None:
-            self._send_notices()
-
-    def _send_notices(self) -> None:
-        notices, self._notices = self._notices, []
-        if notices and self.is_open:
-            self.connection.write(b"".join(notices))
+        self.publisher.end()
+        self.subscriber.end()
 
     # -- the channel -------------------------------------------------------------------------------------------------
 
-    def _channel_open(self, _asked: Any) -> None:
-        raise Refusal(Code.CHANNEL_ERROR, "second 'channel.open' seen")
+    def _channel_open(self, _asked: object) -> None:
+        raise AmqpError(Code.CHANNEL_ERROR, "second 'channel.open' seen")
 
-    def _channel_flow(self, asked: Any) -> None:
-        if not asked.active:
-            raise Refusal(Code.NOT_IMPLEMENTED, "active=false")
+    def _channel_flow(self, request: requests.ChannelFlow) -> None:
+        if not request.active:
+            raise AmqpError(Code.NOT_IMPLEMENTED, "active=false")
         self.send("channel.flow_ok", active=True)
 
-    def _channel_flow_ok(self, _asked: Any) -> None:
+    def _channel_flow_ok(self, _asked: object) -> None:
         pass
 
-    def _channel_close_ok(self, _asked: Any) -> None:
-        """Comes where this channel's predecessor was closed from both sides at once."""
+    def _channel_close_ok(self, _asked: object) -> None:
+        """Ignore it. It arrives if both sides closed the previous channel with this number at the same time."""
 
-    async def _channel_close(self, _asked: Any) -> None:
+    async def _channel_close(self, _asked: object) -> None:
         await self.close()
         self.connection.write(methods.frame(METHOD, self.number, methods.encode("channel.close_ok")))
         self.connection.remove(self)
 
     async def close(self) -> None:
-        """Return when what was published and acknowledged is safe: so a program that ends in order loses nothing, and
-        gets nothing again, also without confirms."""
-        had_consumers = bool(self.consuming.consumers)
+        """Close the channel, and wait until its publishes and acknowledgements are durable.
+
+        A program that shuts down cleanly therefore loses nothing and gets no redeliveries, even without publisher
+        confirms.
+        """
+        had_consumers = bool(self.subscriber.consumers)
         self.end()
-        await self.publishing.flush()
-        await self.consuming.flush()
+        await self.publisher.flush()
+        await self.subscriber.flush()
         if had_consumers:
-            await self.connection.host.telling.told()
+            await self.connection.vhost.gossip.sync()
 
-    def _confirm_select(self, asked: Any) -> None:
-        if self.publishing.held is not None:
+    def _confirm_select(self, request: requests.ConfirmSelect) -> None:
+        if self.publisher.held is not None:
             raise precondition_failed("cannot switch from tx to confirm mode")
-        self.publishing.confirms = True
-        self.answer(asked, "confirm.select_ok")
+        self.publisher.confirms = True
+        self.reply(request, "confirm.select_ok")
 
-    def _tx_select(self, _asked: Any) -> None:
-        if self.publishing.confirms:
+    def _tx_select(self, _asked: object) -> None:
+        if self.publisher.confirms:
             raise precondition_failed("cannot switch from confirm to tx mode")
-        if self.publishing.held is None:
-            self.publishing.held, self.consuming.held = [], []
+        if self.publisher.held is None:
+            self.publisher.held, self.subscriber.held = [], []
         self.send("tx.select_ok")
 
-    async def _tx_commit(self, _asked: Any) -> None:
-        """Acknowledgements follow when all that was published is safe: a failure in between loses no work."""
-        self._expect_transaction()
-        await self.publishing.commit()
+    async def _tx_commit(self, _asked: object) -> None:
+        """Apply the acknowledgements only after the publishes are durable, so that a failure in between loses no
+        work."""
+        self._require_transaction()
+        await self.publisher.commit()
         if self.is_open:
-            self.consuming.commit()
-            await self.consuming.flush()
+            self.subscriber.commit()
+            await self.subscriber.flush()
             self.send("tx.commit_ok")
 
-    def _tx_rollback(self, _asked: Any) -> None:
-        self._expect_transaction()
-        self.publishing.roll_back()
-        self.consuming.roll_back()
+    def _tx_rollback(self, _asked: object) -> None:
+        self._require_transaction()
+        self.publisher.roll_back()
+        self.subscriber.roll_back()
         self.send("tx.rollback_ok")
 
-    def _expect_transaction(self) -> None:
-        if self.publishing.held is None:
+    def _require_transaction(self) -> None:
+        if self.publisher.held is None:
             raise precondition_failed("channel is not transactional")
 
     # -- consuming ---------------------------------------------------------------------------------------------------
 
-    def _basic_qos(self, asked: Any) -> None:
-        self.consuming.set_limit(asked)
+    def _basic_qos(self, request: requests.BasicQos) -> None:
+        self.subscriber.set_limit(request)
 
-    def _basic_consume(self, asked: Any) -> Waiting:
-        asked.name = self._queue_name(asked)
-        return self.consuming.consume(asked)
+    def _basic_consume(self, request: requests.BasicConsume) -> Waiting:
+        request.name = self._queue_name(request.name)
+        return self.subscriber.consume(request)
 
-    def _basic_cancel(self, asked: Any) -> Waiting:
-        return self.consuming.cancel(asked)
+    def _basic_cancel(self, request: requests.BasicCancel) -> Waiting:
+        return self.subscriber.cancel(request)
 
-    def _basic_cancel_ok(self, _asked: Any) -> None:
-        """Some clients answer the notice that their queue is gone."""
+    def _basic_cancel_ok(self, _asked: object) -> None:
+        """Ignore it. Some clients reply to the notification that their queue was deleted."""
 
-    def _basic_get(self, asked: Any) -> Waiting:
-        asked.name = self._queue_name(asked)
-        return self.consuming.get(asked)
+    def _basic_get(self, request: requests.BasicGet) -> Waiting:
+        request.name = self._queue_name(request.name)
+        return self.subscriber.get(request)
 
-    def _basic_ack(self, asked: Any) -> None:
-        self.consuming.settle(Verdict.ACK, asked.tag, multiple=asked.multiple)
+    def _basic_ack(self, request: requests.BasicAck) -> None:
+        self.subscriber.settle(Settlement.ACK, request.tag, multiple=request.multiple)
 
-    def _basic_nack(self, asked: Any) -> None:
-        verdict = Verdict.REQUEUE if asked.requeue else Verdict.REJECT
-        self.consuming.settle(verdict, asked.tag, multiple=getattr(asked, "multiple", False))
+    def _basic_nack(self, request: requests.BasicNack) -> None:
+        settlement = Settlement.REQUEUE if request.requeue else Settlement.REJECT
+        self.subscriber.settle(settlement, request.tag, multiple=request.multiple)
 
-    _basic_reject = _basic_nack
+    def _basic_reject(self, request: requests.BasicReject) -> None:
+        self.subscriber.settle(
+            Settlement.REQUEUE if request.requeue else Settlement.REJECT, request.tag, multiple=False
+        )
 
-    def _basic_recover(self, asked: Any) -> None:
-        if asked.requeue:
+    def _basic_recover(self, request: requests.BasicRecover) -> None:
+        if request.requeue:
             self.send("basic.recover_ok")
-        self._basic_recover_async(asked)
+        self._basic_recover_async(request)
 
-    def _basic_recover_async(self, asked: Any) -> None:
-        if not asked.requeue:
-            raise Refusal(Code.NOT_IMPLEMENTED, "requeue=false")
-        self.consuming.requeue_all()
+    def _basic_recover_async(self, request: requests.BasicRecoverAsync) -> None:
+        if not request.requeue:
+            raise AmqpError(Code.NOT_IMPLEMENTED, "requeue=false")
+        self.subscriber.requeue_all()
 
     # -- queues ------------------------------------------------------------------------------------------------------
 
-    def _queue_name(self, asked: Any) -> str:
-        """An empty one means the queue that was declared last."""
-        name: str = _stripped(asked.name) or self._last_queue
+    def _queue_name(self, given: str) -> str:
+        """Return the queue's name. An empty name means the queue that this channel declared last."""
+        name = _stripped(given) or self._last_queue
         if not name:
-            raise Refusal(Code.NOT_FOUND, "no previously declared queue")
+            raise AmqpError(Code.NOT_FOUND, "no previously declared queue")
         return name
 
-    async def _queue_declare(self, asked: Any) -> None:
-        queues, name = self.connection.host.queues, _stripped(asked.name)
-        if name.startswith(REPLIES):  # whoever is to reply asks whether anybody still waits
+    async def _queue_declare(self, request: requests.QueueDeclare) -> None:
+        queues, name = self.connection.vhost.queues, _stripped(request.name)
+        if name.startswith(REPLIES):  # a responder checks whether the requester is still there
             if name != REPLIES and await queues.find(own_name(name)) is None:
                 raise not_found("queue", name)
-            self.answer(asked, "queue.declare_ok", name=name, consumers=1)
+            self.reply(request, "queue.declare_ok", name=name, consumers=1)
             return
-        if asked.passive:
-            name = self._queue_name(asked)
-            queue = await self._topology.queue(self._who, name, session.to_see(own_name(name)))
+        if request.passive:
+            name = self._queue_name(request.name)
+            queue = await self._topology.queue(self._session, name, permissions.to_see(own_name(name)))
         else:
             wanted = declarations.declared_queue(
-                name, asked.durable, asked.exclusive, asked.auto_delete, asked.arguments
+                name, request.durable, request.exclusive, request.auto_delete, request.arguments
             )
-            queue = await self._topology.declare_queue(self._who, wanted)
-            if isinstance(queue, MemoryQueue) and queue.owner is self._who:
+            queue = await self._topology.declare_queue(self._session, wanted)
+            if isinstance(queue, MemoryQueue) and queue.owner is self._session:
                 self.connection.own(queue)
         name = self._last_queue = name or queue.declared.name
-        if not asked.no_wait or "x-expires" in queue.declared.arguments:
-            await self.consuming.until_buried(queue)
+        if not request.no_wait or "x-expires" in queue.declared.arguments:
+            await self.subscriber.wait_for_dead_letters(queue)
             ready = min(await queue.count(is_use=True), _COUNT_MAX)
-            self.answer(asked, "queue.declare_ok", name=name, messages=ready, consumers=queues.consumers(queue.key))
+            self.reply(request, "queue.declare_ok", name=name, messages=ready, consumers=queues.consumers(queue.key))
 
-    async def _queue_bind(self, asked: Any) -> None:
-        await self._bind_queue(asked, is_bound=True)
-        self.answer(asked, "queue.bind_ok")
+    async def _queue_bind(self, request: requests.QueueBind) -> None:
+        await self._bind_queue(request, is_bound=True)
+        self.reply(request, "queue.bind_ok")
 
-    async def _queue_unbind(self, asked: Any) -> None:
-        await self._bind_queue(asked, is_bound=False)
+    async def _queue_unbind(self, request: requests.QueueUnbind) -> None:
+        await self._bind_queue(request, is_bound=False)
         self.send("queue.unbind_ok")
 
-    def _bind_queue(self, asked: Any, *, is_bound: bool) -> Awaitable[None]:
-        if not asked.name and not asked.key:
-            asked.key = self._last_queue
-        asked.name, asked.source = self._queue_name(asked), _stripped(asked.source)
-        return self._topology.bind(self._who, asked, to_queue=True, is_bound=is_bound)
+    def _bind_queue(self, request: requests.QueueBind | requests.QueueUnbind, *, is_bound: bool) -> Awaitable[None]:
+        if not request.name and not request.key:
+            request.key = self._last_queue
+        request.name, request.source = self._queue_name(request.name), _stripped(request.source)
+        return self._topology.bind(self._session, request, to_queue=True, is_bound=is_bound)
 
-    async def _queue_purge(self, asked: Any) -> None:
-        name = self._queue_name(asked)
-        queue = await self._topology.queue(self._who, name, session.to_delete(own_name(name)))
-        self.answer(asked, "queue.purge_ok", messages=min(await queue.purge(), _COUNT_MAX))
+    async def _queue_purge(self, request: requests.QueuePurge) -> None:
+        name = self._queue_name(request.name)
+        queue = await self._topology.queue(self._session, name, permissions.to_delete(own_name(name)))
+        self.reply(request, "queue.purge_ok", messages=min(await queue.purge(), _COUNT_MAX))
 
-    async def _queue_delete(self, asked: Any) -> None:
-        name = self._queue_name(asked)
-        left = await self._topology.delete_queue(self._who, name, if_unused=asked.if_unused, if_empty=asked.if_empty)
-        self.answer(asked, "queue.delete_ok", messages=min(left, _COUNT_MAX))
+    async def _queue_delete(self, request: requests.QueueDelete) -> None:
+        name = self._queue_name(request.name)
+        left = await self._topology.delete_queue(
+            self._session, name, if_unused=request.if_unused, if_empty=request.if_empty
+        )
+        self.reply(request, "queue.delete_ok", messages=min(left, _COUNT_MAX))
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
-    async def _exchange_declare(self, asked: Any) -> None:
-        name = _stripped(asked.name)
-        if asked.passive:
-            await self._topology.expect_exchange(self._who, name)
+    async def _exchange_declare(self, request: requests.ExchangeDeclare) -> None:
+        name = _stripped(request.name)
+        if request.passive:
+            await self._topology.require_exchange(self._session, name)
         else:
             wanted = declarations.declared_exchange(
-                name, asked.type, asked.durable, asked.auto_delete, asked.internal, asked.arguments
+                name, request.type, request.durable, request.auto_delete, request.internal, request.arguments
             )
-            await self._topology.declare_exchange(self._who, wanted)
-        self.answer(asked, "exchange.declare_ok")
+            await self._topology.declare_exchange(self._session, wanted)
+        self.reply(request, "exchange.declare_ok")
 
-    async def _exchange_delete(self, asked: Any) -> None:
-        await self._topology.delete_exchange(self._who, _stripped(asked.name), if_unused=asked.if_unused)
-        self.answer(asked, "exchange.delete_ok")
+    async def _exchange_delete(self, request: requests.ExchangeDelete) -> None:
+        await self._topology.delete_exchange(self._session, _stripped(request.name), if_unused=request.if_unused)
+        self.reply(request, "exchange.delete_ok")
 
-    async def _exchange_bind(self, asked: Any) -> None:
-        asked.name, asked.source = _stripped(asked.name), _stripped(asked.source)
-        await self._topology.bind(self._who, asked, to_queue=False, is_bound=True)
-        self.answer(asked, "exchange.bind_ok")
+    async def _exchange_bind(self, request: requests.ExchangeBind) -> None:
+        request.name, request.source = _stripped(request.name), _stripped(request.source)
+        await self._topology.bind(self._session, request, to_queue=False, is_bound=True)
+        self.reply(request, "exchange.bind_ok")
 
-    async def _exchange_unbind(self, asked: Any) -> None:
-        asked.name, asked.source = _stripped(asked.name), _stripped(asked.source)
-        await self._topology.bind(self._who, asked, to_queue=False, is_bound=False)
-        self.answer(asked, "exchange.unbind_ok")
+    async def _exchange_unbind(self, request: requests.ExchangeUnbind) -> None:
+        request.name, request.source = _stripped(request.name), _stripped(request.source)
+        await self._topology.bind(self._session, request, to_queue=False, is_bound=False)
+        self.reply(request, "exchange.unbind_ok")
+
+    _HANDLERS: ClassVar[Mapping[str, Callable[[Channel, Any], Waiting]]] = {
+        "channel.open": _channel_open,
+        "channel.flow": _channel_flow,
+        "channel.flow_ok": _channel_flow_ok,
+        "channel.close_ok": _channel_close_ok,
+        "channel.close": _channel_close,
+        "confirm.select": _confirm_select,
+        "tx.select": _tx_select,
+        "tx.commit": _tx_commit,
+        "tx.rollback": _tx_rollback,
+        "basic.qos": _basic_qos,
+        "basic.consume": _basic_consume,
+        "basic.cancel": _basic_cancel,
+        "basic.cancel_ok": _basic_cancel_ok,
+        "basic.get": _basic_get,
+        "basic.ack": _basic_ack,
+        "basic.nack": _basic_nack,
+        "basic.reject": _basic_reject,
+        "basic.recover": _basic_recover,
+        "basic.recover_async": _basic_recover_async,
+        "queue.declare": _queue_declare,
+        "queue.bind": _queue_bind,
+        "queue.unbind": _queue_unbind,
+        "queue.purge": _queue_purge,
+        "queue.delete": _queue_delete,
+        "exchange.declare": _exchange_declare,
+        "exchange.delete": _exchange_delete,
+        "exchange.bind": _exchange_bind,
+        "exchange.unbind": _exchange_unbind,
+    }
 
 
-def closing_fields(refusal: Refusal, method: bytes) -> dict[str, Any]:
+def closing_fields(error: AmqpError, method: bytes) -> dict[str, Any]:
     class_id, method_id = struct.unpack(">HH", method.ljust(4, b"\0"))
-    return {"code": refusal.code, "text": str(refusal), "class_id": class_id, "method_id": method_id}
+    return {"code": error.code, "text": str(error), "class_id": class_id, "method_id": method_id}
 
 
 def _stripped(name: str) -> str:
-    """As RabbitMQ reads names."""
+    """Remove line breaks from a name, as RabbitMQ does."""
     return _LINE_ENDS.sub("", name)
 
 
@@ -372,4 +381,4 @@ async def _in_time(waiting: Awaitable[None]) -> None:
         async with asyncio.timeout(METHOD_S):
             await waiting
     except TimeoutError:
-        raise Refusal(Code.CONNECTION_FORCED, f"the cluster has not answered within {METHOD_S:.0f} s") from None
+        raise AmqpError(Code.CONNECTION_FORCED, f"the cluster has not answered within {METHOD_S:.0f} s") from None

@@ -1,4 +1,4 @@
-"""What a channel consumes: its consumers, their limits, and the messages that wait for a verdict."""
+"""The consuming side of a channel: its consumers, their prefetch limits and their unacknowledged messages."""
 
 from __future__ import annotations
 
@@ -9,84 +9,90 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from itertools import groupby, takewhile
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from raftmq.protocols.amqp import fields, methods, session
-from raftmq.protocols.amqp.declarations import Declared, consumer_priority, own_name
+from raftmq.protocols.amqp import fields, methods, permissions
+from raftmq.protocols.amqp.base import BaseChannel
+from raftmq.protocols.amqp.declarations import Declaration, consumer_priority, own_name
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE
-from raftmq.protocols.amqp.errors import Code, Refusal, not_found, precondition_failed, thing
-from raftmq.protocols.amqp.queue import Message, Queue, Verdict
+from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
+from raftmq.protocols.amqp.queue import Message, Queue, Settlement
 from raftmq.protocols.amqp.queues import REPLIES
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp.channel import Channel
+    from raftmq.protocols.amqp import requests
+
 
 UNACKNOWLEDGED_MAX = 200_000
-"""Of a channel that has set no limit."""
+"""The maximum number of unacknowledged messages on a channel without a prefetch limit."""
 CONSUMERS_MAX = 10_000
-"""Of a channel."""
+"""The maximum number of consumers per channel."""
 BUSY_FROM = 16
 _DELIVER, _GET_OK = (methods.METHODS[name].code for name in ("basic.deliver", "basic.get_ok"))
 _QUEUE_AND_CONSUMER = itemgetter(0, 1)
 _TAG = struct.Struct(">Q?")
-_COUNTED = {Verdict.ACK: "acknowledged", Verdict.REQUEUE: "requeued", Verdict.REJECT: "rejected"}
+_COUNTED = {Settlement.ACK: "acknowledged", Settlement.REQUEUE: "requeued", Settlement.REJECT: "rejected"}
 
 Unacknowledged = tuple[Queue, "Consumer | None", Message]
 
 
 class Consumer:
-    def __init__(self, consuming: Consuming, queue: Queue, asked: Any, priority: int) -> None:
-        self.queue = queue
-        self.tag: str = asked.tag
-        self.priority = priority
-        self.is_exclusive: bool = asked.exclusive
-        self.is_started = False
-        """The client knows of it."""
-        self.unsettled = 0
-        self.head = _DELIVER + fields.short(asked.tag)
-        """How the method of each of its messages begins."""
-        self._limit = consuming.prefetch or UNACKNOWLEDGED_MAX
-        self._consuming = consuming
-        self._no_ack: bool = asked.no_ack
+    """A subscription to one queue, created by ``basic.consume``."""
 
-    def room(self) -> int:
-        consuming = self._consuming
-        if not self.is_started or not consuming.connection.takes_messages:
+    def __init__(
+        self, subscriber: ChannelSubscriber, queue: Queue, request: requests.BasicConsume, priority: int
+    ) -> None:
+        self.queue = queue
+        self.tag = request.tag
+        self.priority = priority
+        self.is_exclusive = request.exclusive
+        self.is_started = False
+        """Whether ``basic.consume-ok`` has been sent."""
+        self.unsettled = 0
+        self.head = _DELIVER + fields.short(request.tag)
+        """The first bytes of each of its ``basic.deliver`` methods."""
+        self._limit = subscriber.prefetch or UNACKNOWLEDGED_MAX
+        self._subscriber = subscriber
+        self._no_ack = request.no_ack
+
+    def credit(self) -> int:
+        subscriber = self._subscriber
+        if not self.is_started or not subscriber.connection.takes_messages:
             return 0
-        shared = consuming.limit - consuming.unsettled
+        shared = subscriber.limit - subscriber.unsettled
         return UNACKNOWLEDGED_MAX if self._no_ack and shared > 0 else min(self._limit - self.unsettled, shared)
 
     def is_busy(self) -> bool:
-        return self.unsettled >= max(BUSY_FROM, self.room())
+        return self.unsettled >= max(BUSY_FROM, self.credit())
 
-    def take(self, messages: Sequence[Message]) -> None:
-        self._consuming.deliver(self.queue, self, messages, no_ack=self._no_ack)
+    def deliver(self, messages: Sequence[Message]) -> None:
+        self._subscriber.deliver(self.queue, self, messages, no_ack=self._no_ack)
 
     def cancelled(self) -> None:
-        self._consuming.cancelled(self)
+        self._subscriber.cancelled(self)
 
 
-class Consuming:
-    """Whatever a client asks of it raises Refusal, and RaftmqError."""
+class ChannelSubscriber:
+    """Delivers messages on one channel and settles them. Client requests can raise AmqpError or RaftmqError."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: BaseChannel) -> None:
         self._channel = channel
         self.connection = channel.connection
-        self._host = channel.connection.host
-        self._counts = self._host.parts.messages
+        self._vhost = channel.connection.vhost
+        self._counts = self._vhost.context.messages
         self.prefetch = 0
-        """Of each consumer that is yet to come; 0: none."""
+        """The prefetch limit of each new consumer, or 0 for no limit."""
         self.limit = UNACKNOWLEDGED_MAX
-        """Of all consumers together."""
+        """The prefetch limit of all consumers together."""
         self.unsettled = 0
-        """Messages that count for it."""
+        """The number of messages that count toward `limit`."""
         self.consumers: dict[str, Consumer] = {}
-        self.held: list[tuple[Verdict, dict[int, Unacknowledged]]] | None = None
-        """Verdicts that wait for the end of a transaction. None: the channel has none."""
+        self.held: list[tuple[Settlement, dict[int, Unacknowledged]]] | None = None
+        """Settlements that wait for ``tx.commit``. It is None unless the channel is transactional."""
         self.touched: dict[Queue, None] = {}
-        """Queues that have got verdicts which may not be safe yet."""
-        self._burying: dict[Queue, None] = {}
-        """Those whose dead letters may still be on their way."""
+        """Queues with settlements that may not be durable yet."""
+        self._dead_lettering: dict[Queue, None] = {}
+        """Queues whose dead letters may still be in flight."""
         self._unacknowledged: OrderedDict[int, Unacknowledged] = OrderedDict()
         self._acknowledged: list[Unacknowledged] = []
         self._tag = 0
@@ -95,103 +101,111 @@ class Consuming:
 
     # -- consumers ---------------------------------------------------------------------------------------------------
 
-    def set_limit(self, asked: Any) -> None:
-        if asked.size:
-            raise Refusal(Code.NOT_IMPLEMENTED, f"prefetch_size!=0 ({asked.size})")
-        if asked.is_shared:
-            self.limit = asked.count or UNACKNOWLEDGED_MAX
+    def set_limit(self, request: requests.BasicQos) -> None:
+        if request.size:
+            raise AmqpError(Code.NOT_IMPLEMENTED, f"prefetch_size!=0 ({request.size})")
+        if request.is_shared:
+            self.limit = request.count or UNACKNOWLEDGED_MAX
         else:
-            self.prefetch = asked.count
+            self.prefetch = request.count
         self._channel.send("basic.qos_ok")
         self.feed_soon()
 
-    async def consume(self, asked: Any) -> None:
-        asked.tag = asked.tag or f"amq.ctag-{secrets.token_urlsafe(16)}"
-        if asked.tag in self.consumers:
-            raise Refusal(Code.NOT_ALLOWED, f"attempt to reuse consumer tag '{asked.tag}'")
+    async def consume(self, request: requests.BasicConsume) -> None:
+        request.tag = request.tag or f"amq.ctag-{secrets.token_urlsafe(16)}"
+        if request.tag in self.consumers:
+            raise AmqpError(Code.NOT_ALLOWED, f"attempt to reuse consumer tag '{request.tag}'")
         if len(self.consumers) >= CONSUMERS_MAX:
-            raise Refusal(Code.NOT_ALLOWED, f"a channel has at most {CONSUMERS_MAX} consumers")
-        priority, queues = consumer_priority(asked.arguments, asked.name), self._host.queues
-        queue = self._reply_queue(asked) if asked.name == REPLIES else await self._readable(asked.name)
-        in_use = Refusal(Code.ACCESS_REFUSED, f"{thing('queue', asked.name)} in exclusive use")
-        if queues.is_in_exclusive_use(queue) or (asked.exclusive and queues.consumers(queue.key)):
+            raise AmqpError(Code.NOT_ALLOWED, f"a channel has at most {CONSUMERS_MAX} consumers")
+        priority, queues = consumer_priority(request.arguments, request.name), self._vhost.queues
+        queue = self._reply_queue(request) if request.name == REPLIES else await self._readable(request.name)
+        in_use = AmqpError(Code.ACCESS_REFUSED, f"{resource_name('queue', request.name)} in exclusive use")
+        if queues.is_in_exclusive_use(queue) or (request.exclusive and queues.consumers(queue.key)):
             raise in_use
         if not self._channel.is_open:
             return
-        consumer = self.consumers[asked.tag] = Consumer(self, queue, asked, priority)
+        consumer = self.consumers[request.tag] = Consumer(self, queue, request, priority)
         queue.add(consumer)
         if not queue.declared.exclusive:
-            # Of two nodes that do this at once, at least one has heard of the other afterwards.
-            await self._host.telling.told()
-            if queues.consumers(queue.key) > 1 and (asked.exclusive or queues.is_in_exclusive_use(queue)):
+            # If two nodes do this concurrently, at least one sees the other's consumer afterwards.
+            await self._vhost.gossip.sync()
+            if queues.consumers(queue.key) > 1 and (request.exclusive or queues.is_in_exclusive_use(queue)):
                 raise in_use
         if queue.is_gone:
-            raise not_found("queue", asked.name)
-        self._channel.answer(asked, "basic.consume_ok", tag=asked.tag)
+            raise not_found("queue", request.name)
+        self._channel.reply(request, "basic.consume_ok", tag=request.tag)
         consumer.is_started = True
         queue.feed()
 
     async def _readable(self, name: str) -> Queue:
-        return await self._host.topology.queue(self.connection.session, name, session.to_read(own_name(name)))
+        return await self._vhost.topology.queue(self.connection.session, name, permissions.to_read(own_name(name)))
 
-    def _reply_queue(self, asked: Any) -> Queue:
-        if not asked.no_ack:
+    def _reply_queue(self, request: requests.BasicConsume) -> Queue:
+        if not request.no_ack:
             raise precondition_failed("reply consumer cannot acknowledge")
-        if self._channel.publishing.reply_queue:
+        if self._channel.reply_queue:
             raise precondition_failed("reply consumer already set")
-        self.connection.session.expect_any_use()
-        name = self._host.queues.made_up_name(f"{REPLIES}.")
-        self._channel.publishing.reply_queue = name.encode()
-        declared = Declared(name, durable=False, exclusive=True, auto_delete=True)
-        return self._host.queues.add(name, declared, self.connection.session)
+        self.connection.session.require_any_permission()
+        name = self._vhost.queues.generate_name(f"{REPLIES}.")
+        self._channel.reply_queue = name.encode()
+        declared = Declaration(name, durable=False, exclusive=True, auto_delete=True)
+        return self._vhost.queues.add(name, declared, self.connection.session)
 
-    async def cancel(self, asked: Any) -> None:
-        if (consumer := self.consumers.get(asked.tag)) is not None:
+    async def cancel(self, request: requests.BasicCancel) -> None:
+        if (consumer := self.consumers.get(request.tag)) is not None:
             self._remove(consumer)
             consumer.queue.feed()  # another one may be the active one now
             if not consumer.queue.declared.exclusive:
-                await self._host.telling.told()
-        self._channel.answer(asked, "basic.cancel_ok", tag=asked.tag)
+                await self._vhost.gossip.sync()
+        self._channel.reply(request, "basic.cancel_ok", tag=request.tag)
 
     def _remove(self, consumer: Consumer) -> None:
         del self.consumers[consumer.tag]
         if consumer.queue.key.startswith(REPLIES):
-            self._channel.publishing.reply_queue = b""
+            self._channel.reply_queue = b""
         self.touched[consumer.queue] = None
         consumer.queue.remove(consumer)
 
     def cancelled(self, consumer: Consumer) -> None:
-        """The client hears of it behind the answer to what has caused it: amqplib counts on that."""
+        """Notify the client that the consumer's queue is gone.
+
+        The notification follows the reply to the method that caused it, which amqplib relies on.
+        """
         del self.consumers[consumer.tag]
         if consumer.is_started and self.connection.can("consumer_cancel_notify"):
             self._channel.send_when_idle("basic.cancel", tag=consumer.tag, no_wait=True)
 
-    def expect_rights(self) -> None:
-        """Raises the RaftmqError of a consumer whose user may read its queue no more."""
-        who = self.connection.session
-        who.expect(*(session.to_read(one.queue.key) for one in self.consumers.values() if one.queue.owner is not who))
+    def reauthorize(self) -> None:
+        """Raise RaftmqError if the user may no longer read the queue of one of the consumers."""
+        session = self.connection.session
+        session.require(
+            *(permissions.to_read(one.queue.key) for one in self.consumers.values() if one.queue.owner is not session)
+        )
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
-    async def get(self, asked: Any) -> None:
-        queue = await self._readable(asked.name)
-        await self.until_buried(queue)
-        if self._host.parts.calls.quotas.active:
-            await self.connection.session.until_paid()
+    async def get(self, request: requests.BasicGet) -> None:
+        queue = await self._readable(request.name)
+        await self.wait_for_dead_letters(queue)
+        if self._vhost.context.calls.quotas.active:
+            await self.connection.session.wait_for_quota()
         if len(self._unacknowledged) >= UNACKNOWLEDGED_MAX:
             raise precondition_failed(f"a channel has at most {UNACKNOWLEDGED_MAX} messages without acknowledgement")
         message, ready = await queue.get()
         if message is None:
             self._channel.send("basic.get_empty")
         elif self._channel.is_open and not self.connection.is_lost:
-            self.deliver(queue, None, [message], no_ack=asked.no_ack, ready=ready)
+            self.deliver(queue, None, [message], no_ack=request.no_ack, ready=ready)
         else:
-            queue.settle(Verdict.UNDELIVERED, [message])
+            queue.settle(Settlement.UNDELIVERED, [message])
 
     def deliver(
         self, queue: Queue, consumer: Consumer | None, messages: Sequence[Message], *, no_ack: bool, ready: int = 0
     ) -> None:
-        """`consumer` None: as the answer to ``basic.get``, which tells how many are `ready`."""
+        """Send messages to `consumer`.
+
+        Without one, send the reply to ``basic.get``, which reports the `ready` count.
+        """
         head, tail = (_GET_OK, min(ready, 2**32 - 1).to_bytes(4, "big")) if consumer is None else (consumer.head, b"")
         number, frame_bytes, pack, content = (
             self._channel.number,
@@ -215,93 +229,100 @@ class Consuming:
         self._counts["delivered"] += len(messages)
         if no_ack:
             self.touched[queue] = None
-            queue.settle(Verdict.ACK, messages)
+            queue.settle(Settlement.ACK, messages)
         elif consumer is not None:
             consumer.unsettled += len(messages)
             self.unsettled += len(messages)
         self.connection.write_message(b"".join(frames))
 
     def acknowledge(self, tag: int) -> None:
-        """As ``settle``, for the frame that comes most: those that have come together are passed on together."""
+        """Acknowledge one message.
+
+        This is the fast path of ``settle``: acks that arrive together are applied together.
+        """
         if self.held is not None or (found := self._unacknowledged.pop(tag, None)) is None:
-            self.settle(Verdict.ACK, tag, multiple=False)
+            self.settle(Settlement.ACK, tag, multiple=False)
             return
         if not self._acknowledged:
             asyncio.get_running_loop().call_soon(self.pass_on)
         self._acknowledged.append(found)
 
     def pass_on(self) -> None:
-        """To be called before any other frame is looked at."""
+        """Apply the collected acknowledgements. Call this before handling any other kind of frame."""
         if self._acknowledged:
             acknowledged, self._acknowledged = self._acknowledged, []
-            self._settle(Verdict.ACK, acknowledged)
+            self._settle(Settlement.ACK, acknowledged)
 
-    def settle(self, verdict: Verdict, tag: int, *, multiple: bool) -> None:
+    def settle(self, settlement: Settlement, tag: int, *, multiple: bool) -> None:
         waiting = self._unacknowledged
         if tag not in waiting and (tag or not multiple):
             raise precondition_failed(f"unknown delivery tag {tag}")
         tags = list(takewhile(lambda one: one <= tag, waiting) if tag else waiting) if multiple else (tag,)
         settled = {one: waiting.pop(one) for one in tags}
         if self.held is None:
-            self._settle(verdict, settled.values())
+            self._settle(settlement, settled.values())
         else:
-            self.held.append((verdict, settled))
+            self.held.append((settlement, settled))
 
-    def _settle(self, verdict: Verdict, settled: Iterable[Unacknowledged]) -> None:
+    def _settle(self, settlement: Settlement, settled: Iterable[Unacknowledged]) -> None:
         for (queue, consumer), run in groupby(settled, _QUEUE_AND_CONSUMER):
             messages = [message for _, _, message in run]
             if consumer is not None:
                 consumer.unsettled -= len(messages)
                 self.unsettled -= len(messages)
-            self._counts[_COUNTED[verdict]] += len(messages)
+            self._counts[_COUNTED[settlement]] += len(messages)
             self.touched[queue] = None
-            if verdict is Verdict.REJECT and "x-dead-letter-exchange" in queue.declared.arguments:
-                self._burying[queue] = None
-            queue.settle(verdict, messages)
+            if settlement is Settlement.REJECT and "x-dead-letter-exchange" in queue.declared.arguments:
+                self._dead_lettering[queue] = None
+            queue.settle(settlement, messages)
         self.feed_soon()
 
     def _too_late(self) -> None:
-        """No later answer may say that all acknowledgements are safe. Clients connect again by themselves."""
-        self.connection.refuse(
-            Refusal(Code.CONNECTION_FORCED, "an acknowledgement came too late: the message comes again")
+        """Close the connection, so that no later reply implies that all acknowledgements took effect.
+
+        Clients reconnect automatically.
+        """
+        self.connection.close_with(
+            AmqpError(Code.CONNECTION_FORCED, "an acknowledgement came too late: the message comes again")
         )
 
     def feed_soon(self) -> None:
-        """Once for all frames that have come together."""
+        """Schedule one round of deliveries for all frames that have arrived together."""
         if not self._is_feeding and self.consumers:
             self._is_feeding = True
             asyncio.get_running_loop().call_soon(self._feed)
 
     def _feed(self) -> None:
-        """Another queue is the first each time: it may take all the room that the channel has."""
+        """Let each queue deliver. The first queue rotates, because it may use up all of the channel's credit."""
         self._is_feeding = False
         queues = list(dict.fromkeys(consumer.queue for consumer in self.consumers.values()))
         if len(self.touched) > 2 * len(queues) + 100:
             self.touched = {queue: None for queue in self.touched if not queue.is_gone}
-            self._burying = {queue: None for queue in self._burying if not queue.is_gone}
+            self._dead_lettering = {queue: None for queue in self._dead_lettering if not queue.is_gone}
         self._turn = (self._turn + 1) % (len(queues) or 1)
         for queue in queues[self._turn :] + queues[: self._turn]:
             queue.feed()
 
-    async def until_buried(self, asked: Queue) -> None:
-        """A program that rejects a message finds it in the queue for dead letters, which may be the one `asked` for."""
-        for queue in [queue for queue in self._burying if queue is not asked]:
-            del self._burying[queue]
-            await queue.until_buried()
+    async def wait_for_dead_letters(self, wanted: Queue) -> None:
+        """Wait for the dead letters of rejected messages, so that the client finds them if `wanted` is their
+        destination."""
+        for queue in [queue for queue in self._dead_lettering if queue is not wanted]:
+            del self._dead_lettering[queue]
+            await queue.wait_for_dead_letters()
 
     async def flush(self) -> None:
-        """Return when all verdicts are safe."""
+        """Wait until all settlements are durable."""
         touched, self.touched = self.touched, {}
         for queue in touched:
             await queue.flush()
 
-    # -- transactions, and the end -----------------------------------------------------------------------------------
+    # -- transactions and closing ------------------------------------------------------------------------------------
 
     def commit(self) -> None:
         assert self.held is not None
         held, self.held = self.held, []
-        for verdict, settled in held:
-            self._settle(verdict, settled.values())
+        for settlement, settled in held:
+            self._settle(settlement, settled.values())
 
     def roll_back(self) -> None:
         if self.held:
@@ -313,7 +334,7 @@ class Consuming:
 
     def requeue_all(self) -> None:
         waiting, self._unacknowledged = self._unacknowledged, OrderedDict()
-        self._settle(Verdict.REQUEUE, waiting.values())
+        self._settle(Settlement.REQUEUE, waiting.values())
 
     def end(self) -> None:
         self.pass_on()

@@ -1,7 +1,8 @@
-"""What programs declare: names, flags and ``x-`` arguments, and what they are in raftmq's terms. Pure.
+"""Queue and exchange declarations (names, flags and ``x-`` arguments), mapped to raftmq's settings. This does no IO.
 
-A declaration is kept as JSON with what it has made (`amqp_settings` of a topic, the label of an exchange), so that the
-next one can be compared with it. What was made by other means has none, and counts as durable, without arguments.
+A declaration is stored as JSON in the `amqp_settings` of its topic or the label of its exchange, so that a
+redeclaration can be compared with it. A topic or exchange that was created through another protocol counts as durable
+and without arguments.
 """
 
 from __future__ import annotations
@@ -20,20 +21,20 @@ from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind,
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.envelopes import TTL_MS_MAX
-from raftmq.protocols.amqp.errors import Code, Refusal, precondition_failed, thing
+from raftmq.protocols.amqp.errors import AmqpError, Code, precondition_failed, resource_name
 from raftmq.protocols.amqp.fields import Table
 from raftmq.settings import QueueSettings
 
 GROUP = "amqp"
-"""The queue group by which a topic is a queue."""
+"""The queue group through which AMQP clients consume a topic."""
 LEASE_MS = 10_000
-"""After so long, others get the messages that a node had given to its consumers when it died."""
+"""The lease time. After a node dies, its consumers' messages are redelivered when this has passed."""
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
-"""Of a queue that lasts: the most that a topic takes."""
+"""The largest message in a durable queue, which is the largest that a topic accepts."""
 AT_ONCE_MS = 1_000
-"""What a time to live of 0 means in a queue that lasts and has a consumer: the message has to reach the disks first."""
+"""The TTL that replaces 0 in a durable queue with a consumer, because the message must be written to disk first."""
 DEFAULT_EXCHANGE = "amq.default"
-"""The exchange without a name, where one is needed: in settings and rules."""
+"""The name of the default (nameless) exchange in settings and ACLs."""
 BUILT_IN = {
     "amq.direct": "direct", "amq.fanout": "fanout", "amq.topic": "topic", "amq.headers": "headers",
     "amq.match": "headers",
@@ -47,8 +48,11 @@ _FOREIGN = re.compile(r"[^a-zA-Z0-9._-]|^\.(?=\.?$)")
 
 @lru_cache(4_096)
 def own_name(name: str) -> str:
-    """The name of the topic or exchange that stands for one of AMQP's, which may have any characters: ``w1@host`` is
-    ``w1_x40_host``. Names that raftmq takes stay as they are, so both spellings mean the same."""
+    """Return the topic or exchange name for an AMQP name, which may contain any character.
+
+    For example, ``w1@host`` becomes ``w1_x40_host``. Valid raftmq names are unchanged, so both spellings mean the same
+    resource.
+    """
     own = _FOREIGN.sub(lambda found: f"_x{ord(found[0]):x}_", name)
     if is_own(own):
         own = f"_x5f_{own[1:]}"
@@ -58,8 +62,8 @@ def own_name(name: str) -> str:
 
 
 @frozen
-class Declared:
-    """A queue, or an exchange of a `type`."""
+class Declaration:
+    """The declaration of a queue, or of an exchange if `type` is set."""
 
     name: str
     durable: bool = True
@@ -68,12 +72,15 @@ class Declared:
     internal: bool = False
     type: str = ""
     arguments: Mapping[str, Any] = field(default_factory=dict)
-    """Those that mean something."""
+    """Only the arguments that have an effect."""
 
     @property
-    def lasts(self) -> bool:
-        """Whether a queue is a topic. Durable alone does not tell: Celery makes a durable queue that deletes itself for
-        each process that calls a task."""
+    def is_durable(self) -> bool:
+        """Whether the queue is stored as a topic.
+
+        The durable flag alone is not enough: Celery declares a durable auto-delete queue for each process that calls a
+        task.
+        """
         return self.durable and not self.exclusive and not self.auto_delete
 
     @property
@@ -84,18 +91,20 @@ class Declared:
     def kind(self) -> ExchangeKind:
         return _KINDS[self.arguments["x-delayed-type"] if self.type == DELAYED else self.type]
 
-    def priority(self, asked: int) -> int:
-        """That of the record, for a message that asks for one. More levels than records have are spread evenly, but
-        for 0, which stays below all others."""
+    def priority(self, requested: int) -> int:
+        """Map a message priority to a record priority.
+
+        If the queue has more levels than records do, they are spread evenly, and 0 stays below all others.
+        """
         most: int = self.arguments.get("x-max-priority", 0)
-        return min(asked, most) if most <= PRIORITY_MAX else -(-min(asked, most) * PRIORITY_MAX // most)
+        return min(requested, most) if most <= PRIORITY_MAX else -(-min(requested, most) * PRIORITY_MAX // most)
 
 
 @lru_cache(4_096)
-def from_label(label: str) -> Declared | None:
-    """None: there is none, or somebody has written something else there."""
+def from_label(label: str) -> Declaration | None:
+    """Parse a stored declaration. Return None if the label is empty or holds something else."""
     try:
-        declared = Declared(**json.loads(label))
+        declared = Declaration(**json.loads(label))
         rules = _OF_EXCHANGES if declared.type else _OF_QUEUES
         is_sound = isinstance(declared.name, str) and all(rules[name](one) for name, one in declared.arguments.items())
         is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)
@@ -104,8 +113,8 @@ def from_label(label: str) -> Declared | None:
     return declared if is_sound else None
 
 
-def exchange_of(record: ExchangeRecord) -> Declared:
-    return from_label(record.label) or Declared(record.name, type=record.kind.name.lower())
+def exchange_of(record: ExchangeRecord) -> Declaration:
+    return from_label(record.label) or Declaration(record.name, type=record.kind.name.lower())
 
 
 # -- arguments ---------------------------------------------------------------------------------------------------------
@@ -149,7 +158,7 @@ WITHOUT_EFFECT = frozenset({
     "x-quorum-initial-group-size", "x-quorum-target-group-size", "x-max-in-memory-length", "x-max-in-memory-bytes",
     "x-dead-letter-strategy", "x-cancel-on-ha-failover",
 })  # fmt: skip
-"""About where and how RabbitMQ keeps a queue: no program can tell whether they were followed."""
+"""Arguments about where and how RabbitMQ stores a queue. They are ignored, which no client can observe."""
 
 
 def _checked(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
@@ -161,44 +170,48 @@ def _checked(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
     return {name: value for name, value in sorted(arguments.items()) if name in rules}
 
 
-def declared_queue(name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Table) -> Declared:
-    """Raises Refusal."""
-    queue = thing("queue", name)
+def declared_queue(name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Table) -> Declaration:
+    """Validate the fields of ``queue.declare``, and raise AmqpError if they are invalid."""
+    queue = resource_name("queue", name)
     given = _checked(arguments, _OF_QUEUES, queue)
-    declared = Declared(name, durable, exclusive, auto_delete, arguments=given)
+    declared = Declaration(name, durable, exclusive, auto_delete, arguments=given)
     if "x-dead-letter-routing-key" in given and "x-dead-letter-exchange" not in given:
         raise precondition_failed(f"invalid arg 'x-dead-letter-routing-key' for {queue}: there is no exchange for it")
-    if given.get("x-queue-type") == "quorum" and not declared.lasts:
-        raise precondition_failed(f"invalid property for {queue}: a quorum queue is durable, and lasts")
+    if given.get("x-queue-type") == "quorum" and not declared.is_durable:
+        raise precondition_failed(
+            f"invalid property for {queue}: a quorum queue is durable, not exclusive or auto-delete"
+        )
     for limit in ("x-max-length", "x-max-length-bytes"):
-        if declared.lasts and given.get(limit) == 0:
-            raise precondition_failed(f"invalid arg '{limit}' for {queue}: a queue that lasts holds at least 1")
+        if declared.is_durable and given.get(limit) == 0:
+            raise precondition_failed(f"invalid arg '{limit}' for {queue}: it is at least 1 for a durable queue")
     return declared
 
 
 def declared_exchange(
     name: str, kind: str, durable: bool, auto_delete: bool, internal: bool, arguments: Table
-) -> Declared:
-    """Raises Refusal."""
+) -> Declaration:
+    """Validate the fields of ``exchange.declare``, and raise AmqpError if they are invalid."""
     if kind not in _KINDS and kind != DELAYED:
         raise precondition_failed(f"unknown exchange type '{kind}'")
     if name.startswith("__"):
-        raise Refusal(Code.ACCESS_REFUSED, f"exchange name '{name}' contains reserved prefix '__'")
-    given = _checked(arguments, _OF_EXCHANGES, thing("exchange", name))
+        raise AmqpError(Code.ACCESS_REFUSED, f"exchange name '{name}' contains reserved prefix '__'")
+    given = _checked(arguments, _OF_EXCHANGES, resource_name("exchange", name))
     if kind == DELAYED and "x-delayed-type" not in given:
-        raise precondition_failed(f"invalid arg 'x-delayed-type' for {thing('exchange', name)}: it is required")
-    return Declared(name, durable, False, auto_delete, internal, kind, given)
+        raise precondition_failed(f"invalid arg 'x-delayed-type' for {resource_name('exchange', name)}: it is required")
+    return Declaration(name, durable, False, auto_delete, internal, kind, given)
 
 
 def consumer_priority(arguments: Table, queue: str) -> int:
-    """Raises Refusal."""
-    given = _checked(arguments, _OF_CONSUMERS, f"a consumer of {thing('queue', queue)}")
+    """Return the ``x-priority`` of a consumer. Raise AmqpError if the arguments are invalid."""
+    given = _checked(arguments, _OF_CONSUMERS, f"a consumer of {resource_name('queue', queue)}")
     return int(given.get("x-priority", 0))
 
 
-def expect_same(present: Declared, wanted: Declared) -> None:
-    """Raises Refusal where a declaration contradicts what there is. The type of a queue is not compared: it makes no
-    difference here, and programs that disagree about it may share a queue."""
+def expect_same(present: Declaration, wanted: Declaration) -> None:
+    """Raise AmqpError if a redeclaration is not equivalent to the existing one.
+
+    The queue type is not compared: it makes no difference here, so programs that disagree about it can share a queue.
+    """
     flags = ["type", "durable", "auto_delete", "internal"]
     if wanted.exclusive:
         flags.remove("durable")  # it ends with its connection anyway
@@ -207,7 +220,7 @@ def expect_same(present: Declared, wanted: Declared) -> None:
     pairs += [(name, wanted.arguments.get(name), present.arguments.get(name)) for name in names]
     for name, new, old in pairs:
         if new != old:
-            of = thing("exchange" if wanted.type else "queue", wanted.name)
+            of = resource_name("exchange" if wanted.type else "queue", wanted.name)
             raise precondition_failed(
                 f"inequivalent arg '{name}' for {of}: received {_shown(new)} but current is {_shown(old)}"
             )
@@ -217,8 +230,8 @@ def _shown(value: Any) -> str:
     return "none" if value is None else f"'{str(value).lower() if isinstance(value, bool) else value}'"
 
 
-def group_settings(declared: Declared) -> QueueSettings:
-    """Those by which the queue group of a topic behaves as the queue that was declared."""
+def group_settings(declared: Declaration) -> QueueSettings:
+    """Return the queue group settings that make a topic behave like the declared queue."""
     given = declared.arguments
     exchange, ttl_ms = given.get("x-dead-letter-exchange"), given.get("x-message-ttl")
     fate: Any = "drop" if exchange is None else "park"
@@ -248,8 +261,11 @@ def group_settings(declared: Declared) -> QueueSettings:
 
 
 def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "", exchange: str = "") -> Binding:
-    """What an exchange of this kind does not look at stands in the label: two bindings that differ in it are two, and
-    one stays when the other is removed. Raises Refusal."""
+    """Build a binding, or raise AmqpError.
+
+    Fields that this kind of exchange ignores go into the label, so that two bindings that differ only in them remain
+    separate and are removed separately.
+    """
     label: Table = {}
     headers: tuple[BindingHeader, ...] = ()
     match = "all"
@@ -260,7 +276,7 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
         names = [name for name in arguments if not name.startswith("x-match" if "-" in match else "x-")]
         headers = tuple(sorted(BindingHeader(printable(name), comparable(arguments[name])) for name in names))
         if not headers and match.startswith("any"):
-            headers = (BindingHeader("x-match", b"\0\0"),)  # fits nothing, as any of no headers does
+            headers = (BindingHeader("x-match", b"\0\0"),)  # matches nothing, like "any" of no headers
         arguments = {name: value for name, value in arguments.items() if name not in (*names, "x-match")}
     if kind in (ExchangeKind.FANOUT, ExchangeKind.HEADERS) and key:
         label["key"], key = key, ""
@@ -271,13 +287,16 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
 
 
 def printable(name: str) -> str:
-    """The name of a header, which need not be UTF-8, as a text."""
+    """Return a header name as valid Unicode. On the wire, it need not be UTF-8."""
     return name.encode(errors="surrogateescape").decode(errors="replace")
 
 
 def comparable(value: Any) -> bytes:
-    """A header as exchanges compare it: texts as raftmq's other clients write them, and other values so that they
-    equal no text. Empty for no value, which in a binding stands for any."""
+    """Encode a header value for matching.
+
+    Strings are encoded as raftmq's other clients write them, and other values so that they equal no string. A void
+    value is empty, which in a binding matches any value.
+    """
     if isinstance(value, str):
         return value.encode() or b"\0"
     return b"" if value is None else b"\0" + fields.write(value)

@@ -1,7 +1,7 @@
-"""All of a message but its body: exchange, routing key and properties, kept as they were written. Pure.
+"""The envelope of a message: its exchange, routing key and properties, kept in wire format. This does no IO.
 
-They are read once, when they come in, so that no consumer is ever sent what its library cannot read. A publisher mostly
-sends the same envelope again and again: then it is the same object, and nothing about it is worked out twice.
+An envelope is validated once on arrival, so that no consumer receives something that its library cannot parse. A
+publisher usually repeats the same envelope. The same object is then reused, and nothing is computed twice.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ _PROPERTIES = (
     ("correlation_id", _SHORT), ("reply_to", _SHORT), ("expiration", _SHORT), ("message_id", _SHORT), ("timestamp", 8),
     ("type", _SHORT), ("user_id", _SHORT), ("app_id", _SHORT), ("cluster_id", _SHORT),
 )  # fmt: skip
-"""Name, and the bytes of a number. The flags before them say which are there, from the highest bit down."""
+"""Each property's name, and its size if it is a number. The leading flags mark those present, from the highest bit."""
 _FLAGGED = tuple((0x8000 >> position, name, size) for position, (name, size) in enumerate(_PROPERTIES))
 SMALL_BYTES = 2_048
-"""Up to so many, what was read is worth remembering."""
+"""Parsed values up to this size are cached."""
 TTL_MS_MAX = 10 * 365 * 86_400_000
-"""As RabbitMQ's."""
+"""The same limit as RabbitMQ's."""
 
 Properties = dict[str, bytes]
-"""Those that are there, each without its length."""
+"""The properties that are present, each without its length prefix."""
 
 
 @lru_cache(256)
@@ -37,7 +37,7 @@ def _present(flags: int) -> tuple[tuple[str, int], ...]:
 
 
 def read_properties(written: bytes) -> Properties:
-    """Raises Refusal."""
+    """Split the encoded properties of a message. Raise AmqpError if they do not match their flags."""
     flags, at = int.from_bytes(written[:2], "big"), 2
     found: Properties = {}
     for name, size in _present(flags):
@@ -53,7 +53,7 @@ def read_properties(written: bytes) -> Properties:
 
 @lru_cache(256)
 def small_table(table: bytes) -> Table:
-    """Messages that differ in their ids often have the same headers."""
+    """Parse a table, with a cache: messages with different ids often have the same headers."""
     return fields.table_of(table)
 
 
@@ -78,8 +78,10 @@ def route_of(exchange: str | bytes, key: str | bytes) -> bytes:
 
 
 class Envelope:
-    """`route`: exchange and routing key, `written`: the properties; both as on the wire. Raises Refusal unless all
-    of them can be read."""
+    """The exchange and routing key (`route`) and the properties (`written`) of a message, both in wire format.
+
+    The constructor raises AmqpError if they cannot be parsed.
+    """
 
     __slots__ = ("as_record", "headers", "priority", "properties", "route", "size", "ttl_ms", "written")
 
@@ -93,11 +95,11 @@ class Envelope:
         self.priority = found["priority"][0] if "priority" in found else 0
         self.ttl_ms = _ttl_ms(found["expiration"]) if "expiration" in found else None
         self.as_record: bytes | None = None
-        """Belongs to ``records``."""
+        """A cache that belongs to the module ``records``."""
 
     @classmethod
     def parse(cls, whole: bytes) -> Envelope:
-        """The reverse of `whole`. Raises Refusal."""
+        """Parse the bytes of `whole`. Raise AmqpError if they are malformed."""
         _, at = fields.read_short(whole, fields.read_short(whole, 0)[1])
         return cls(whole[:at], whole[at:])
 
@@ -118,7 +120,7 @@ class Envelope:
         return self.raw_key.decode(errors="replace")
 
     def further_keys(self, *names: str) -> list[str]:
-        """The routing keys in headers of these names: CC and BCC."""
+        """Return the additional routing keys in the named headers, CC and BCC."""
         lists = [self.headers.get(name, []) for name in names]
         if not all(isinstance(keys, list) for keys in lists):
             raise precondition_failed("invalid message: the headers CC and BCC are lists of routing keys")
@@ -127,7 +129,10 @@ class Envelope:
     def changed(
         self, route: bytes | None = None, headers: Mapping[str, Any] | None = None, **properties: bytes | None
     ) -> Envelope:
-        """A copy in which all else stays byte for byte. Headers and properties that are None are removed."""
+        """Return a copy with these changes, and all other bytes preserved.
+
+        A value of None removes a header or property.
+        """
         wanted: dict[str, bytes | None] = {**self.properties, **properties}
         if headers:
             entries: Entries = fields.entries_of(self.properties.get("headers", b""))

@@ -1,4 +1,4 @@
-"""Why a channel or a connection is closed, in the codes of AMQP 0-9-1 (section 1.2 of its reference)."""
+"""AMQP 0-9-1 reply codes (section 1.2 of its reference), and the errors that close a channel or a connection."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftmq.errors import NotFound, PermissionDenied, RaftmqError, Unauthenticat
 
 
 class Code(IntEnum):
-    """Their names begin the text of a refusal: programs look for them."""
+    """The reply codes. An error's text begins with the code's name, which programs search for."""
 
     NO_ROUTE = 312
     CONNECTION_FORCED = 320
@@ -27,8 +27,8 @@ class Code(IntEnum):
     INTERNAL_ERROR = 541
 
 
-class Refusal(Exception):
-    """Closes the channel on which it is raised if its code is from 400 to 499, else the connection."""
+class AmqpError(Exception):
+    """An error that closes its channel if the code is from 400 to 499, and otherwise the connection."""
 
     def __init__(self, code: Code, text: str) -> None:
         super().__init__(f"{code.name} - {text}")
@@ -39,30 +39,33 @@ class Refusal(Exception):
         return self.code // 100 != 4
 
 
-def malformed(text: str) -> Refusal:
-    return Refusal(Code.SYNTAX_ERROR, text)
+def malformed(text: str) -> AmqpError:
+    return AmqpError(Code.SYNTAX_ERROR, text)
 
 
-def precondition_failed(text: str) -> Refusal:
-    return Refusal(Code.PRECONDITION_FAILED, text)
+def precondition_failed(text: str) -> AmqpError:
+    return AmqpError(Code.PRECONDITION_FAILED, text)
 
 
-def thing(kind: str, name: str) -> str:
-    """A queue or an exchange as RabbitMQ's refusals name it."""
+def resource_name(kind: str, name: str) -> str:
+    """Describe a queue or an exchange as RabbitMQ's error messages do."""
     return f"{kind} '{name}' in vhost '/'"
 
 
-def not_found(kind: str, name: str) -> Refusal:
-    return Refusal(Code.NOT_FOUND, f"no {thing(kind, name)}")
+def not_found(kind: str, name: str) -> AmqpError:
+    return AmqpError(Code.NOT_FOUND, f"no {resource_name(kind, name)}")
 
 
-def refusal_of(error: RaftmqError) -> Refusal:
-    """What may pass closes the connection: clients answer that by connecting again, perhaps to another node, where a
-    closed channel stays closed."""
+def to_amqp_error(error: RaftmqError) -> AmqpError:
+    """Translate a broker error.
+
+    A transient error closes the connection, because clients then reconnect, perhaps to another node, whereas a closed
+    channel stays closed.
+    """
     if isinstance(error, PermissionDenied | Unauthenticated):
-        return Refusal(Code.ACCESS_REFUSED, str(error))
+        return AmqpError(Code.ACCESS_REFUSED, str(error))
     if isinstance(error, NotFound):
-        return Refusal(Code.NOT_FOUND, str(error))
+        return AmqpError(Code.NOT_FOUND, str(error))
     if error.retriable:
-        return Refusal(Code.CONNECTION_FORCED, str(error))
+        return AmqpError(Code.CONNECTION_FORCED, str(error))
     return precondition_failed(str(error))

@@ -1,8 +1,8 @@
-"""Texts and tables as AMQP 0-9-1 writes them (section 4.2.5), with the types that RabbitMQ's clients use. Pure.
+"""AMQP 0-9-1 strings and field tables (section 4.2.5), with the types that RabbitMQ clients use. This does no IO.
 
-Readers take bytes and a position, and return a value and the position behind it. Whatever the bytes are, they raise
-nothing but `Refusal`. A table that has to be changed is taken apart into `Entries`, which keep the bytes of each value:
-a number stays as wide as its sender made it.
+A reader takes bytes and a position, and returns a value and the next position. It raises only `AmqpError`, whatever the
+input. A table that must be modified is split into `Entries`, which keep the bytes of each value, so a number keeps the
+width that its sender chose.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from raftmq.protocols.amqp.errors import malformed
 
 SHORT_BYTES_MAX = 255
 DEPTH_MAX = 64
-"""Of tables and lists in each other."""
+"""The maximum nesting depth of tables and arrays."""
 
 Table = dict[str, Any]
 Entries = dict[str, bytes]
-"""The values of a table as they are written, each with its type."""
+"""The encoded values of a table, each with its type byte."""
 
 _NUMBERS = {
     ord(kind): struct.Struct(f">{code}") for kind, code in zip("tbBsuUIilLfd", "?bBhHhiIqqfd", strict=True)
@@ -32,18 +32,18 @@ _CUT = "a field is longer than what holds it"
 
 
 class Timestamp(int):
-    """Seconds since 1970, as a type of its own."""
+    """An AMQP timestamp, in seconds since 1970."""
 
 
 def read_short(data: bytes, at: int) -> tuple[bytes, int]:
-    """A text of at most 255 bytes."""
+    """Read a short string, which has at most 255 bytes."""
     if at >= len(data) or (end := at + 1 + data[at]) > len(data):
         raise malformed(_CUT)
     return data[at + 1 : end], end
 
 
 def read_long(data: bytes, at: int) -> tuple[bytes, int]:
-    """What stands behind a length of four bytes: a text, a table or a list."""
+    """Read a value with a four-byte length: a long string, a table or an array."""
     end = at + 4 + int.from_bytes(data[at : at + 4], "big")
     if end > len(data):
         raise malformed(_CUT)
@@ -51,7 +51,7 @@ def read_long(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 def entries_of(table: bytes) -> Entries:
-    """`table`: without its length. Of several values with one name, the last one counts."""
+    """Split a table that has no length prefix. If a name is repeated, the last value wins."""
     entries, at = {}, 0
     while at < len(table):
         name, begin = read_short(table, at)
@@ -61,12 +61,12 @@ def entries_of(table: bytes) -> Entries:
 
 
 def table_of(table: bytes, depth: int = 0) -> Table:
-    """`table`: without its length."""
+    """Decode a table that has no length prefix."""
     return {name: value_of(written, depth) for name, written in entries_of(table).items()}
 
 
 def value_of(written: bytes, depth: int = 0) -> Any:
-    """A value of `Entries`. A text that is no UTF-8 stays bytes."""
+    """Decode one value of `Entries`. A string that is not UTF-8 is returned as bytes."""
     kind = written[0]
     if kind == _TEXT:
         try:
@@ -112,7 +112,7 @@ def _end_of_value(data: bytes, at: int) -> int:
 
 
 def short(text: str | bytes) -> bytes:
-    """A text that is too long is cut, between two characters."""
+    """Encode a short string. One that is too long is truncated at a character boundary."""
     data = text if isinstance(text, bytes) else text.encode(errors="surrogateescape")
     if len(data) > SHORT_BYTES_MAX:
         data = data[:SHORT_BYTES_MAX].decode(errors="ignore").encode()
@@ -124,17 +124,17 @@ def long(data: bytes) -> bytes:
 
 
 def joined(entries: Mapping[str, bytes]) -> bytes:
-    """A table, without its length."""
+    """Join encoded entries into a table without a length prefix."""
     return b"".join(short(name) + written for name, written in entries.items())
 
 
 def table(values: Mapping[str, Any]) -> bytes:
-    """A table, without its length."""
+    """Encode a table without a length prefix."""
     return joined({name: write(value) for name, value in values.items()})
 
 
 def write(value: Any) -> bytes:
-    """A value of `Entries`."""
+    """Encode one value of `Entries`."""
     match value:
         case str():
             return b"S" + long(value.encode(errors="surrogateescape"))

@@ -1,10 +1,10 @@
-"""The bytes of one connection, and what they may take of a node's memory.
+"""Flow control for one connection, which bounds the memory that it can use.
 
-    in    frames that wait for their channel, and messages on their way to queues: beyond `HELD_BYTES`, nothing is read
-    out   what is written in one pass of the event loop leaves together; beyond `WRITE_BYTES`, consumers get nothing
+    in    Reading pauses while waiting frames and messages in flight to their queues exceed `HELD_BYTES`.
+    out   Writes are batched per event loop iteration. Deliveries pause while unsent data exceeds `WRITE_BYTES`.
 
-A client that does not read is still read from: some write their acknowledgements with a blocking call, and would wait
-for this node while it waits for them.
+The node keeps reading from a client that is not reading. Some clients write acknowledgements with a blocking call, and
+the two sides would otherwise deadlock.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftmq.protocols.amqp.context import Parts
-from raftmq.protocols.amqp.errors import Code, Refusal
+from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.errors import AmqpError, Code
 
 HELD_BYTES = 8 * 1024 * 1024
 RESERVED_BYTES_MAX = 128 * 1024 * 1024
-"""Of messages whose end, or whose transaction's end, is yet to be read: to stop reading would not help."""
+"""The limit for incomplete messages and uncommitted transactions, which a pause in reading would never free."""
 WRITE_BYTES = 256 * 1024
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
-"""Of answers that the client has not taken: then nothing more is read."""
+"""Reading also pauses when the client has left this much output unread."""
 TOGETHER_BYTES = 64 * 1024
 BLOCKED_AFTER_S = 1.0
 
 
-class Flow(asyncio.Protocol):
-    """Subclasses say what the bytes mean."""
+class FlowControl(asyncio.Protocol):
+    """The buffering and back-pressure of a connection. Subclasses parse the bytes."""
 
-    def __init__(self, parts: Parts) -> None:
-        self.parts = parts
+    def __init__(self, context: AmqpContext) -> None:
+        self.context = context
         self.takes_messages = False
-        """Whether consumers may be sent one now."""
+        """Whether messages may be delivered to its consumers now."""
         self.is_lost = False
         self.is_reading = True
         self._transport: asyncio.Transport
@@ -43,48 +43,48 @@ class Flow(asyncio.Protocol):
         self._blocks = 0
         self._block_reason = ""
         self._block_timer: asyncio.TimerHandle | None = None
-        self._is_told_blocked = False
+        self._has_notified_blocked = False
 
-    def room_changed(self) -> None:
-        """`_is_congested` has."""
+    def flow_changed(self) -> None:
+        """React to a change of `_is_congested`."""
 
-    def tell_blocked(self, reason: str | None) -> None:
-        """Nothing was read for a while, for this reason. None: that is over."""
+    def notify_blocked(self, reason: str | None) -> None:
+        """Report that reading has been paused for a while for `reason`, or with None that it has resumed."""
 
     # -- in ----------------------------------------------------------------------------------------------------------
 
     def reserve(self, size: int) -> None:
-        """A message of `size` bytes begins to arrive; if that is negative, it is given up. Raises Refusal."""
+        """Reserve memory for an arriving message, or release it if `size` is negative. Raise AmqpError at the limit."""
         self._reserved += size
-        self.parts.take(size)
+        self.context.add_in_flight(size)
         if size > 0 and self._reserved > RESERVED_BYTES_MAX:
-            raise Refusal(
+            raise AmqpError(
                 Code.RESOURCE_ERROR, f"unfinished messages and transactions exceed {RESERVED_BYTES_MAX} bytes"
             )
 
     def send_on(self, size: int) -> None:
-        """A message that was reserved is on its way to its queues."""
+        """Record that a reserved message is now in flight to its queues."""
         self._reserved -= size
         self._held += size
         if self._held > HELD_BYTES:
             self._regulate()
 
     def arrived(self, size: int) -> None:
-        """It is there."""
-        self.parts.take(-size)
+        """Release the memory of a message that has reached its queues."""
+        self.context.add_in_flight(-size)
         self._held -= size
         if not self.is_reading:
             self._regulate()
 
     def hold(self, size: int) -> None:
-        """Frames of `size` bytes wait; if that is negative, they do no more."""
+        """Count `size` bytes of waiting frames, or release them if it is negative."""
         self._held += size
         if self._held > HELD_BYTES or not self.is_reading:
             self._regulate()
 
     @contextmanager
     def blocked(self, reason: str) -> Iterator[None]:
-        """Read nothing meanwhile."""
+        """Pause reading for the duration of the block."""
         self._blocks, self._block_reason = self._blocks + 1, reason
         self._regulate()
         try:
@@ -108,13 +108,15 @@ class Flow(asyncio.Protocol):
         self._transport.resume_reading()
         assert self._block_timer is not None
         self._block_timer.cancel()
-        if self._is_told_blocked:
-            self._is_told_blocked = False
-            self.tell_blocked(None)
+        if self._has_notified_blocked:
+            self._has_notified_blocked = False
+            self.notify_blocked(None)
 
     def _still_blocked(self) -> None:
-        self._is_told_blocked = True
-        self.tell_blocked(self._block_reason or self.parts.trouble or "messages come faster than they are stored")
+        self._has_notified_blocked = True
+        self.notify_blocked(
+            self._block_reason or self.context.stall_reason or "messages come faster than they are stored"
+        )
 
     # -- out ---------------------------------------------------------------------------------------------------------
 
@@ -135,9 +137,9 @@ class Flow(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._is_congested = True
-        self.room_changed()
+        self.flow_changed()
 
     def resume_writing(self) -> None:
         self._is_congested = False
-        self.room_changed()
+        self.flow_changed()
         self._regulate()

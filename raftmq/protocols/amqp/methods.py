@@ -1,10 +1,10 @@
-"""The frames of AMQP 0-9-1 (section 4.2.3), and its methods with RabbitMQ's extensions. Pure.
+"""The frames (section 4.2.3) and methods of AMQP 0-9-1, with RabbitMQ's extensions. This does no IO.
 
     frame    kind (1)  channel (2)  size (4)  payload  0xCE
     method   class (2)  number (2)  fields
 
-Methods that come with each message are also read and written by hand where they are used: this table is for all others,
-and for tests to compare those with.
+The methods that occur once per message also have hand-written fast paths where they are used. This table serves all
+other methods, and the tests compare the fast paths with it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 from raftmq.common.frozen import frozen
 from raftmq.protocols.amqp import fields
-from raftmq.protocols.amqp.errors import Code, Refusal, malformed
+from raftmq.protocols.amqp.errors import AmqpError, Code, malformed
 
 PROTOCOL = b"AMQP\0\0\x09\x01"
 METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
@@ -96,19 +96,21 @@ tx 90
  rollback 30
  rollback_ok 31
 """
-"""A field is a number as `struct` names it, a b(it), a s(hort text), one that is read as r(aw bytes), a long one (S),
-or a table (F)."""
+"""A field's type is a `struct` code for a number, b (bit), s (short string), r (short string as raw bytes), S (long
+string) or F (table)."""
 _NUMBERS = {code: struct.Struct(f">{code}") for code in "BHIQ"}
 
 
 @frozen
 class Method:
+    """The definition of one AMQP method."""
+
     name: str
-    """As "queue.declare_ok"."""
+    """A name such as "queue.declare_ok"."""
     code: bytes
-    """Class and number, as a payload begins."""
+    """The class id and method id, as they begin a payload."""
     fields: tuple[tuple[str, str], ...]
-    """Name and kind."""
+    """The name and type of each field."""
 
 
 def _methods() -> Iterator[Method]:
@@ -126,15 +128,15 @@ _BY_CODE = {method.code: method for method in METHODS.values()}
 
 
 def decode(payload: bytes) -> tuple[str, SimpleNamespace]:
-    """The name of a method, and its fields. Raises Refusal."""
+    """Return a method's name and fields. Raise AmqpError if it is unknown or malformed."""
     method = _BY_CODE.get(payload[:4])
     if method is None:
-        raise Refusal(Code.NOT_IMPLEMENTED, f"there is no method 0x{payload[:4].hex()}")
+        raise AmqpError(Code.NOT_IMPLEMENTED, f"there is no method 0x{payload[:4].hex()}")
     values: dict[str, Any] = {}
     at, bit = 4, 0
     try:
         for name, kind in method.fields:
-            if kind == "b":  # those in a row share a byte
+            if kind == "b":  # consecutive bits share a byte
                 at += not bit
                 values[name], bit = bool(payload[at - 1] >> bit & 1), bit + 1
             else:
@@ -158,7 +160,7 @@ def _read(kind: str, payload: bytes, at: int) -> tuple[Any, int]:
 
 
 def encode(method_name: str, /, **values: Any) -> bytes:
-    """The payload of a method. Fields that are not given are zero or empty."""
+    """Encode the payload of a method. Omitted fields are zero or empty."""
     method = METHODS[method_name]
     payload, bit = bytearray(method.code), 0
     for name, kind in method.fields:
@@ -187,11 +189,16 @@ _CONTENT_HEAD = struct.Struct(">BHIHHQ")
 
 
 def content(channel: int, method: bytes, properties: bytes, body: bytes, frame_bytes: int) -> bytes:
-    """The frames of a method that carries a message. `frame_bytes`: the largest frame that the other side takes."""
+    """Encode the frames of a method that carries a message.
+
+    `frame_bytes` is the largest frame that the peer accepts.
+    """
     head = b"%b%b\xce%b%b\xce" % (
-        FRAME_HEAD.pack(METHOD, channel, len(method)), method,
-        _CONTENT_HEAD.pack(HEADER, channel, 12 + len(properties), BASIC, 0, len(body)), properties,
-    )  # fmt: skip
+        FRAME_HEAD.pack(METHOD, channel, len(method)),
+        method,
+        _CONTENT_HEAD.pack(HEADER, channel, 12 + len(properties), BASIC, 0, len(body)),
+        properties,
+    )
     most = frame_bytes - FRAME_OVERHEAD
     if len(body) <= most:
         return b"%b%b%b\xce" % (head, FRAME_HEAD.pack(BODY, channel, len(body)), body) if body else head

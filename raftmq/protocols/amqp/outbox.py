@@ -1,7 +1,7 @@
-"""Published messages on their way to a topic or to another node: what has come meanwhile goes together, in its order.
+"""Batches published messages on their way to a topic or to another node.
 
-One batch is under way at a time, so nothing overtakes anything, whatever fails and is repeated. Messages of all
-connections share it: the more there are, the larger it is.
+Only one batch is in flight at a time, so retries cannot reorder messages. All connections share the next batch, which
+grows with the load.
 """
 
 from __future__ import annotations
@@ -13,18 +13,20 @@ from collections.abc import Sequence
 from typing import Generic, TypeVar
 
 from raftmq.errors import RaftmqError
-from raftmq.protocols.amqp.context import PAUSE_MAX_S, PAUSE_S, Parts, Progress
+from raftmq.protocols.amqp.context import PAUSE_MAX_S, PAUSE_S, AmqpContext, Progress
 from raftmq.protocols.amqp.queue import Receipt
 
 ItemT = TypeVar("ItemT")
 BATCH_MAX = 5_000
 BATCH_BYTES = 1024 * 1024
-"""A single message may be larger."""
+"""The size limit of a batch. A single message may exceed it."""
 
 
 class Outbox(ABC, Generic[ItemT]):
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
+    """An ordered send buffer. Subclasses implement ``_send``."""
+
+    def __init__(self, context: AmqpContext) -> None:
+        self._context = context
         self._waiting: deque[tuple[ItemT, int, Receipt]] = deque()
         self._progress = Progress()
         self._sending: asyncio.Task[None] | None = None
@@ -34,10 +36,10 @@ class Outbox(ABC, Generic[ItemT]):
         self._waiting.append((item, size, receipt))
         self._progress.begun += 1
         if self._sending is None:
-            self._sending = self._parts.spawn(self._run())
+            self._sending = self._context.spawn(self._run())
 
     async def flush(self) -> None:
-        """Return when all that is in it now has arrived, or was refused."""
+        """Wait until everything that is buffered now has arrived or was rejected."""
         await self._progress.caught_up()
 
     async def _run(self) -> None:
@@ -51,29 +53,29 @@ class Outbox(ABC, Generic[ItemT]):
         finally:
             self._sending = None
 
-    def _take(self, most: int, room: int) -> tuple[list[ItemT], list[Receipt]]:
+    def _take(self, most: int, free_bytes: int) -> tuple[list[ItemT], list[Receipt]]:
         items: list[ItemT] = []
         receipts: list[Receipt] = []
         waiting = self._waiting
-        while waiting and len(items) < most and (not items or waiting[0][1] <= room):
+        while waiting and len(items) < most and (not items or waiting[0][1] <= free_bytes):
             item, size, receipt = waiting.popleft()
             items.append(item)
             receipts.append(receipt)
-            room -= size
+            free_bytes -= size
         return items, receipts
 
     async def _pause(self, error: RaftmqError, tries: int) -> None:
-        """Before the next try. Publishers that are held up meanwhile are told why."""
-        self._parts.trouble = error.message
+        """Wait before a retry. Publishers that are blocked meanwhile receive the error as the reason."""
+        self._context.stall_reason = error.message
         try:
             await asyncio.sleep(min(PAUSE_S * tries, PAUSE_MAX_S))
         finally:
-            self._parts.trouble = ""
+            self._context.stall_reason = ""
 
     def _limits(self) -> tuple[int, int]:
-        """Of the next batch: messages, and bytes."""
+        """Return the maximum number of messages and of bytes in the next batch."""
         return BATCH_MAX, BATCH_BYTES
 
     @abstractmethod
     async def _send(self, items: list[ItemT]) -> Sequence[RaftmqError | None]:
-        """Why each was refused; empty: none was."""
+        """Send a batch, and return each item's error or None. An empty result means that all succeeded."""

@@ -1,7 +1,7 @@
-"""What a channel publishes: from the frames of a message to its queues, and from their receipts to its confirm.
+"""The publishing side of a channel: assembles messages from frames, routes them and sends publisher confirms.
 
-Confirms leave in the order of their messages, a run of them as one. Without confirms nobody hears of a message that a
-full queue has refused, as in RabbitMQ; any other failure closes the channel, so that nothing is lost in silence.
+Confirms are sent in publish order, and consecutive ones are combined. Without confirms, a message that a full queue
+rejects is dropped silently, as in RabbitMQ. Any other failure closes the channel, so that the loss is noticed.
 """
 
 from __future__ import annotations
@@ -9,55 +9,52 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Sequence
-from typing import TYPE_CHECKING
 
 from raftmq.errors import OverflowDropped, QueueFull, Unavailable, UnknownTopic
-from raftmq.protocols.amqp import methods, session
+from raftmq.protocols.amqp import methods, permissions
+from raftmq.protocols.amqp.base import BaseChannel
 from raftmq.protocols.amqp.context import PAUSE_S, Progress
 from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE, Envelope
-from raftmq.protocols.amqp.errors import Code, Refusal, malformed, precondition_failed, refusal_of, thing
+from raftmq.protocols.amqp.errors import AmqpError, Code, malformed, precondition_failed, resource_name, to_amqp_error
 from raftmq.protocols.amqp.queue import MESSAGE_BYTES, Receipt
 from raftmq.protocols.amqp.queues import REPLIES
 from raftmq.protocols.amqp.routing import Route
-
-if TYPE_CHECKING:
-    from raftmq.protocols.amqp.channel import Channel
 
 PUBLISH = methods.METHODS["basic.publish"].code
 _REPLIES = REPLIES.encode()
 _MANDATORY = 1
 LARGE_BYTES = 64 * 1024
-"""Of a larger message it is asked before its body comes whether it may be published."""
+"""A larger message is authorized before its body arrives."""
 Waiting = Awaitable[None] | None
-"""What has to end before the channel's next frame is looked at."""
+"""Work that must finish before the channel's next frame is handled."""
 
 
-class Publishing:
-    def __init__(self, channel: Channel) -> None:
+class ChannelPublisher:
+    """Publishes the messages of one channel, with optional confirms or transactions."""
+
+    def __init__(self, channel: BaseChannel) -> None:
         self._channel = channel
         self._connection = channel.connection
-        self._host = channel.connection.host
-        self._parts = self._host.parts
+        self._vhost = channel.connection.vhost
+        self._context = self._vhost.context
         self.confirms = False
         self.held: list[tuple[Envelope, Sequence[str], bytes, bool, int]] | None = None
-        """What waits for the end of a transaction. None: the channel has none."""
-        self.reply_queue = b""
-        """Where direct replies go."""
+        """Messages that wait for ``tx.commit``. It is None unless the channel is transactional."""
         self.arriving_since_s: float | None = None
         self._method = self._header = b""
         self._is_arriving = False
         self._left: int | None = None
-        """Bytes of the body that are to come. None: its header is."""
+        """The bytes of the body that are still to come. It is None while the content header is expected."""
         self._size = 0
-        """What the message that arrives takes of the node's memory."""
+        """The memory that is reserved for the arriving message."""
         self._body: list[bytes] = []
         self._envelope: Envelope = NO_ENVELOPE
         self._is_mandatory = False
         self._keys: Sequence[str] = ()
-        """Its further routing keys."""
+        """The additional routing keys of `_envelope`."""
         self._allowed_in = -1
-        """The version of the metadata by which the client may publish `_envelope`."""
+        """The metadata version in which the client was last authorized to publish `_envelope`."""
         self._unconfirmed: deque[Receipt] = deque()
         self._confirmed = 0
         self._is_confirming = False
@@ -68,28 +65,28 @@ class Publishing:
 
     @property
     def is_arriving(self) -> bool:
-        """Whether the next frame has to be part of a message."""
+        """Whether the next frame must be part of a message."""
         return self._is_arriving
 
     def on_method(self, payload: bytes) -> None:
         if payload != self._method:
             if methods.decode(payload)[1].immediate:
-                raise Refusal(Code.NOT_IMPLEMENTED, "immediate=true")
+                raise AmqpError(Code.NOT_IMPLEMENTED, "immediate=true")
             self._method, self._header = payload, b""
         self._is_arriving, self._left = True, None
 
     def on_header(self, payload: bytes) -> Waiting:
         if not self._is_arriving or self._left is not None or payload[:2] != PUBLISH[:2]:
-            raise Refusal(Code.UNEXPECTED_FRAME, "a content header of basic was not expected")
+            raise AmqpError(Code.UNEXPECTED_FRAME, "a content header of basic was not expected")
         if len(payload) < 14:
             raise malformed("a content header is cut short")
         size = self._left = int.from_bytes(payload[4:12], "big")
         if (written := payload[12:]) != self._header:
             self._read_envelope(written)
         if size > LARGE_BYTES:
-            self._expect_large(size)
+            self._check_large(size)
         size += len(written) + MESSAGE_BYTES
-        return self._wait_for_room(size) if self._parts.shortage(size) else self._begin(size)
+        return self._wait_for_memory(size) if self._context.shortage(size) else self._begin(size)
 
     def _read_envelope(self, written: bytes) -> None:
         method, self._header = self._method, b""
@@ -108,21 +105,21 @@ class Publishing:
             shown = user.decode(errors="replace")
             raise precondition_failed(f"user_id property set to '{shown}' but authenticated user was '{login}'")
         if envelope.properties.get("reply_to") == _REPLIES:
-            if not self.reply_queue:
+            if not self._channel.reply_queue:
                 raise precondition_failed("fast reply consumer does not exist")
-            self._envelope = envelope.changed(reply_to=self.reply_queue)
+            self._envelope = envelope.changed(reply_to=self._channel.reply_queue)
         else:
             self._envelope, self._header = envelope, written
 
-    def _expect_large(self, size: int) -> None:
-        if size > (most := self._parts.limits.max_message_bytes):
+    def _check_large(self, size: int) -> None:
+        if size > (most := self._context.limits.max_message_bytes):
             raise precondition_failed(f"message size {size} is larger than configured max size {most}")
-        self._expect_allowed()
+        self._authorize()
         self.arriving_since_s = asyncio.get_running_loop().time()
 
-    async def _wait_for_room(self, size: int) -> None:
-        with self._connection.blocked(self._parts.shortage(size)):
-            while self._parts.shortage(size):  # noqa: ASYNC110  memory comes back in many ways, none of which tells
+    async def _wait_for_memory(self, size: int) -> None:
+        with self._connection.blocked(self._context.shortage(size)):
+            while self._context.shortage(size):  # noqa: ASYNC110  there is no event for freed memory
                 await asyncio.sleep(PAUSE_S)
         if self._is_arriving and (waiting := self._begin(size)) is not None:
             await waiting
@@ -134,10 +131,10 @@ class Publishing:
 
     def on_body(self, payload: bytes) -> Waiting:
         if not self._is_arriving or self._left is None:
-            raise Refusal(Code.UNEXPECTED_FRAME, "a content body was not expected")
+            raise AmqpError(Code.UNEXPECTED_FRAME, "a content body was not expected")
         self._left -= len(payload)
         if self._left < 0:
-            raise Refusal(Code.FRAME_ERROR, "a body is longer than its header says")
+            raise AmqpError(Code.FRAME_ERROR, "a body is longer than its header says")
         if self._left:
             if payload:
                 self._body.append(payload)
@@ -146,11 +143,11 @@ class Publishing:
             payload, self._body = b"".join((*self._body, payload)), []
         return self._arrived(payload)
 
-    # -- to the queues -----------------------------------------------------------------------------------------------
+    # -- routing -----------------------------------------------------------------------------------------------------
 
     def _arrived(self, body: bytes) -> Waiting:
-        if self._allowed_in != self._parts.cluster.image.version:
-            self._expect_allowed()
+        if self._allowed_in != self._context.cluster.image.version:
+            self._authorize()
         size, self._size, self._is_arriving, self.arriving_since_s = self._size, 0, False, None
         message = self._envelope, self._keys, body, self._is_mandatory, size
         if self.held is not None:
@@ -158,20 +155,20 @@ class Publishing:
             return None
         return self._publish(*message)
 
-    def _expect_allowed(self) -> None:
-        envelope, who = self._envelope, self._connection.session
+    def _authorize(self) -> None:
+        envelope, session = self._envelope, self._connection.session
         if exchange := envelope.exchange:
-            who.expect(session.to_publish(own_name(exchange)))
+            session.require(permissions.to_publish(own_name(exchange)))
         else:
-            needs = [session.to_write(own_name(key)) for key in (envelope.key, *self._keys)]
-            who.expect(*needs)
-            if not needs[0][1].topic:  # a reply takes no rule of its own
-                who.expect_any_use()
-        self._allowed_in = self._parts.cluster.image.version
+            required = [permissions.to_write(own_name(key)) for key in (envelope.key, *self._keys)]
+            session.require(*required)
+            if not envelope.key or session.is_secret_name(required[0].queue):  # a reply needs no ACL of its own
+                session.require_any_permission()
+        self._allowed_in = self._context.cluster.image.version
 
     def _publish(self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int) -> Waiting:
-        route = self._host.routes.at_once(envelope, keys)
-        if route is None or self._parts.calls.quotas.active or (route.fills_memory and self._parts.is_memory_full):
+        route = self._vhost.routes.at_once(envelope, keys)
+        if route is None or self._context.calls.quotas.active or (route.fills_memory and self._context.is_memory_full):
             return self._publish_later(envelope, keys, body, is_mandatory, size)
         self._put(route, envelope, body, is_mandatory, size)
         return None
@@ -179,13 +176,13 @@ class Publishing:
     async def _publish_later(
         self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int
     ) -> None:
-        routes = self._host.routes
+        routes = self._vhost.routes
         try:
-            await self._connection.session.pay_for_publish(envelope.size + len(body))
+            await self._connection.session.throttle_publish(envelope.size + len(body))
             route = routes.at_once(envelope, keys) or await routes.surely(envelope, keys)
-            if route.fills_memory and self._parts.is_memory_full:
+            if route.fills_memory and self._context.is_memory_full:
                 with self._connection.blocked("the queues in this node's memory are full"):
-                    while self._parts.is_memory_full:  # noqa: ASYNC110  as above
+                    while self._context.is_memory_full:  # noqa: ASYNC110  as above
                         await asyncio.sleep(PAUSE_S)
         except BaseException:
             self._connection.reserve(-size)
@@ -195,10 +192,12 @@ class Publishing:
     def _put(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
         if route.is_internal:
             self._connection.reserve(-size)
-            raise Refusal(Code.ACCESS_REFUSED, f"cannot publish to internal {thing('exchange', envelope.exchange)}")
-        if route.refusal:
+            raise AmqpError(
+                Code.ACCESS_REFUSED, f"cannot publish to internal {resource_name('exchange', envelope.exchange)}"
+            )
+        if route.rejection:
             self._connection.reserve(-size)
-            raise Refusal(Code.PRECONDITION_FAILED, route.refusal)
+            raise AmqpError(Code.PRECONDITION_FAILED, route.rejection)
         self._connection.send_on(size)
         receipt = Receipt(self._on_receipt, size)
         self._progress.begun += 1
@@ -207,7 +206,7 @@ class Publishing:
         delay_ms = route.delay_ms(envelope) if route.may_delay else 0
         for target in route.targets:
             target.put(envelope, body, receipt, delay_ms)
-        self._parts.messages["published" if route.targets else "unroutable"] += 1
+        self._context.messages["published" if route.targets else "unroutable"] += 1
         if is_mandatory and not route.targets:
             code, exchange = Code.NO_ROUTE, envelope.route[1 : 1 + envelope.route[0]]
             why = methods.encode("basic.return", code=code, text=code.name, exchange=exchange, key=envelope.raw_key)
@@ -221,12 +220,12 @@ class Publishing:
         self._progress.reach(self._progress.ended + 1)
         if (error := receipt.error) is not None:
             if isinstance(error, UnknownTopic):
-                receipt.error = None  # it has gone with its queue
+                receipt.error = None  # the queue was deleted, and the message with it
             else:
-                self._parts.messages["refused"] += 1
+                self._context.messages["refused"] += 1
                 self._failures += 1
                 if not isinstance(error, QueueFull | OverflowDropped | Unavailable):
-                    self._channel.refuse(refusal_of(error), PUBLISH)
+                    self._channel.close_with(to_amqp_error(error), PUBLISH)
         if self._unconfirmed and not self._is_confirming:
             self._is_confirming = True
             asyncio.get_running_loop().call_soon(self._confirm)
@@ -243,15 +242,14 @@ class Publishing:
             self._channel.send(name, tag=self._confirmed, multiple=self._confirmed > first)
 
     async def flush(self) -> None:
-        """Return when all that was published has reached its queues, and is confirmed. No more may be published
-        meanwhile."""
+        """Wait until all published messages have reached their queues and are confirmed. Do not publish meanwhile."""
         await self._progress.caught_up()
         self._confirm()
 
-    # -- transactions, and the end -----------------------------------------------------------------------------------
+    # -- transactions and closing ------------------------------------------------------------------------------------
 
     async def commit(self) -> None:
-        """Publish what was held back, one after the other. Raises Refusal where a queue has refused one."""
+        """Publish the transaction's messages in order. Raise AmqpError if a queue rejects one."""
         assert self.held is not None
         failures, held = self._failures, self.held
         held.reverse()

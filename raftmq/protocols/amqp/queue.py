@@ -1,4 +1,4 @@
-"""What all kinds of queues have in common: messages, consumers that take turns, and what a channel can ask."""
+"""The interface of all queues, and the types that they share: messages, settlements, receipts and consumers."""
 
 from __future__ import annotations
 
@@ -10,43 +10,45 @@ from enum import IntEnum
 from typing import Any, Protocol
 
 from raftmq.errors import RaftmqError
-from raftmq.protocols.amqp.declarations import Declared
+from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.envelopes import Envelope
 
 MESSAGE_BYTES = 400
-"""What a message takes in memory beside its body and envelope, about."""
+"""The approximate memory overhead of a message, in addition to its body and envelope."""
 
 
-class Verdict(IntEnum):
-    """What becomes of a message that was taken. The numbers are on the wire."""
+class Settlement(IntEnum):
+    """The outcome of a delivered message. The numbers are part of the peer protocol."""
 
     ACK = 1
     REQUEUE = 2
     REJECT = 3
-    """A dead letter, if its queue has a place for them."""
+    """The message is dead-lettered if its queue has a dead-letter exchange, and dropped otherwise."""
     UNDELIVERED = 4
-    """Back, as if it had never been taken."""
+    """The message is requeued without counting as a delivery."""
 
 
 @dataclass(slots=True, eq=False)
 class Message:
-    """In one queue."""
+    """A message in one queue."""
 
     envelope: Envelope
     body: bytes
     deliveries: int = 0
-    """Before this one."""
+    """The number of earlier deliveries."""
     token: bytes = b""
-    """By which whoever has leased it knows it."""
+    """The token that identifies its lease."""
     place: Any = None
-    """Belongs to its queue."""
+    """State that belongs to its queue."""
     too_late: Callable[[], None] | None = None
-    """Called if its acknowledgement has not counted."""
+    """This is called if its acknowledgement arrived after the lease had expired."""
 
 
 class Receipt:
-    """Follows a message into its queues. Whoever makes one calls ``done`` once, and so does each that has added to
-    `left`. The last call is passed on."""
+    """Tracks a published message until all of its queues have it.
+
+    The creator calls ``done`` once, and so does each queue that has incremented `left`. The last call invokes `ended`.
+    """
 
     __slots__ = ("_ended", "error", "left", "size")
 
@@ -54,7 +56,7 @@ class Receipt:
         self.left = 1
         self.size = size
         self.error: RaftmqError | None = None
-        """Why a queue does not have it."""
+        """The reason why a queue did not accept the message."""
         self._ended = ended
 
     def done(self, error: RaftmqError | None = None) -> None:
@@ -65,144 +67,149 @@ class Receipt:
 
 
 class Target(Protocol):
-    """A queue, to those who publish."""
+    """A queue, as publishers see it."""
 
     @property
-    def declared(self) -> Declared: ...
+    def declared(self) -> Declaration: ...
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None: ...
 
 
-class Taker(Protocol):
-    """A consumer, to its queue."""
+class QueueConsumer(Protocol):
+    """A consumer, as its queue sees it."""
 
     priority: int
     is_exclusive: bool
 
-    def room(self) -> int:
-        """How many messages it takes now."""
+    def credit(self) -> int:
+        """Return how many messages it can take now."""
 
     def is_busy(self) -> bool:
-        """Whether it has so many messages that it does not miss the next ones for a moment."""
+        """Return whether it has so many unacknowledged messages that it would not notice a short delay."""
 
-    def take(self, messages: Sequence[Message]) -> None: ...
+    def deliver(self, messages: Sequence[Message]) -> None: ...
 
     def cancelled(self) -> None:
-        """Its queue is gone."""
+        """Handle the deletion of its queue."""
 
 
-class Turns:
-    """The consumers of a queue. Those of a higher priority get all that they have room for, those of one priority take
-    turns. `one_at_a_time`: the first to come gets all."""
+class ConsumerRotation:
+    """The consumers of a queue, in round-robin order within each priority.
+
+    Higher priorities are served first, up to their credit. With `one_at_a_time` (single active consumer), the oldest
+    consumer gets all messages.
+    """
 
     def __init__(self, *, one_at_a_time: bool = False) -> None:
         self._one_at_a_time = one_at_a_time
-        self._arrived: dict[Taker, None] = {}
-        self._levels: dict[int, deque[Taker]] = {}
-        """The highest priority first."""
+        self._arrived: dict[QueueConsumer, None] = {}
+        self._levels: dict[int, deque[QueueConsumer]] = {}
+        """The consumers by priority, highest first."""
 
     def __len__(self) -> int:
         return len(self._arrived)
 
-    def __iter__(self) -> Iterator[Taker]:
+    def __iter__(self) -> Iterator[QueueConsumer]:
         return iter(self._arrived)
 
-    def add(self, taker: Taker) -> None:
-        self._arrived[taker] = None
-        if taker.priority not in self._levels:
-            self._levels = dict(sorted({**self._levels, taker.priority: deque()}.items(), reverse=True))
-        self._levels[taker.priority].append(taker)
+    def add(self, consumer: QueueConsumer) -> None:
+        self._arrived[consumer] = None
+        if consumer.priority not in self._levels:
+            self._levels = dict(sorted({**self._levels, consumer.priority: deque()}.items(), reverse=True))
+        self._levels[consumer.priority].append(consumer)
 
-    def remove(self, taker: Taker) -> None:
-        del self._arrived[taker]
-        self._levels[taker.priority].remove(taker)
-        if not self._levels[taker.priority]:
-            del self._levels[taker.priority]
+    def remove(self, consumer: QueueConsumer) -> None:
+        del self._arrived[consumer]
+        self._levels[consumer.priority].remove(consumer)
+        if not self._levels[consumer.priority]:
+            del self._levels[consumer.priority]
 
-    def next(self) -> Taker | None:
-        """Who gets the next message; None: nobody has room."""
+    def next(self) -> QueueConsumer | None:
+        """Return the consumer for the next message, or None if none has credit."""
         if self._one_at_a_time:
             first = next(iter(self._arrived), None)
-            return first if first is not None and first.room() > 0 else None
+            return first if first is not None and first.credit() > 0 else None
         for level in self._levels.values():
             for _ in range(len(level)):
                 level.rotate(-1)
-                if level[-1].room() > 0:
+                if level[-1].credit() > 0:
                     return level[-1]
         return None
 
-    def room(self, most: int) -> int:
-        """How many messages all of them take now, counted up to `most`."""
-        room = 0
-        for taker in self._arrived:
-            room += max(0, taker.room())
-            if room >= most or self._one_at_a_time:
+    def credit(self, most: int) -> int:
+        """Return the total credit of the consumers, up to `most`."""
+        credit = 0
+        for consumer in self._arrived:
+            credit += max(0, consumer.credit())
+            if credit >= most or self._one_at_a_time:
                 break
-        return min(room, most)
+        return min(credit, most)
 
 
 ELSEWHERE = object()
-"""The owner of an exclusive queue whose connection is at another node."""
+"""The owner of an exclusive queue whose connection is on another node."""
 
 
 class Queue(ABC):
-    """A queue, to the channels of this node. Coroutines raise RaftmqError."""
+    """A queue, as the channels of this node see it. Its coroutines can raise RaftmqError."""
 
     keeps_content = True
-    """False: what was sent to a client can be had again from elsewhere, and need not stay in memory."""
+    """Whether a delivered message must stay in memory. It need not if it can be read again from its source."""
 
-    def __init__(self, key: str, declared: Declared, changed: Callable[[Queue], None]) -> None:
-        """`key`: its ``own_name``. `changed`: called when a consumer has come or gone."""
+    def __init__(self, key: str, declared: Declaration, changed: Callable[[Queue], None]) -> None:
+        """`key` is the queue's ``own_name``. `changed` is called when a consumer is added or removed."""
         self.key = key
         self.declared = declared
         self.owner: object | None = None
-        """The connection that has it for itself."""
-        self.consumers = Turns(one_at_a_time=declared.arguments.get("x-single-active-consumer", False))
+        """The session that owns an exclusive queue."""
+        self.consumers = ConsumerRotation(one_at_a_time=declared.arguments.get("x-single-active-consumer", False))
         self.is_gone = False
         self._changed = changed
 
     def own_consumers(self) -> int:
-        """Those that are connected to this node."""
+        """Return the number of consumers that are connected to this node."""
         return len(self.consumers)
 
-    def add(self, taker: Taker) -> None:
-        """It gets messages with the next ``feed``."""
-        self.consumers.add(taker)
+    def add(self, consumer: QueueConsumer) -> None:
+        """Add a consumer, which gets messages from the next ``feed`` on."""
+        self.consumers.add(consumer)
         self._changed(self)
 
-    def remove(self, taker: Taker) -> None:
-        self.consumers.remove(taker)
+    def remove(self, consumer: QueueConsumer) -> None:
+        self.consumers.remove(consumer)
         self._changed(self)
 
     def end(self) -> None:
-        """The queue is no more, or cannot be read: its consumers are told."""
+        """Mark the queue as deleted or unreadable, and cancel its consumers."""
         self.is_gone = True
-        for taker in list(self.consumers):
-            self.remove(taker)
-            taker.cancelled()
+        for consumer in list(self.consumers):
+            self.remove(consumer)
+            consumer.cancelled()
 
     @abstractmethod
     def feed(self) -> None:
-        """Consumers may have room."""
+        """Deliver messages to the consumers that have credit."""
 
     @abstractmethod
-    def settle(self, verdict: Verdict, messages: Sequence[Message]) -> None: ...
+    def settle(self, settlement: Settlement, messages: Sequence[Message]) -> None: ...
 
-    async def until_buried(self) -> None:  # noqa: B027
-        """Return when its dead letters have left, or have had their time to. Raises nothing."""
+    async def wait_for_dead_letters(self) -> None:  # noqa: B027
+        """Wait for a limited time until the queue's dead letters have been routed. This raises nothing."""
 
     async def flush(self) -> None:  # noqa: B027
-        """Return when all has happened that was published to it, or settled, through this node before. The following
-        four begin with it: a program that publishes and then counts finds its message."""
+        """Wait until all earlier publishes and settlements through this node have taken effect.
+
+        The methods below begin with this, so a program that publishes and then counts finds its message.
+        """
 
     @abstractmethod
     async def get(self) -> tuple[Message | None, int]:
-        """The next message, and how many are ready behind it."""
+        """Return the next message, if any, and the number of ready messages behind it."""
 
     @abstractmethod
     async def count(self, *, is_use: bool = False) -> int:
-        """Messages that are ready. `is_use`: its time (``x-expires``) begins anew."""
+        """Return the number of ready messages. With `is_use`, also restart the ``x-expires`` timer."""
 
     @abstractmethod
     async def purge(self) -> int:
-        """Remove the messages that are ready; how many they were."""
+        """Remove the ready messages, and return their number."""

@@ -1,13 +1,12 @@
-"""Finds a queue by its name, wherever it is; and keeps those that are in this node's memory.
+"""Resolves queue names, and owns the transient queues of this node.
 
-    a topic of this name         whoever has made it
-    in this node's memory
-    in another node's            as the directory says, or as a name says that a node has made up
+A name is looked up among the topics, then in this node's memory, and then on other nodes. The directory says which node
+has a queue, and a server-generated name also contains its node.
 
-A node that wants a name tells the others, and then looks whether one of them has told the same. Of two that do so at
-once, at least one sees the other's claim: each answers a claim only after taking it over, and looks only after all
-answers. Whoever sees one withdraws. Nodes that cannot reach each other may both keep the name; when they meet again,
-the older queue ends, as its clients have most likely gone over to the newer one.
+To claim a name, a node announces it to the others and then checks for a competing claim. Of two concurrent claims, at
+least one node sees the other's: each node records a claim before it responds, and checks only after all responses. A
+node that sees a competing claim withdraws. Nodes that cannot reach each other may both keep the name. When they
+reconnect, the older queue is deleted, because its clients have most likely moved to the newer one.
 """
 
 from __future__ import annotations
@@ -24,62 +23,62 @@ from raftmq.common.ids import NodeId
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
-from raftmq.protocols.amqp.context import Parts
-from raftmq.protocols.amqp.declarations import Declared
+from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.leased_queue import LeasedQueue
 from raftmq.protocols.amqp.queue import ELSEWHERE, Queue
 from raftmq.protocols.amqp.topics import Topic
 from raftmq.protocols.amqp.transient.directory import Directory, Home, exchange_in
-from raftmq.protocols.amqp.transient.gossip import Telling
-from raftmq.protocols.amqp.transient.queue import Bury, MemoryQueue
-from raftmq.protocols.amqp.transient.remote_client import OtherNode, RemoteQueue
+from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
+from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
+from raftmq.protocols.amqp.transient.remote_client import RemoteNode, RemoteQueue
 from raftmq.v1 import queue_pb2
 
 _log = structlog.get_logger(__name__)
 
 GENERATED, REPLIES = "amq.gen-", "amq.rabbitmq.reply-to"
-_MADE_UP = re.compile(r"(?:amq\.gen-|amq\.rabbitmq\.reply-to\.)([0-9]{1,10})-[0-9a-f]{32}")
+_GENERATED_NAME = re.compile(r"(?:amq\.gen-|amq\.rabbitmq\.reply-to\.)([0-9]{1,10})-[0-9a-f]{32}")
 _HIDDEN = 26
-"""Characters of such a name that no list shows."""
+"""The number of trailing characters of a generated name that listings hide."""
 QUEUES_MAX = 100_000
-"""In one node's memory."""
+"""The maximum number of transient queues per node."""
 FACTS_MAX = 300_000
-"""Its queues, their bindings and the queues that it consumes: all of them fit into one call to another node."""
+"""The limit for a node's queues, bindings and consumed queues together, so that they fit into one gossip message."""
 CATCH_UP_MS = 1_000
 
 
-def is_made_up(name: str) -> bool:
-    """Whether a node has made up this name. Nobody can guess it: to know it is the right to use its queue."""
-    return _MADE_UP.fullmatch(name) is not None
+def is_generated(name: str) -> bool:
+    """Return whether the server generated this name. Such names cannot be guessed."""
+    return _GENERATED_NAME.fullmatch(name) is not None
 
 
 class Queues:
-    """Queues go by ``own_name``."""
+    """The queues that this node knows, keyed by ``own_name``."""
 
-    bury: Bury
+    route_dead_letter: DeadLetterHandler
     unbound: Callable[[Iterable[str]], Awaitable[None]]
-    """Takes exchanges that have lost a binding. Whoever puts the port together sets both."""
+    """This is called with exchanges that have lost a binding. `VirtualHost` sets both callbacks."""
 
-    def __init__(self, parts: Parts, directory: Directory, telling: Telling) -> None:
-        self._parts = parts
+    def __init__(self, context: AmqpContext, directory: Directory, gossip: DirectoryGossip) -> None:
+        self._context = context
         self._directory = directory
-        self._telling = telling
+        self._gossip = gossip
         self.in_memory: dict[str, MemoryQueue] = {}
         self._image = MetadataImage()
         self._topics: dict[str, Topic] = {}
-        self._nodes: dict[NodeId, OtherNode] = {}
+        self._nodes: dict[NodeId, RemoteNode] = {}
         self._leased: WeakValueDictionary[str, LeasedQueue] = WeakValueDictionary()
-        """For as long as a consumer, a message or a task needs them."""
-        directory.on_others, telling.on_all = self._changed_elsewhere, self._end_older_twins
+        """An entry lives as long as a consumer, a message or a task refers to it."""
+        directory.on_others, gossip.on_all = self._changed_elsewhere, self._end_older_twins
 
     # -- finding -----------------------------------------------------------------------------------------------------
 
     def target(self, key: str) -> Topic | MemoryQueue | RemoteQueue | None:
-        record = self._parts.cluster.image.topics.get(key)
+        record = self._context.cluster.image.topics.get(key)
         if record is not None and record.kind is TopicKind.RECORDS:
             topic = self._topics.get(key)
             if topic is None or topic.identity != record.topic_id:
-                topic = self._topics[key] = Topic(self._parts, record, partial(self._has_consumers, key))
+                topic = self._topics[key] = Topic(self._context, record, partial(self._has_consumers, key))
             return topic
         if (queue := self.in_memory.get(key)) is not None:
             return queue
@@ -87,35 +86,38 @@ class Queues:
         if home is None:
             return None
         if home.node not in self._nodes:
-            self._nodes[home.node] = OtherNode(self._parts, home.node, self._telling.look_for)
+            self._nodes[home.node] = RemoteNode(self._context, home.node, self._gossip.probe)
         return RemoteQueue(key, home, self._nodes[home.node])
 
     def _home(self, key: str) -> Home | None:
-        """A queue for replies may be needed before its node has told of it."""
+        """Locate a queue on another node. A reply queue may be needed before its node has announced it."""
         if (home := self._directory.home(key)) is not None:
             return home
-        made_up = _MADE_UP.fullmatch(key)
-        if made_up is None or not self._directory.knows(node := NodeId(int(made_up[1]))):
+        generated = _GENERATED_NAME.fullmatch(key)
+        if generated is None or not self._directory.knows(node := NodeId(int(generated[1]))):
             return None
-        return Home(node, 0, Declared(key, durable=False, exclusive=True))
+        return Home(node, 0, Declaration(key, durable=False, exclusive=True))
 
     def known(self, key: str) -> Queue | None:
-        """By what this node knows now."""
+        """Return the queue according to this node's current knowledge."""
         source = self.target(key)
         if source is None or isinstance(source, MemoryQueue):
             return source
         queue = self._leased.get(key)
         if queue is None or queue.is_gone or queue.source.identity != source.identity:
             self._end_if_replaced(key)
-            queue = self._leased[key] = LeasedQueue(self._parts, key, source.declared, self.consumers_changed, source)
+            queue = self._leased[key] = LeasedQueue(self._context, key, source.declared, self.consumers_changed, source)
             queue.owner = ELSEWHERE if source.declared.exclusive else None
         return queue
 
     async def find(self, key: str, *, is_expected: bool = True) -> Queue | None:
-        """As ``known``, but sure that a queue in another node's memory is there. `is_expected`: and that a topic is
-        not, which may have been made a moment ago. Raises RaftmqError."""
+        """Return the queue as ``known`` does, but confirm that a remote transient queue exists.
+
+        With `is_expected`, first catch up with the controller if the name is unknown, because a topic may just have
+        been created.
+        """
         if is_expected and self.target(key) is None:
-            await self._parts.cluster.catch_up(CATCH_UP_MS)
+            await self._context.cluster.catch_up(CATCH_UP_MS)
         while True:  # a claim that is withdrawn may be followed by another
             source = self.target(key)
             if isinstance(source, MemoryQueue) and not source.claimed.is_set():
@@ -136,7 +138,7 @@ class Queues:
         return self._home(key) == queue.home
 
     def consumers(self, key: str) -> int:
-        """At all nodes."""
+        """Return the number of consumers on all nodes."""
         queue = self._leased.get(key) or self.in_memory.get(key)
         return (0 if queue is None else queue.own_consumers()) + self._directory.consumers(key)
 
@@ -147,24 +149,31 @@ class Queues:
         first = next(iter(queue.consumers), None)
         return (first is not None and first.is_exclusive) or self._directory.has_exclusive_consumer(queue.key)
 
-    # -- those in this node's memory ---------------------------------------------------------------------------------
+    # -- this node's transient queues --------------------------------------------------------------------------------
 
     def listed(self) -> Iterator[tuple[str, queue_pb2.TemporaryQueue]]:
         for key, queue in self.in_memory.items():
             declared, (ready, ready_bytes) = queue.declared, queue.depth
-            yield key, queue_pb2.TemporaryQueue(
-                name=f"{key[:-_HIDDEN]}..." if is_made_up(key) else declared.name, node_id=self._directory.me,
-                exclusive=declared.exclusive, auto_delete=declared.auto_delete, consumers=self.consumers(key),
-                ready=ready, ready_bytes=ready_bytes,
-            )  # fmt: skip
+            yield (
+                key,
+                queue_pb2.TemporaryQueue(
+                    name=f"{key[:-_HIDDEN]}..." if is_generated(key) else declared.name,
+                    node_id=self._directory.me,
+                    exclusive=declared.exclusive,
+                    auto_delete=declared.auto_delete,
+                    consumers=self.consumers(key),
+                    ready=ready,
+                    ready_bytes=ready_bytes,
+                ),
+            )
 
-    def made_up_name(self, prefix: str) -> str:
+    def generate_name(self, prefix: str) -> str:
         return f"{prefix}{self._directory.me}-{secrets.token_hex(16)}"
 
-    def add(self, key: str, declared: Declared, owner: object | None) -> MemoryQueue:
-        """A queue that no other node knows of yet. Raises PreconditionFailed."""
-        self._expect_room(len(self.in_memory) < QUEUES_MAX)
-        queue = self.in_memory[key] = MemoryQueue(self._parts, key, declared, self, self.bury)
+    def add(self, key: str, declared: Declaration, owner: object | None) -> MemoryQueue:
+        """Create a transient queue that no other node knows yet. Raise PreconditionFailed at the node's limit."""
+        self._require_capacity(len(self.in_memory) < QUEUES_MAX)
+        queue = self.in_memory[key] = MemoryQueue(self._context, key, declared, self, self.route_dead_letter)
         queue.owner = owner
         if key.startswith(REPLIES):
             self._directory.routes_version += 1
@@ -174,52 +183,55 @@ class Queues:
         return queue
 
     async def claim(self, queue: MemoryQueue) -> bool:
-        """Whether `queue`, which was just added, has its name to itself. If not, it is removed."""
+        """Claim the name of a new queue in the cluster. If that fails, remove the queue and return False."""
         try:
-            if not (queue.declared.exclusive and is_made_up(queue.key)):
-                await self._telling.told()
+            if not (queue.declared.exclusive and is_generated(queue.key)):
+                await self._gossip.sync()
             if self._directory.home(queue.key) is None and not queue.is_gone:
                 queue.claimed.set()
                 return True
         finally:
             if not queue.claimed.is_set():
                 self._remove(queue)
-        await self._telling.told()
+        await self._gossip.sync()
         return False
 
     async def bind(self, queue: MemoryQueue, text: str, *, is_bound: bool) -> None:
-        """`text`: as ``directory.binding_text``. Raises PreconditionFailed."""
+        """Add or remove a binding, given as ``directory.binding_text``.
+
+        Raise PreconditionFailed at the node's limit.
+        """
         if queue.is_gone or (text in queue.bindings) == is_bound:
-            await self._telling.told()
+            await self._gossip.sync()
             return
         if is_bound:
-            self._expect_room(True)
+            self._require_capacity(True)
             queue.bindings[text] = None
         else:
             del queue.bindings[text]
         self._directory.set_binding(queue.key, text, is_bound=is_bound)
-        await (self._telling.told() if is_bound else self._tell_unbound([text]))
+        await (self._gossip.sync() if is_bound else self._announce_unbound([text]))
 
-    def _expect_room(self, has_room: bool) -> None:
-        if not has_room or len(self._directory.own) >= FACTS_MAX:
+    def _require_capacity(self, has_capacity: bool) -> None:
+        if not has_capacity or len(self._directory.own) >= FACTS_MAX:
             raise PreconditionFailed(
-                f"a node has at most {QUEUES_MAX} queues that do not last, and {FACTS_MAX} with their bindings"
+                f"a node has at most {QUEUES_MAX} transient queues, and {FACTS_MAX} with their bindings"
             )
 
     async def delete(self, *queues: MemoryQueue) -> None:
-        """Return when all nodes know."""
-        await self._tell_unbound([text for queue in queues for text in self._remove(queue)])
+        """Delete queues, and wait until all nodes know."""
+        await self._announce_unbound([text for queue in queues for text in self._remove(queue)])
 
     def delete_now(self, queue: MemoryQueue) -> None:
         if bindings := self._remove(queue):
-            self._parts.spawn(self._tell_unbound(bindings))
+            self._context.spawn(self._announce_unbound(bindings))
 
-    async def _tell_unbound(self, bindings: Iterable[str]) -> None:
-        await self._telling.told()
+    async def _announce_unbound(self, bindings: Iterable[str]) -> None:
+        await self._gossip.sync()
         await self.unbound(set(map(exchange_in, bindings)))
 
     def _remove(self, queue: MemoryQueue) -> Iterable[str]:
-        """Returns the bindings that it had."""
+        """Remove a queue, and return its bindings."""
         if queue.is_gone:
             return ()
         del self.in_memory[queue.key]
@@ -231,7 +243,7 @@ class Queues:
             self._directory.set_binding(queue.key, text, is_bound=False)
         return queue.bindings
 
-    # -- what changes ------------------------------------------------------------------------------------------------
+    # -- events ------------------------------------------------------------------------------------------------------
 
     def consumers_changed(self, queue: Queue) -> None:
         is_here = isinstance(queue, MemoryQueue)
@@ -240,9 +252,9 @@ class Queues:
             is_exclusive = first is not None and first.is_exclusive
             self._directory.set_consumers(queue.key, queue.own_consumers(), is_exclusive=is_exclusive)
         if isinstance(queue, MemoryQueue):
-            self._look_at_consumers(queue)
+            self._check_consumers(queue)
 
-    def _look_at_consumers(self, queue: MemoryQueue) -> None:
+    def _check_consumers(self, queue: MemoryQueue) -> None:
         if queue.is_gone:
             return
         if queue.own_consumers() or self._directory.consumers(queue.key):
@@ -258,7 +270,7 @@ class Queues:
 
     def _changed_elsewhere(self, key: str) -> None:
         if (queue := self.in_memory.get(key)) is not None:
-            self._look_at_consumers(queue)
+            self._check_consumers(queue)
         self._end_if_replaced(key)
 
     def _end_if_replaced(self, key: str) -> None:
@@ -282,8 +294,8 @@ class Queues:
         self.delete_now(queue)
 
     def follow_metadata(self) -> None:
-        """End what has lost its topic or its exchange."""
-        before, image = self._image, self._parts.cluster.image
+        """Drop the queues and bindings that a change of topics or exchanges has made obsolete."""
+        before, image = self._image, self._context.cluster.image
         self._image = image
         if image.topics is before.topics and image.exchanges is before.exchanges:
             return

@@ -1,11 +1,11 @@
-"""Messages as records of a topic, and records as messages. Pure.
+"""The mapping between AMQP messages and the records of a topic. This does no IO.
 
-    value                      the body
-    header "amqp"              the envelope, byte for byte; several of them where it is longer than a header may be
-    other headers              for readers that do not speak AMQP: the routing key, some properties, and those of the
-                               message's own headers that are texts or numbers
+    value            the body
+    header "amqp"    the envelope, byte for byte, split over several headers if it is too long for one
+    other headers    for readers of other protocols: the routing key, some properties, and the message's own
+                     headers that are strings or numbers
 
-Anybody who may write to a topic may write a header "amqp". One that cannot be read is a header like any other.
+Any producer can write a header named "amqp". One that cannot be parsed is treated as an ordinary header.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from raftmq.core.records.batch import (
 from raftmq.core.records.wire import varint
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.envelopes import SMALL_BYTES, Envelope, route_of, small_table, write_properties
-from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.v1 import types_pb2
 
 ENVELOPE = "amqp"
 ROUTING_KEY = "raftmq-routing-key"
 KEY = "raftmq-key"
-"""The header of a message that has the key of its record."""
+"""The message header that carries the record's key."""
 READABLE = {
     "content_type": "content-type", "content_encoding": "content-encoding", "correlation_id": "raftmq-correlation-id",
     "reply_to": "raftmq-reply-to", "message_id": "message-id", "type": "type", "app_id": "app-id",
 }  # fmt: skip
-"""Properties, and the headers that have them. raftmq's own requests and replies go by the same."""
+"""The record header for each property. raftmq's own request-reply uses the same names."""
 PROPERTIES_BYTES_MAX = 128 * 1024 - 64
-"""Properties are one frame, which cannot be larger than clients take."""
+"""The properties must fit into one frame of the size that clients accept."""
 _VALUE = bytes([types_pb2.Record.VALUE_FIELD_NUMBER << 3 | 2])
 _HEADER = bytes([types_pb2.Record.HEADERS_FIELD_NUMBER << 3 | 2])
 _HEADER_VALUE = bytes([types_pb2.Header.VALUE_FIELD_NUMBER << 3 | 2])
@@ -49,8 +49,11 @@ _RECORD = bytes([types_pb2.RecordSet.RECORDS_FIELD_NUMBER << 3 | 2])
 def written_record(
     envelope: Envelope, body: bytes, priority: int = 0, deliver_at_ms: int = 0, expires_at_ms: int = 0
 ) -> bytes:
-    """A record as it stands in a serialised ``RecordSet``. Fields may come in any order there, so what follows from
-    the envelope is serialised once for all messages that have it."""
+    """Serialize a message as one record of a ``RecordSet``.
+
+    Protobuf fields may come in any order, so the part that depends on the envelope is serialized once for all messages
+    that share it.
+    """
     rest = envelope.as_record
     if rest is None:
         rest = envelope.as_record = _without_body(envelope)
@@ -77,14 +80,14 @@ def _without_body(envelope: Envelope) -> bytes:
 
 
 def _header(named: bytes, value: bytes) -> bytes:
-    """`named`: as ``_named`` makes it."""
+    """Serialize a header. `named` is the result of ``_named``."""
     length = varint(len(value))
     return b"".join((_HEADER, varint(len(named) + len(length) + len(value)), named, length, value))
 
 
 @lru_cache(1_024)
 def _named(name: str) -> bytes:
-    """A serialised header, up to the length of its value."""
+    """Serialize a header up to the length of its value."""
     return types_pb2.Header(name=name).SerializeToString() + _HEADER_VALUE
 
 
@@ -114,7 +117,7 @@ def _is_free(name: str) -> bool:
 
 
 def envelope_of(record: types_pb2.Record, queue: str) -> Envelope:
-    """That of a message in `queue`, whoever has written its record."""
+    """Return the envelope of a record in `queue`, whichever protocol wrote it."""
     headers = record.headers
     if headers and (first := headers[0]).name == ENVELOPE:
         whole = first.value
@@ -124,21 +127,21 @@ def envelope_of(record: types_pb2.Record, queue: str) -> Envelope:
             envelope = _checked(b"".join(header.value for header in headers if header.name == ENVELOPE))
         if envelope is not None:
             return envelope
-    return _made_up(record, queue)
+    return _default_envelope(record, queue)
 
 
 def _checked(whole: bytes) -> Envelope | None:
     try:
         return Envelope.parse(whole)
-    except Refusal:
+    except AmqpError:
         return None
 
 
 _cached = lru_cache(256)(_checked)
 
 
-def _made_up(record: types_pb2.Record, queue: str) -> Envelope:
-    """For a record that came by another protocol: as if it had been published to the default exchange."""
+def _default_envelope(record: types_pb2.Record, queue: str) -> Envelope:
+    """Build an envelope for a record from another protocol, as if it had been published to the default exchange."""
     headers = {header.name: header.value for header in record.headers}
     key = headers.pop(ROUTING_KEY, None) or queue.encode()
     properties = {name: headers.pop(header) for name, header in READABLE.items() if header in headers}
@@ -149,11 +152,11 @@ def _made_up(record: types_pb2.Record, queue: str) -> Envelope:
         properties["priority"] = bytes([min(record.priority, PRIORITY_MAX)])
     if record.HasField("key"):
         headers.setdefault(KEY, record.key)
-    room, entries = PROPERTIES_BYTES_MAX - 4_096, {}
+    free_bytes, entries = PROPERTIES_BYTES_MAX - 4_096, {}
     for name, value in headers.items():
         written = (b"S" if _is_text(value) else b"x") + fields.long(value)
-        if (size := len(written) + 256) <= room:
-            entries[name], room = written, room - size
+        if (size := len(written) + 256) <= free_bytes:
+            entries[name], free_bytes = written, free_bytes - size
     if entries:
         properties["headers"] = fields.joined(entries)
     return Envelope(route_of(b"", key), write_properties(properties))

@@ -1,4 +1,4 @@
-"""Which queues get a message: by raftmq's own exchanges and bindings, and by those of the queues in nodes' memory."""
+"""Routes a message to its queues, using the cluster's exchanges and bindings and the bindings of transient queues."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from raftmq.common.frozen import frozen
 from raftmq.core.exchanges.router import Router, Step
 from raftmq.core.metadata.exchanges import ExchangeKind, ExchangeRecord
-from raftmq.protocols.amqp.context import PAUSE_S, Parts
+from raftmq.protocols.amqp.context import PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, comparable, exchange_of, own_name, printable
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import not_found
@@ -20,29 +20,34 @@ from raftmq.settings import DELAY_MS_MAX
 
 REMEMBERED_MAX = 10_000
 FRESH_S = 1.0
-"""For so long, metadata that the controller has called current is believed to lack nothing."""
+"""For this long after the controller has confirmed this node's metadata, an empty route is trusted."""
 
 
 @frozen
 class Route:
+    """The queues that receive a message, and how to publish to them."""
+
     targets: tuple[Target, ...]
     is_internal: bool = False
-    """Its exchange is not for publishers."""
+    """Whether the exchange is internal, so that clients may not publish to it."""
     may_delay: bool = False
     fills_memory: bool = False
-    """A queue of this node is among them."""
-    refusal: str = ""
-    """As ``exchanges.Route`` has it."""
+    """Whether a transient queue of this node is among the targets."""
+    rejection: str = ""
+    """The reason why the router rejects the message, if it does."""
 
     def delay_ms(self, envelope: Envelope) -> int:
-        asked = envelope.headers.get("x-delay") if self.may_delay else 0
-        if isinstance(asked, str) and asked.isascii() and asked.isdecimal() and len(asked) < 20:
-            asked = int(asked)
-        return min(max(0, asked), DELAY_MS_MAX) if isinstance(asked, int) else 0
+        requested = envelope.headers.get("x-delay") if self.may_delay else 0
+        if isinstance(requested, str) and requested.isascii() and requested.isdecimal() and len(requested) < 20:
+            requested = int(requested)
+        return min(max(0, requested), DELAY_MS_MAX) if isinstance(requested, int) else 0
 
 
 class _Router(Router):
-    """An alternate may have been declared after the exchange that names it: then only the label says so."""
+    """Adds the bindings of transient queues, and alternate exchanges that were declared after the exchange naming them.
+
+    Only the label records the latter.
+    """
 
     def __init__(self, exchanges: Mapping[str, ExchangeRecord], before: Router | None, directory: Directory) -> None:
         super().__init__(exchanges, before)
@@ -58,10 +63,10 @@ class _Router(Router):
 
 
 class Routes:
-    """Remembers routes until anything changes that they follow from."""
+    """Computes routes, and caches them until the metadata or the directory changes."""
 
-    def __init__(self, parts: Parts, directory: Directory, queues: Queues) -> None:
-        self._parts = parts
+    def __init__(self, context: AmqpContext, directory: Directory, queues: Queues) -> None:
+        self._context = context
         self._directory = directory
         self._queues = queues
         self._router = _Router({}, None, directory)
@@ -70,8 +75,11 @@ class Routes:
         self._fresh_until_s = 0.0
 
     def at_once(self, envelope: Envelope, keys: Sequence[str] = ()) -> Route | None:
-        """`keys`: further routing keys. None: it seems to reach no queue, and this node may just not know of it yet."""
-        known_by = (self._parts.cluster.image.version, self._directory.routes_version)
+        """Return the route without waiting, or None if it finds no queue and this node's metadata may be stale.
+
+        `keys` are additional routing keys.
+        """
+        known_by = (self._context.cluster.image.version, self._directory.routes_version)
         if known_by != self._known_by or len(self._known) >= REMEMBERED_MAX:
             self._known, self._known_by = {}, known_by
         route = None if keys else self._known.get(envelope.route)
@@ -81,9 +89,12 @@ class Routes:
         return None
 
     async def surely(self, envelope: Envelope, keys: Sequence[str] = ()) -> Route:
-        """Raises Refusal where there is no such exchange. A node that is cut off from the controller waits: a message
-        that it called unroutable would be confirmed, and lost."""
-        cluster = self._parts.cluster
+        """Return the route after catching up with the controller. Raise AmqpError if the exchange does not exist.
+
+        A node that is cut off from the controller waits, because a message wrongly found unroutable would be confirmed
+        and lost.
+        """
+        cluster = self._context.cluster
         while not await cluster.catch_up(CATCH_UP_MS):
             if (route := self.at_once(envelope, keys)) is not None:
                 return route
@@ -95,12 +106,12 @@ class Routes:
 
     def _route(self, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:
         name, keys = own_name(envelope.exchange), (envelope.key, *further_keys)
-        exchanges = self._parts.cluster.image.exchanges
+        exchanges = self._context.cluster.image.exchanges
         if not name:
             route, by_headers = self._to([own_name(key) for key in keys]), False
         elif name in exchanges:
             route, by_headers = self._through(exchanges, name, keys, envelope)
-        elif name in BUILT_IN:  # made when something is first bound to it
+        elif name in BUILT_IN:  # it is created with its first binding
             route, by_headers = Route(()), False
         else:
             return None
@@ -111,7 +122,7 @@ class Routes:
     def _through(
         self, exchanges: Mapping[str, ExchangeRecord], name: str, keys: Sequence[str], envelope: Envelope
     ) -> tuple[Route, bool]:
-        """The route, and whether it depends on headers."""
+        """Return the route through an exchange, and whether it depends on the headers."""
         if exchanges is not self._router.exchanges:
             self._router = _Router(exchanges, self._router, self._directory)
         headers = [(printable(header), comparable(value)) for header, value in envelope.headers.items()]
@@ -120,7 +131,7 @@ class Routes:
         by_headers = any(exchanges[step.exchange].kind is ExchangeKind.HEADERS for step in found.steps)
         declared = exchange_of(exchanges[name])
         if found.rejection:
-            return Route((), refusal=found.rejection), by_headers
+            return Route((), rejection=found.rejection), by_headers
         return self._to(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED), by_headers
 
     def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:

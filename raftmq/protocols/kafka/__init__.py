@@ -1,28 +1,27 @@
-"""Kafka's protocol at a port of its own: for programs that were written for Kafka.
+"""The Kafka front end.
 
-    Kafka client ──> listener (frames, order of answers) ──> handlers ──> CallDispatcher, as for a call over gRPC
+    Kafka client ──> connection (framing, response order) ──> handlers ──> Session ──> the broker
 
-encoding       how messages are written, in all versions
-api            one kind of request, in the versions that are offered
-messages       all of them; those about groups in group_messages, about transactions in transaction_messages
-errors         Kafka's error code for each refusal
-listener       connections: frames in, answers out in the order of the requests
-frames         takes requests apart from the bytes of a connection
-answering      header, login, handler: from the bytes of a request to those of its answer
-session        who is at the other end of a connection, and how it signs in
-records        Produce, ListOffsets
-fetches        Fetch
-transactions   ids of producers, and their transactions; what tools ask about them is in transaction_tools
-times          finds records by the time that they carry
-topics         Metadata, and what tools ask about topics
-admin          what tools ask about records, logs, settings and nodes
-coordinators   FindCoordinator
-groups         consumer groups of the classic protocol, on the node that coordinates them
-classic_group  the state of one such group
-members        members of the newer protocol (KIP-848), to which the coordinator assigns partitions
-offsets        committed offsets, for both
-group_tools    what tools ask and change about groups
+    front_end          the table of handlers
+    connection         pipelining, and responses in request order
+    frames             splits the byte stream into requests
+    request_handler    header, authentication check, dispatch and response encoding
+    session, sasl      the client context, and SASL authentication
+    encoding, api      the codec for all versions of a message
+    messages           the supported messages, with group_messages and transaction_messages
+    requests           the types of decoded requests (generated)
+    errors             Kafka's error code for each broker error
+    records, appends   Produce and ListOffsets; times searches by timestamp
+    fetches            Fetch
+    transactions       producer ids and transactions; transaction_tools has their admin requests
+    topics             Metadata and topic administration; topic_configs maps the settings
+    admin              DeleteRecords, OffsetDelete, log directories, configs and DescribeCluster
+    coordinators       FindCoordinator
+    groups             the classic consumer group protocol; classic_group is the state of one group
+    members            the KIP-848 consumer group protocol; topic_patterns matches its subscriptions
+    offsets            committed offsets, for both protocols
+    group_tools        consumer group administration
 
-Topics, records, committed offsets, users and permissions are the ones that gRPC sees: each handler makes calls of
-``raftmq.v1``, which pass the same checks as those of other clients.
+Kafka clients share topics, records, committed offsets, users and ACLs with gRPC clients. Each handler calls methods of
+``raftmq.v1``, which apply the same checks to all clients.
 """

@@ -1,40 +1,44 @@
-"""What Kafka's tools ask and change about records, logs, settings and nodes."""
+"""Kafka admin requests for records, offsets, log directories, configs and the cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable, Mapping
-from types import SimpleNamespace
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from raftmq.common.ids import NodeId
 from raftmq.common.schema import Value
 from raftmq.config import NodeConfig
 from raftmq.errors import GroupNotEmpty, InvalidArgument, RaftmqError, UnknownPartition, UnknownTopic
+from raftmq.node.broker import rpc
 from raftmq.node.net.fairness import in_turn
 from raftmq.protocols.kafka import topic_configs
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code
 from raftmq.protocols.kafka.records import each_partition
-from raftmq.protocols.kafka.session import Address, Answer, Session
-from raftmq.protocols.kafka.topics import answer_each, brokers_of, controller_of, metadata_of, topic_code
+from raftmq.protocols.kafka.session import Address, Response, Session
+from raftmq.protocols.kafka.topics import brokers_of, controller_of, metadata_of, respond_each, topic_code
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, groups_pb2
 
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
+
 TOPIC, BROKER = 2, 4
-"""Kinds of resources that have settings."""
+"""The resource types that have configs."""
 SET, DELETE = 0, 1
-"""Operations of IncrementalAlterConfigs; the others are for parts of lists."""
+"""The supported operations of IncrementalAlterConfigs. The others modify parts of lists."""
 BROKER_ENDPOINTS = 1
-"""The kind of addresses that DescribeCluster can be asked for; the other one is of Kafka's controllers."""
+"""The endpoint type that DescribeCluster supports. The other type is for Kafka's controllers."""
 END = -1
-"""In DeleteRecords: all records that there are."""
+"""The offset in DeleteRecords that means all records."""
 DELETE_WAIT_MAX_MS = 60_000
 _RESOURCE = ("resource_type", "resource_name")
 
 
 class AdminHandlers:
-    """`address_of`: where Kafka's clients reach a node; None: nowhere."""
+    """Handles the admin requests. `address_of` returns a node's Kafka address, if it has one."""
 
     def __init__(self, config: NodeConfig, address_of: Callable[[NodeId], Address | None]) -> None:
         self._address_of = address_of
@@ -45,38 +49,38 @@ class AdminHandlers:
 
     # -- records and logs --------------------------------------------------------------------------------------------
 
-    async def delete_records(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def delete_records(self, request: requests.DeleteRecords, _version: int, session: Session) -> Response:
         within_ms = min(max(request.timeout_ms, 1_000), DELETE_WAIT_MAX_MS)
 
-        async def delete(topic: str, partition: SimpleNamespace) -> Answer:
+        async def delete(topic: str, partition: requests.DeleteRecordsTopicPartition) -> Response:
             index, before = partition.partition_index, partition.offset
-            answer: dict[str, Any] = {"partition_index": index, "low_watermark": -1}
+            response: dict[str, Any] = {"partition_index": index, "low_watermark": -1}
             if before < END:
-                return answer | {"error_code": ErrorCode.OFFSET_OUT_OF_RANGE}
+                return response | {"error_code": ErrorCode.OFFSET_OUT_OF_RANGE}
             try:
                 if before == END:
                     bounds = broker_pb2.ListOffsetsRequest(topic=topic, partitions=[index])
-                    before = (await session.call("Broker.ListOffsets", bounds)).partitions[0].high_watermark
+                    before = (await session.call(rpc.LIST_OFFSETS, bounds)).partitions[0].high_watermark
                 deletion = admin_pb2.DeleteRecordsRequest(topic=topic, partition=index, before_offset=before)
                 deletion.timeout.FromMilliseconds(within_ms)
-                done = await session.call("Admin.DeleteRecords", deletion, within_ms + 1_000)
+                done = await session.call(rpc.DELETE_RECORDS, deletion, within_ms + 1_000)
             except RaftmqError as error:
-                return answer | {"error_code": topic_code(error)}
-            return answer | {"low_watermark": done.log_start_offset}
+                return response | {"error_code": topic_code(error)}
+            return response | {"low_watermark": done.log_start_offset}
 
         return {"topics": await each_partition(request.topics, "partitions", delete)}
 
-    async def describe_log_dirs(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        """Of this node: tools ask each of them."""
+    async def describe_log_dirs(self, request: requests.DescribeLogDirs, _version: int, session: Session) -> Response:
+        """Describe this node's data directory. Tools query each node separately."""
         wanted = None
         if request.topics is not None:
             wanted = {(topic.topic, partition) for topic in request.topics for partition in topic.partitions or ()}
         names = [] if request.topics is None else sorted({topic.topic for topic in request.topics})
         try:
-            listed = await session.call("Cluster.ListReplicas", cluster_pb2.ListReplicasRequest(topics=names))
+            listed = await session.call(rpc.LIST_REPLICAS, cluster_pb2.ListReplicasRequest(topics=names))
         except RaftmqError as error:
             return {"error_code": code_of(error)}
-        topics: dict[str, list[Answer]] = {}
+        topics: dict[str, list[Response]] = {}
         for replica in listed.replicas:
             if replica.topic and (wanted is None or (replica.topic, replica.partition) in wanted):
                 size = {
@@ -94,7 +98,7 @@ class AdminHandlers:
         }
         return {"results": [directory]}
 
-    async def offset_delete(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def offset_delete(self, request: requests.OffsetDelete, _version: int, session: Session) -> Response:
         topics = []
         async for topic in in_turn(request.topics):
             numbers = [partition.partition_index for partition in topic.partitions or ()]
@@ -103,20 +107,20 @@ class AdminHandlers:
                 of_topic = groups_pb2.TopicPartitions(topic=topic.name, partitions=numbers)
                 delete = groups_pb2.DeleteOffsetsRequest(group=request.group_id, topic=of_topic)
                 try:
-                    await session.call("Groups.DeleteOffsets", delete)
+                    await session.call(rpc.DELETE_OFFSETS, delete)
                 except GroupNotEmpty:
                     code = ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC
                 except (UnknownTopic, UnknownPartition):
                     code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
                 except RaftmqError as error:
                     return {"error_code": coordinator_code(error)}
-            answers = [{"partition_index": number, "error_code": code} for number in numbers]
-            topics.append({"name": topic.name, "partitions": answers})
+            responses = [{"partition_index": number, "error_code": code} for number in numbers]
+            topics.append({"name": topic.name, "partitions": responses})
         return {"topics": topics}
 
     # -- nodes -------------------------------------------------------------------------------------------------------
 
-    async def describe_cluster(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def describe_cluster(self, request: requests.DescribeCluster, _version: int, session: Session) -> Response:
         if request.endpoint_type != BROKER_ENDPOINTS:
             return {
                 "error_code": ErrorCode.UNSUPPORTED_ENDPOINT_TYPE,
@@ -134,8 +138,8 @@ class AdminHandlers:
 
     # -- settings ----------------------------------------------------------------------------------------------------
 
-    async def describe_configs(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        async def describe(resource: SimpleNamespace) -> Answer:
+    async def describe_configs(self, request: requests.DescribeConfigs, _version: int, session: Session) -> Response:
+        async def describe(resource: requests.DescribeConfigsResource) -> Response:
             wanted = resource.configuration_keys
             found = [
                 config if request.include_documentation else config | {"documentation": None}
@@ -144,30 +148,32 @@ class AdminHandlers:
             ]
             return {"configs": found}
 
-        return {"results": await answer_each(request.resources, _RESOURCE, describe)}
+        return {"results": await respond_each(request.resources, _RESOURCE, describe)}
 
-    async def _configs_of(self, resource: SimpleNamespace, session: Session) -> list[dict[str, Any]]:
-        """Raises InvalidArgument for what has no settings."""
+    async def _configs_of(self, resource: requests.DescribeConfigsResource, session: Session) -> list[dict[str, Any]]:
+        """Return the configs of a resource. Raise InvalidArgument if its type has none."""
         if resource.resource_type == TOPIC:
             describe = admin_pb2.DescribeTopicRequest(name=resource.resource_name)
-            return topic_configs.describe((await session.call("Admin.DescribeTopic", describe)).topic)
+            return topic_configs.describe((await session.call(rpc.DESCRIBE_TOPIC, describe)).topic)
         if resource.resource_type != BROKER:
             raise InvalidArgument("topics and brokers have settings here, and nothing else")
-        session.expect_allowed("Cluster.DescribeCluster", cluster_pb2.DescribeClusterRequest())
+        session.authorize(rpc.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
         if resource.resource_name not in ("", self._configs["node.id"]):
             raise InvalidArgument(f"this is node {self._configs['node.id']}: ask node {resource.resource_name}")
         host, port = self._address_of(self._node) or ("", 0)
         listener = {"advertised.listeners": f"{self._protocol}://{host}:{port}"}
         return [topic_configs.fixed(name, value) for name, value in {**self._configs, **listener}.items()]
 
-    async def alter_configs(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        """All settings at once: those that are not named get their defaults, as in Kafka."""
+    async def alter_configs(self, request: requests.AlterConfigs, _version: int, session: Session) -> Response:
+        """Replace all configs. Those that are not named return to their defaults, as in Kafka."""
         defaults = {setting.name: setting.default for setting in TOPIC_SETTINGS if setting.alterable}
-        del defaults["amqp_settings"], defaults["sqs_settings"]  # Kafka's tools are not told of these
+        del defaults["amqp_settings"], defaults["sqs_settings"]  # these are hidden from Kafka tools
         return await _alter(request, session, lambda config: config.value, defaults)
 
-    async def incremental_alter_configs(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        def value_of(config: SimpleNamespace) -> str | None:
+    async def incremental_alter_configs(
+        self, request: requests.IncrementalAlterConfigs, _version: int, session: Session
+    ) -> Response:
+        def value_of(config: requests.IncrementalAlterConfigsResourceConfig) -> str | None:
             if config.config_operation not in (SET, DELETE):
                 raise InvalidArgument(f"set {config.name} as a whole, or delete it to have the default")
             return config.value if config.config_operation == SET else None
@@ -176,33 +182,38 @@ class AdminHandlers:
 
 
 async def _alter(
-    request: SimpleNamespace,
+    request: requests.AlterConfigs | requests.IncrementalAlterConfigs,
     session: Session,
-    value_of: Callable[[SimpleNamespace], str | None],
+    value_of: Callable[[Any], str | None],
     others: Mapping[str, Value],
-) -> Answer:
-    """`value_of`: what a setting is to be; None: its default. `others`: the settings that are not named."""
+) -> Response:
+    """Alter topic configs.
 
-    async def alter(resource: SimpleNamespace) -> Answer:
+    `value_of` returns a config's new value, or None for its default. `others` has the values for the settings that the
+    request does not name.
+    """
+
+    async def alter(resource: requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource) -> Response:
         if resource.resource_type != TOPIC:
             raise InvalidArgument("only topics have settings that can be altered; nodes have cluster.yml")
         named = [(config.name, value_of(config)) for config in resource.configs or ()]
         describe = admin_pb2.DescribeTopicRequest(name=resource.resource_name)
-        topic = (await session.call("Admin.DescribeTopic", describe)).topic
+        topic = (await session.call(rpc.DESCRIBE_TOPIC, describe)).topic
         before = "" if "kafka_settings" in others else topic.kafka_settings
         changes = {**others, **topic_configs.read(named, topic.replication_factor, before)}
         alteration = admin_pb2.AlterTopicRequest(name=topic.name, validate_only=request.validate_only)
         if changes.get("kafka_settings", before) != before:
-            alteration.expected_version = topic.version  # all of them are one text: nobody else may change it meanwhile
+            alteration.expected_version = topic.version  # they share one field, so prevent a lost update
         TOPIC_SETTINGS.write(changes, alteration)
-        await topic_configs.write(session, "Admin.AlterTopic", alteration)
+        await topic_configs.write(session, rpc.ALTER_TOPIC, alteration)
         return {}
 
-    return {"responses": await answer_each(request.resources, _RESOURCE, alter)}
+    resources: Sequence[requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource] = request.resources
+    return {"responses": await respond_each(resources, _RESOURCE, alter)}
 
 
 def _node_configs(config: NodeConfig) -> dict[str, str]:
-    """What Kafka's tools look for among the settings of a node, by Kafka's names."""
+    """Return the broker configs that Kafka tools look for, under Kafka's names."""
     cluster = config.cluster
     return {
         "node.id": str(config.node_id),

@@ -1,4 +1,4 @@
-"""One kind of request and its response, in the versions that are offered."""
+"""The keys of Kafka's APIs, and the codec of each API."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from raftmq.protocols.kafka.encoding import Field, declare, request_reader, writ
 
 
 class ApiKey(IntEnum):
+    """The supported Kafka APIs, by the key in the request header."""
+
     PRODUCE = 0
     FETCH = 1
     LIST_OFFSETS = 2
@@ -52,8 +54,10 @@ class ApiKey(IntEnum):
 
 
 class Api:
-    """One kind of request and its response, in the versions `first` to `last`. `fields`: those of the request, then,
-    behind a line ``response:``, those of the response."""
+    """The request and response of one API, in the versions `first` to `last`.
+
+    `fields` declares the fields of the request and then, after a line ``response:``, those of the response.
+    """
 
     def __init__(self, key: ApiKey, first: int, last: int, *, flexible_from: int, fields: str) -> None:
         self.key = key
@@ -66,12 +70,15 @@ class Api:
 
     @cached_property
     def fields(self) -> tuple[tuple[Field, ...], tuple[Field, ...]]:
-        """Of the request and the response."""
+        """The fields of the request and of the response."""
         request, response = self._text.split("response:\n")
         return declare(request), declare(response)
 
     def read(self, version: int, data: bytes, at: int) -> SimpleNamespace:
-        """The request at `at` in `data`. Raises Malformed, struct.error and IndexError. Any thread may call this."""
+        """Decode the request at position `at`.
+
+        This is thread-safe, and can raise Malformed, struct.error or IndexError.
+        """
         request: SimpleNamespace = self._reader(version)(data, at)[0]
         return request
 

@@ -1,13 +1,13 @@
-"""One consumer group of Kafka's classic protocol: all members join, the first of them assigns the partitions.
+"""The state machine of one consumer group in Kafka's classic protocol, in which the group's leader assigns partitions.
 
-    EMPTY ──join──> JOINING ──all have joined, or time is up──> SYNCING ──the leader has assigned──> STABLE
-                       ^                                           │                                    │
-                       └───────── a member joins, leaves or falls silent, or reads something else ──────┘
+    EMPTY ──join──> JOINING ──all have joined, or timeout──> SYNCING ──the leader has assigned──> STABLE
+                       ^                                        │                                   │
+                       └──── a member joins, leaves, times out or changes its subscription ─────────┘
 
-Members learn of a new round from the answer to a heartbeat, and join again. A member whose answer to JoinGroup or
-SyncGroup is still due is not expired: it is waiting for others.
+Members learn of a rebalance from a heartbeat response, and join again. A member does not expire while its JoinGroup or
+SyncGroup is pending, because it is waiting for others.
 
-Time and the event loop are the caller's: it passes the present time in seconds, and calls ``advance`` at ``deadline``.
+The caller owns the clock: it passes the current time in seconds, and calls ``advance`` at ``deadline``.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from raftmq.internal.v1 import groups_pb2
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError
 
 FIRST_JOIN_S = 0.5
-"""How long the first round of a group waits for further members: they often start together."""
+"""The delay of a group's first rebalance, because members often start together."""
 
 
 class State(Enum):
-    """With the names that Kafka's tools show."""
+    """The state of a group. The values are the names that Kafka tools show."""
 
     EMPTY = "Empty"
     JOINING = "PreparingRebalance"
@@ -38,6 +38,8 @@ class State(Enum):
 
 @dataclass(slots=True)
 class ClassicMember:
+    """A member of a classic consumer group."""
+
     member_id: str
     instance_id: str | None
     client_id: str
@@ -45,17 +47,17 @@ class ClassicMember:
     session_s: float
     rebalance_s: float
     protocols: Mapping[str, bytes]
-    """What the member reads, in the words of each assignor that it knows, by its name."""
-    heard_at: float
+    """The member's subscription for each assignor that it supports, by the assignor's name."""
+    last_seen_at: float
     assignment: bytes = b""
-    joined: asyncio.Future[Joined] | None = None
-    """The answer to its JoinGroup, while that is due."""
+    joined: asyncio.Future[JoinResult] | None = None
+    """The result of its pending JoinGroup."""
     synced: asyncio.Future[bytes] | None = None
 
 
 @frozen
-class Joined:
-    """The answer to JoinGroup. `members`: for the leader, what each member reads."""
+class JoinResult:
+    """The result of JoinGroup. Only the group's leader gets `members`, with each member's subscription."""
 
     generation: int
     protocol: str
@@ -66,7 +68,10 @@ class Joined:
 
 @dataclass(slots=True)
 class ClassicGroup:
-    """`term`: that of the coordinator that knows it; after another one it is read from the log."""
+    """A classic consumer group.
+
+    `term` is the coordinator's Raft term; in a new term, the group is reloaded from the log.
+    """
 
     generation: int = 0
     protocol_type: str = ""
@@ -76,18 +81,18 @@ class ClassicGroup:
     members: dict[str, ClassicMember] = field(default_factory=dict)
     term: Term = Term(0)
     _promised: dict[str, float] = field(default_factory=dict)
-    """Member ids that were given out and not used yet, and until when they may be."""
+    """Member ids that were issued but not used yet, with their expiry times."""
     _join_until: float = 0.0
     _is_first_round: bool = False
 
     # -- requests ----------------------------------------------------------------------------------------------------
 
     def promise(self, member_id: str, now: float, session_s: float) -> None:
-        """Let a client join under `member_id`. An answer that never arrives leaves no member behind that way."""
+        """Allow a client to join as `member_id`. If the response with the id is lost, no member is left behind."""
         self._promised[member_id] = now + session_s
 
-    def join(self, member: ClassicMember, protocol_type: str, now: float) -> asyncio.Future[Joined]:
-        """The answer, when this round has ended. Raises GroupError."""
+    def join(self, member: ClassicMember, protocol_type: str, now: float) -> asyncio.Future[JoinResult]:
+        """Join a member, and return a future that completes with the rebalance. This can raise GroupError."""
         known = self.members.get(member.member_id)
         if known is None and member.instance_id is not None:
             known = self._of_instance(member.instance_id)
@@ -97,55 +102,55 @@ class ClassicGroup:
         if not member.protocols or (others and not self._agrees(member, protocol_type, others)):
             raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         self._promised.pop(member.member_id, None)
-        answer: asyncio.Future[Joined] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[JoinResult] = asyncio.get_running_loop().create_future()
         if known is not None and self._goes_on(known, member):
             self._replace(known, member)
-            answer.set_result(self._joined(member, as_leader=known.member_id == member.member_id))
-            return answer
+            response.set_result(self._joined(member, as_leader=known.member_id == member.member_id))
+            return response
         if known is not None:
             self._end(known, GroupError(ErrorCode.FENCED_INSTANCE_ID))
             del self.members[known.member_id]
             self.leader = member.member_id if known.member_id == self.leader else self.leader
         self.protocol_type = protocol_type
-        member.joined = answer
+        member.joined = response
         self.members[member.member_id] = member
         self.begin(now, is_first=len(self.members) == 1)
         self.advance(now)
-        return answer
+        return response
 
     def sync(
         self, member_id: str, instance_id: str | None, generation: int, shares: Mapping[str, bytes], now: float
     ) -> asyncio.Future[bytes]:
-        """The member's assignment, once the leader has sent it. Raises GroupError."""
+        """Return a future of the member's assignment, which the leader provides. This can raise GroupError."""
         member = self.heartbeat(member_id, instance_id, generation, now)
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         if self.state is State.STABLE:
-            answer.set_result(member.assignment)
-            return answer
-        member.synced = answer
+            response.set_result(member.assignment)
+            return response
+        member.synced = response
         if member_id == self.leader:
             for other in self.members.values():
                 other.assignment = shares.get(other.member_id, b"")
             self.state = State.STABLE
-        return answer
+        return response
 
     def release(self) -> None:
-        """Answer every SyncGroup that waits: what the leader has assigned is safe."""
+        """Complete all pending SyncGroup requests, once the assignment is durable."""
         for member in self.members.values():
             if member.synced is not None and not member.synced.done():
                 member.synced.set_result(member.assignment)
             member.synced = None
 
     def heartbeat(self, member_id: str, instance_id: str | None, generation: int, now: float) -> ClassicMember:
-        """Raises GroupError."""
+        """Record a heartbeat. Raise GroupError if the member is stale or the group is rebalancing."""
         member = self.member(member_id, instance_id, generation)
-        member.heard_at = now
+        member.last_seen_at = now
         if self.state is State.JOINING:
             raise GroupError(ErrorCode.REBALANCE_IN_PROGRESS)
         return member
 
     def leave(self, member_id: str, instance_id: str | None, now: float) -> None:
-        """Raises GroupError."""
+        """Remove a member. Raise GroupError if it is unknown."""
         if instance_id is not None and not member_id:  # an operator removes a static member by its name
             found = self._of_instance(instance_id)
         else:
@@ -157,7 +162,7 @@ class ClassicGroup:
         self._remove([found], now)
 
     def member(self, member_id: str, instance_id: str | None, generation: int) -> ClassicMember:
-        """The member that sent a request. Raises GroupError unless it is one of the present generation."""
+        """Return the member that sent a request. Raise GroupError unless it belongs to the current generation."""
         member = self.members.get(member_id)
         if member is None:
             is_replaced = instance_id is not None and self._of_instance(instance_id) is not None
@@ -167,27 +172,27 @@ class ClassicGroup:
         return member
 
     def end(self, error: GroupError) -> None:
-        """Answer everybody who waits with `error`."""
+        """Fail all pending requests with `error`."""
         for member in self.members.values():
             self._end(member, error)
 
     # -- time --------------------------------------------------------------------------------------------------------
 
     def deadline(self) -> float | None:
-        """When ``advance`` has something to do at the latest; None: never."""
-        ends = [member.heard_at + member.session_s for member in self.members.values() if not self._waits(member)]
+        """Return when ``advance`` must be called next, or None if there is no need."""
+        ends = [member.last_seen_at + member.session_s for member in self.members.values() if not self._waits(member)]
         ends += self._promised.values()
         if self.state is State.JOINING:
             ends.append(self._join_until)
         return min(ends, default=None)
 
     def advance(self, now: float) -> None:
-        """Expire members that were not heard, and end the round of joining once all are there or its time is up."""
+        """Expire silent members, and complete the join phase when all have joined or it has timed out."""
         self._promised = {name: until for name, until in self._promised.items() if until > now}
         silent = [
             member
             for member in self.members.values()
-            if not self._waits(member) and member.heard_at + member.session_s <= now
+            if not self._waits(member) and member.last_seen_at + member.session_s <= now
         ]
         if silent:
             self._remove(silent, now)
@@ -197,7 +202,7 @@ class ClassicGroup:
         if now >= self._join_until or (all_joined and not self._is_first_round):
             self._complete(now)
 
-    # -- inside ------------------------------------------------------------------------------------------------------
+    # -- internals ---------------------------------------------------------------------------------------------------
 
     @staticmethod
     def _waits(member: ClassicMember) -> bool:
@@ -212,8 +217,8 @@ class ClassicGroup:
         return any(all(name in other.protocols for other in others) for name in member.protocols)
 
     def _goes_on(self, known: ClassicMember, member: ClassicMember) -> bool:
-        """Whether a member that joins again changes nothing: it has lost the answer, or was restarted under its
-        instance id."""
+        """Return whether a member can rejoin without a rebalance: it lost the response, or is a restarted static
+        member."""
         if known.protocols != member.protocols:
             return False
         if known.member_id != member.member_id:
@@ -221,7 +226,7 @@ class ClassicGroup:
         return self.state is State.SYNCING or (self.state is State.STABLE and member.member_id != self.leader)
 
     def _replace(self, known: ClassicMember, member: ClassicMember) -> None:
-        """`member` has the place of `known`, which is the same program in an earlier life."""
+        """Put `member` in the place of `known`, an earlier instance of the same client."""
         if known.member_id != member.member_id:
             self._end(known, GroupError(ErrorCode.FENCED_INSTANCE_ID))
         member.assignment = known.assignment
@@ -233,7 +238,7 @@ class ClassicGroup:
             self.leader = member.member_id
 
     def begin(self, now: float, *, is_first: bool = False) -> None:
-        """Begin a round of joining, unless one is under way. `is_first`: the group had no members."""
+        """Start a rebalance unless one is in progress. `is_first` means that the group was empty."""
         if self.state is State.JOINING:
             return
         for member in self.members.values():
@@ -257,13 +262,13 @@ class ClassicGroup:
 
     @staticmethod
     def _end(member: ClassicMember, error: GroupError) -> None:
-        for answer in (member.joined, member.synced):
-            if answer is not None and not answer.done():
-                answer.set_exception(error)
+        for response in (member.joined, member.synced):
+            if response is not None and not response.done():
+                response.set_exception(error)
         member.joined = member.synced = None
 
     def _complete(self, now: float) -> None:
-        """End the round of joining without those that have not joined again."""
+        """Complete the join phase, and remove the members that have not rejoined."""
         for member in [member for member in self.members.values() if member.joined is None]:
             del self.members[member.member_id]
         self.generation += 1
@@ -277,28 +282,31 @@ class ClassicGroup:
         common = [name for name in first.protocols if all(name in other.protocols for other in others)]
         self.protocol = common[0]
         for member in self.members.values():
-            answer, member.joined, member.heard_at = member.joined, None, now
-            if answer is not None and not answer.done():
-                answer.set_result(self._joined(member, as_leader=True))
+            response, member.joined, member.last_seen_at = member.joined, None, now
+            if response is not None and not response.done():
+                response.set_result(self._joined(member, as_leader=True))
 
-    def _joined(self, member: ClassicMember, *, as_leader: bool) -> Joined:
-        """`as_leader` False: the leader was restarted, and is to take over its assignment as it is. It is told that
-        another one leads, which is how clients of all versions understand it."""
+    def _joined(self, member: ClassicMember, *, as_leader: bool) -> JoinResult:
+        """Build a member's JoinGroup result.
+
+        If `as_leader` is false, a restarted leader must keep its assignment. It is not named as the leader then, which
+        clients of all versions understand.
+        """
         leads = member.member_id == self.leader
         if not leads or not as_leader:
             leader = self.leader if not leads else ""
-            return Joined(self.generation, self.protocol, leader, member.member_id)
+            return JoinResult(self.generation, self.protocol, leader, member.member_id)
         everybody = tuple(
             (other.member_id, other.instance_id, other.protocols[self.protocol]) for other in self.members.values()
         )
-        return Joined(self.generation, self.protocol, self.leader, member.member_id, everybody)
+        return JoinResult(self.generation, self.protocol, self.leader, member.member_id, everybody)
 
 
-# -- in the coordinators' log, so that the next coordinator goes on with the same members ------------------------------
+# -- persistence, so that the next coordinator keeps the same members --------------------------------------------------
 
 
 def to_log(group: ClassicGroup) -> ClassicMembers | None:
-    """None: the group has no members."""
+    """Serialize the membership for the coordinator's log. Return None for an empty group."""
     if not group.members:
         return None
     message = groups_pb2.ClassicGroup(
@@ -322,7 +330,7 @@ def to_log(group: ClassicGroup) -> ClassicMembers | None:
 
 
 def from_log(members: ClassicMembers, now: float) -> ClassicGroup:
-    """The group as its last coordinator had assigned it. Each member has its whole session to be heard again."""
+    """Restore the group as the previous coordinator assigned it. Each member gets a full session timeout."""
     message = groups_pb2.ClassicGroup.FromString(members.content)
     group = ClassicGroup(message.generation, message.protocol_type, message.protocol, message.leader, State.STABLE)
     for member in message.members:
@@ -334,7 +342,7 @@ def from_log(members: ClassicMembers, now: float) -> ClassicGroup:
             session_s=member.session_timeout_ms / 1000,
             rebalance_s=member.rebalance_timeout_ms / 1000,
             protocols={subscribed.protocol: subscribed.metadata for subscribed in member.subscriptions},
-            heard_at=now,
+            last_seen_at=now,
             assignment=member.assignment,
         )
     return group

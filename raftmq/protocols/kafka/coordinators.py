@@ -1,13 +1,12 @@
-"""FindCoordinator: which node coordinates a consumer group, or a transactional id.
+"""FindCoordinator, which locates the coordinator of a consumer group or a transactional id.
 
-It is the leader of a partition of an internal topic, as for clients that speak gRPC: names hash to the partitions.
+As for gRPC clients, the name is hashed to a partition of an internal topic, whose leader is the coordinator.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftmq.common.auth.rules import is_group_name
 from raftmq.common.frozen import frozen
@@ -16,43 +15,49 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import RaftmqError
+from raftmq.node.broker import rpc
 from raftmq.node.broker.groups import GROUP_NAMES
+from raftmq.node.broker.rpc import Rpc
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.net.fairness import in_turn
 from raftmq.protocols.kafka.errors import ErrorCode, coordinator_code, transaction_code
-from raftmq.protocols.kafka.session import Address, Answer, Session
+from raftmq.protocols.kafka.session import Address, Response, Session
 from raftmq.v1 import groups_pb2, transactions_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
 
 CREATE_WITHIN_MS = 10_000
 GROUP, TRANSACTION = 0, 1
-"""Kinds of keys in FindCoordinator."""
+"""The key types of FindCoordinator."""
 KEYS_FROM = 4
-"""From this version on, a request has several keys."""
+"""The first version in which a request has several keys."""
 
 
 def coordinated_at(image: MetadataImage, topic: str, name: str) -> GroupId | None:
-    """The Raft group that keeps what belongs to `name`: a partition of the internal topic `topic`. None: there is no
-    such topic yet, and so nothing in it."""
+    """Return the Raft group of the partition of the internal `topic` that holds `name`, or None if there is no topic
+    yet."""
     found = image.topics.get(topic)
     return None if found is None else found.partitions[partition_for_key(name.encode(), len(found.partitions))].group
 
 
 @frozen
 class _Kind:
-    """Of what is coordinated."""
+    """The handling of one key type."""
 
     topic: str
     ensure_topic: Callable[[int], Awaitable[None]]
-    method: str
-    """A client that may not call it with the name does not learn who coordinates."""
+    method: Rpc[Any, Any]
+    """A client must be allowed to call this method for a name in order to learn its coordinator."""
     request: Callable[[str], Any]
-    """Of `method`, with a name in it."""
+    """Builds the request of `method` for a name."""
     code_of: Callable[[RaftmqError], ErrorCode]
     bad_name: ErrorCode
 
 
 class FindCoordinatorHandler:
-    """`address_of`: where Kafka's clients reach a node; None: nowhere."""
+    """Handles FindCoordinator. `address_of` returns a node's Kafka address, if it has one."""
 
     def __init__(self, view: MetadataView, address_of: Callable[[NodeId], Address | None]) -> None:
         self._view = view
@@ -61,7 +66,7 @@ class FindCoordinatorHandler:
             GROUP: _Kind(
                 GROUPS_TOPIC,
                 view.controller.ensure_groups_topic,
-                "Groups.Heartbeat",
+                rpc.HEARTBEAT,
                 lambda name: groups_pb2.HeartbeatRequest(group=name),
                 coordinator_code,
                 ErrorCode.INVALID_GROUP_ID,
@@ -69,15 +74,18 @@ class FindCoordinatorHandler:
             TRANSACTION: _Kind(
                 TRANSACTIONS_TOPIC,
                 view.controller.ensure_transactions_topic,
-                "Transactions.BeginTransaction",
+                rpc.BEGIN_TRANSACTION,
                 lambda name: transactions_pb2.BeginTransactionRequest(id=name),
                 transaction_code,
-                ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,  # with others, clients ask again until they give up
+                ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,  # clients keep retrying other codes
             ),
         }
 
-    async def find_coordinator(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
-        """The same answer at every node: a client that gets another one begins anew."""
+    async def find_coordinator(self, request: requests.FindCoordinator, version: int, session: Session) -> Response:
+        """Return the coordinators.
+
+        All nodes must give the same response, because a client resets its state when it changes.
+        """
         if version < KEYS_FROM:
             return await self._find(request.key_type, request.key, session)
         return {
@@ -87,14 +95,14 @@ class FindCoordinatorHandler:
             ]
         }
 
-    async def _find(self, number: int, name: str, session: Session) -> Answer:
+    async def _find(self, number: int, name: str, session: Session) -> Response:
         kind = self._kinds.get(number)
         if kind is None:
             return _none(ErrorCode.INVALID_REQUEST, f"coordinators of kind {number} are not known here")
         if not is_group_name(name):
             return _none(kind.bad_name, f"a name {GROUP_NAMES}")
         try:
-            session.expect_allowed(kind.method, kind.request(name))
+            session.authorize(kind.method, kind.request(name))
             if kind.topic not in self._view.controller.image.topics:
                 await kind.ensure_topic(CREATE_WITHIN_MS)
         except RaftmqError as error:
@@ -107,5 +115,5 @@ class FindCoordinatorHandler:
         return {"node_id": leader[0], "host": address[0], "port": address[1]}
 
 
-def _none(code: ErrorCode, message: str) -> Answer:
+def _none(code: ErrorCode, message: str) -> Response:
     return {"error_code": code, "error_message": message, "node_id": -1, "port": -1}

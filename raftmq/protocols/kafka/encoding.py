@@ -1,12 +1,12 @@
-"""How Kafka's protocol writes messages, for all versions of a message that are declared in one text.
+"""The Kafka wire codec. One text declares all versions of a message.
 
-A declaration has a line for each field: ``name: kind``, then ``@3`` or ``@2-4`` where only some versions have the
-field, then ``=-1`` where a missing value is not 0, false or empty. Kinds are those of `_NUMBERS`, ``string``,
-``bytes``, ``uuid``, and an array ``[kind]``; ``?`` behind them allows null. An array of structures is written ``[]``, a
-single structure ``{}``, and their fields stand below them, further in.
+A declaration has one line per field: ``name: kind``, then ``@3`` or ``@2-4`` if only some versions have the field, then
+``=-1`` if the default is not 0, false or empty. The kinds are those of `_NUMBERS`, ``string``, ``bytes``, ``uuid`` and
+the array ``[kind]``. A trailing ``?`` allows null. An array of structures is written ``[]`` and a single structure
+``{}``, with their fields indented below.
 
-From one version on, each message is *flexible*: lengths are varints of length + 1, and each structure ends with tagged
-fields, which are skipped in requests and never sent.
+From some version on, each message is *flexible*: lengths are varints of length + 1, and each structure ends with tagged
+fields. The codec skips those in requests and writes none.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftmq.common.frozen import frozen
 from raftmq.core.records.wire import varint
 
 Read = Callable[[bytes, int], tuple[Any, int]]
-"""(data, position) -> (value, position behind it). Raises Malformed, struct.error or IndexError."""
+"""A function from (data, position) to (value, next position). It can raise Malformed, struct.error or IndexError."""
 Write = Callable[[Any, list[bytes]], None]
 
 _NUMBERS = {"bool": ">?", "int8": ">b", "int16": ">h", "int32": ">i", "int64": ">q"}
@@ -33,28 +33,31 @@ _LINE = re.compile(r"(\w+): ([\w\[\]{}]+)(\?)?(?:@(\d+)(?:-(\d+))?)?(?:=(-?\w+))
 _ANY_VERSION = 2**15 - 1
 _VARINT_BYTES_MAX = 5
 _NULL = 0x80
-"""A byte from here on is negative, and says that there is no structure."""
+"""A marker byte from this value on is negative, and means that the structure is null."""
 TAGS_MAX = 64
-"""Most tagged fields of a structure."""
+"""The maximum number of tagged fields in a structure."""
 ITEMS_MAX = 50_000
-"""In all lists of a request together: more than a cluster has partitions. Each takes a byte, and some work."""
+"""The limit for all arrays of a request together, since one byte per item can cause much work. It exceeds the number of
+partitions in a cluster."""
 
 
 class Malformed(ValueError):
-    """The bytes are not a message of that kind."""
+    """The bytes are not a valid message of the expected type."""
 
 
 @frozen
 class Field:
+    """A declared field, which exists in the versions `first` to `last`."""
+
     name: str
     kind: str | tuple[Field, ...]
-    """The fields, for a structure or an array of them."""
+    """The name of a primitive type, or the fields of a structure."""
     is_array: bool
     is_nullable: bool
     first: int
     last: int
     missing: Any
-    """The value where a message lacks it."""
+    """The default value."""
 
 
 def declare(text: str) -> tuple[Field, ...]:
@@ -62,7 +65,7 @@ def declare(text: str) -> tuple[Field, ...]:
 
 
 def _fields(lines: Sequence[str]) -> tuple[Field, ...]:
-    """The fields that stand furthest out, each with those below it."""
+    """Parse the outermost fields, each with its nested fields."""
     indent = len(lines[0]) - len(lines[0].lstrip())
     outer = [number for number, line in enumerate(lines) if line[indent] != " "]
     return tuple(_field(lines[begin], lines[begin + 1 : end]) for begin, end in pairwise([*outer, len(lines)]))
@@ -88,7 +91,7 @@ def _missing(kind: str | tuple[Field, ...], is_array: bool, is_nullable: bool) -
 
 
 def reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
-    """A function that reads a structure of `version`. Fields that this version lacks have their defaults."""
+    """Return a function that decodes a structure of `version`. Fields that this version lacks get their defaults."""
     absent = {field.name: field.missing for field in fields}
     parts = [(field.name, _field_reader(field, version, flexible)) for field in fields if _has(field, version)]
 
@@ -104,7 +107,7 @@ def reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
 
 
 def writer(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Write:
-    """A function that writes a structure of `version` from a mapping. What the mapping lacks has its default."""
+    """Return a function that encodes a mapping as a structure of `version`. Missing keys get their defaults."""
     parts = [
         (field.name, field.missing, _field_writer(field, version, flexible)) for field in fields if _has(field, version)
     ]
@@ -134,7 +137,7 @@ def _field_reader(field: Field, version: int, flexible: bool) -> Read:
 
 
 def _nullable_reader(read: Read) -> Read:
-    """Of a structure that may be null: a byte before it says whether it is there."""
+    """Return a reader for a nullable structure, which a marker byte precedes."""
     return lambda data, at: read(data, at + 1) if data[at] < _NULL else (None, at + 1)
 
 
@@ -145,7 +148,7 @@ def _number_reader(layout: str) -> Read:
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """An unsigned number of at most 32 bits."""
+    """Read an unsigned varint of at most 32 bits."""
     value = data[at]
     if value < 0x80:
         return value, at + 1
@@ -162,7 +165,7 @@ _read_int16, _read_int32 = _number_reader(">h"), _number_reader(">i")
 
 
 def _size_reader(classic: Read, flexible: bool) -> Read:
-    """Reads the length of what follows; -1: null."""
+    """Return a reader for a length prefix, in which -1 means null."""
 
     def compact(data: bytes, at: int) -> tuple[int, int]:
         value, at = read_varint(data, at)
@@ -205,7 +208,7 @@ _items = _Items()
 
 
 def request_reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
-    """As ``reader``, for a message as a whole, which has at most `ITEMS_MAX` items. Any thread may read."""
+    """Return a thread-safe ``reader`` for a whole request, which enforces `ITEMS_MAX`."""
     read = reader(fields, version, flexible=flexible)
 
     def read_request(data: bytes, at: int) -> tuple[SimpleNamespace, int]:
@@ -246,7 +249,7 @@ def _read_uuid(data: bytes, at: int) -> tuple[UUID, int]:
 
 
 def skip_tags(data: bytes, at: int) -> int:
-    """The position behind the tagged fields at `at`."""
+    """Return the position after the tagged fields at `at`."""
     count, at = read_varint(data, at)
     if count > TAGS_MAX:
         raise Malformed(f"{count} tagged fields, at most {TAGS_MAX}")
@@ -304,7 +307,7 @@ def _number_writer(layout: str) -> Write:
 
 
 def _bytes_writer(layout: str, flexible: bool, nullable: bool) -> Write:
-    """Writes texts and bytes. Null is written as empty where the protocol does not allow it."""
+    """Return a writer for strings and bytes. It writes None as empty if the field is not nullable."""
     pack = struct.Struct(layout).pack
 
     def write(value: str | bytes | None, out: list[bytes]) -> None:

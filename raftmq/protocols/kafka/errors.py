@@ -1,7 +1,7 @@
-"""Kafka's error codes, and which of them makes its clients do the right thing for each refusal of raftmq.
+"""Kafka's error codes, and the mapping from broker errors to them.
 
-The codes were chosen by what clients do with them, not by their names: some show an error to the program that they
-could handle by themselves, and one ends an idempotent producer for good.
+The codes are chosen by how clients react, not by their names. Some codes surface an error that the client could have
+retried, and one permanently fails an idempotent producer.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from raftmq.errors import Outcome, RaftmqError
 
 
 class ErrorCode(IntEnum):
+    """The Kafka error codes that this front end returns."""
+
     UNKNOWN_SERVER_ERROR = -1
     NONE = 0
     OFFSET_OUT_OF_RANGE = 1
@@ -77,7 +79,7 @@ class ErrorCode(IntEnum):
 
 
 class GroupError(Exception):
-    """The request of a consumer group's member is refused with `code`."""
+    """A consumer group request has failed with `code`."""
 
     def __init__(self, code: ErrorCode) -> None:
         super().__init__(code.name)
@@ -94,7 +96,7 @@ _CODES: dict[type[RaftmqError], ErrorCode] = {
     errors.DeadlineExceeded: ErrorCode.REQUEST_TIMED_OUT,
     errors.StorageFailed: ErrorCode.KAFKA_STORAGE_ERROR,
     errors.StorageFull: ErrorCode.KAFKA_STORAGE_ERROR,
-    # Clients try these again as long as they may, without telling the program: so producers wait for room.
+    # Clients retry this code silently until their timeout, so producers wait for capacity.
     errors.Exhausted: ErrorCode.NOT_ENOUGH_REPLICAS,
     errors.OverflowDropped: ErrorCode.POLICY_VIOLATION,
     errors.UnknownTopic: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
@@ -122,7 +124,7 @@ _CODES: dict[type[RaftmqError], ErrorCode] = {
 
 
 def code_of(error: RaftmqError) -> ErrorCode:
-    """The code for `error`, or for the nearest of its base classes that has one."""
+    """Return the code for `error`, or for its nearest base class that has one."""
     for kind in type(error).__mro__:
         if kind in _CODES:
             return _CODES[kind]
@@ -133,15 +135,17 @@ def code_of(error: RaftmqError) -> ErrorCode:
 
 
 def reading_code(error: RaftmqError) -> ErrorCode:
-    """As `code_of`, for Fetch and ListOffsets: consumers look into this one by themselves, and show others to the
-    program."""
+    """Return the code for Fetch and ListOffsets.
+
+    Transient errors become NOT_LEADER_OR_FOLLOWER, which consumers retry; they pass other codes to the application.
+    """
     code = code_of(error)
     passing = (ErrorCode.REQUEST_TIMED_OUT, ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.KAFKA_STORAGE_ERROR)
     return ErrorCode.NOT_LEADER_OR_FOLLOWER if code in passing else code
 
 
 def coordinator_code(error: RaftmqError | GroupError) -> ErrorCode:
-    """As `code_of`, for the requests of consumer groups, whose clients look for another coordinator by themselves."""
+    """Return the code for a consumer group request. After a transient error, clients look up the coordinator again."""
     if isinstance(error, GroupError):
         return error.code
     if isinstance(error, errors.Unavailable | errors.NotLeader | errors.DeadlineExceeded | errors.Exhausted):
@@ -152,11 +156,10 @@ def coordinator_code(error: RaftmqError | GroupError) -> ErrorCode:
 
 
 def transaction_code(error: RaftmqError, *, knows_fenced: bool = False) -> ErrorCode:
-    """As `code_of`, for requests to the coordinators of transactions. `knows_fenced`: the request's version has a code
-    of its own for producers that are over.
+    """Return the code for a request to a transaction coordinator.
 
-    Clients look for another coordinator, or try again, by themselves. Any code that is not meant for that ends the
-    transaction, or the producer.
+    `knows_fenced` says whether the request's version supports PRODUCER_FENCED. Clients retry or look up the coordinator
+    only after certain codes. Any other code fails the transaction or the producer.
     """
     if isinstance(error, errors.NotReady):
         return ErrorCode.CONCURRENT_TRANSACTIONS

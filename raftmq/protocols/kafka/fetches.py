@@ -1,12 +1,12 @@
-"""Fetch: records for Kafka's consumers, once there are as many as they ask for.
+"""The Fetch request, which waits until `min_bytes` of records are available.
 
-read each partition ──> enough, or an error, or no room for more? ──yes──> answer
-         ^                               │ no
-         └── what came since <── a pause ┴ the first time until there is any record at all
+    read each partition ──> enough bytes, an error, or the response is full? ──yes──> respond
+             ^                               │ no
+             └── read the rest <── pause ────┘ (the first time, wait for any record)
 
-Clients leave out by themselves what was aborted: they get every batch, the ends of transactions among them, and a list
-of those that were aborted. So an answer is never empty because nothing in it counts. Where log compaction has removed
-all remaining records, clients get an empty batch that moves their position to the end.
+Clients filter aborted transactions themselves. They receive every batch, including control batches, and a list of the
+aborted transactions. A response is therefore never empty merely because all of its records were aborted. If log
+compaction has removed all remaining records, clients get an empty batch that moves their position to the end.
 """
 
 from __future__ import annotations
@@ -14,46 +14,52 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftmq.core.records import kafka
 from raftmq.core.records.batch import open_record_set
 from raftmq.errors import RaftmqError
+from raftmq.node.broker import rpc
 from raftmq.node.broker.fetch import MAX_BYTES_MAX
 from raftmq.node.broker.view import MetadataView
+from raftmq.protocols.context import CALL_MS
 from raftmq.protocols.kafka.errors import reading_code
 from raftmq.protocols.kafka.records import READ_COMMITTED
-from raftmq.protocols.kafka.session import CALL_MS, Answer, Session
+from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.topic_configs import has_time_of_append
 from raftmq.v1 import broker_pb2, types_pb2
 
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
+
 WAIT_MAX_MS = 30_000
 ISOLATION = {True: types_pb2.ISOLATION_LEVEL_READ_COMMITTED, False: types_pb2.ISOLATION_LEVEL_READ_UNCOMMITTED}
-LOOKS = 20
-"""So often within the time that a request waits it is looked whether there is enough."""
+POLLS = 20
+"""The number of times that a waiting request checks for more records within its `max_wait_ms`."""
 
 
 @dataclass(slots=True)
 class _Part:
-    """What a request gets of one partition. `offset`: where the next records begin."""
+    """The result of a fetch for one partition. `offset` is the next offset to read."""
 
     topic: str
-    wanted: SimpleNamespace
+    wanted: requests.FetchTopicPartition
     offset: int
     by_log: bool
     is_committed: bool
-    """Nothing is wanted from the first open transaction on."""
-    answer: dict[str, Any] = field(default_factory=dict)
+    """Whether to stop at the last stable offset (read_committed)."""
+    response: dict[str, Any] = field(default_factory=dict)
     records: list[bytes] = field(default_factory=list)
     aborted: set[tuple[int, int]] = field(default_factory=set)
-    """Transactions, by their first offset and producer: each once, or clients leave out what comes behind it, too."""
+    """The first offset and producer id of each aborted transaction. A duplicate would make clients skip later records.
+    """
     size: int = 0
     is_full: bool = False
-    """There are more records than the answer may have."""
+    """Whether more records exist than the response can hold."""
 
     def take(self, found: broker_pb2.FetchResponse, records: bytes) -> None:
-        self.answer = {
+        self.response = {
             "high_watermark": found.high_watermark,
             "last_stable_offset": found.last_stable_offset,
             "log_start_offset": found.log_start_offset,
@@ -67,26 +73,28 @@ class _Part:
             self.is_full = found.next_offset < end
 
     def drop(self) -> None:
-        """What was taken is for the next request."""
+        """Discard the records, and leave them to the next request."""
         self.records, self.aborted, self.size = [], set(), 0
         self.offset = max(self.wanted.fetch_offset, 0)
 
-    def answered(self) -> Answer:
-        # Records are never null: librdkafka would not read the answer, and ask again without an end.
-        answer = {"partition_index": self.wanted.partition, **self.answer, "records": b"".join(self.records)}
+    def to_response(self) -> Response:
+        # Records are never null: librdkafka would fail to parse the response, and retry forever.
+        response = {"partition_index": self.wanted.partition, **self.response, "records": b"".join(self.records)}
         if self.is_committed:
             aborted = sorted(self.aborted)
-            answer["aborted_transactions"] = [{"producer_id": who, "first_offset": first} for first, who in aborted]
-        return answer
+            response["aborted_transactions"] = [
+                {"producer_id": producer_id, "first_offset": first} for first, producer_id in aborted
+            ]
+        return response
 
 
 class FetchHandler:
-    """`view`: what this node knows of topics."""
+    """Handles Fetch."""
 
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
-    async def fetch(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def fetch(self, request: requests.Fetch, _version: int, session: Session) -> Response:
         topics = self._view.controller.image.topics
         by_log = {
             topic.topic
@@ -96,8 +104,8 @@ class FetchHandler:
         return await _fetch(request, by_log, session)
 
 
-async def _fetch(request: SimpleNamespace, by_log: Collection[str], session: Session) -> Answer:
-    """`by_log`: topics whose records have the time of their append."""
+async def _fetch(request: requests.Fetch, by_log: Collection[str], session: Session) -> Response:
+    """Fetch the records. `by_log` names the topics that use LogAppendTime."""
     is_committed = request.isolation_level == READ_COMMITTED
     parts = [
         _Part(topic.topic, partition, max(partition.fetch_offset, 0), topic.topic in by_log, is_committed)
@@ -113,23 +121,23 @@ async def _fetch(request: SimpleNamespace, by_log: Collection[str], session: Ses
     if not _is_due(parts, 1) and wait_s:
         await _wait_for_any(parts, max_bytes, end, session)
     while not _is_due(parts, least) and (left_s := end - loop.time()) > 0:
-        await asyncio.sleep(min(wait_s / LOOKS, left_s))
+        await asyncio.sleep(min(wait_s / POLLS, left_s))
         await _read_all(parts, max_bytes, session)
-    by_topic: dict[str, list[Answer]] = {}
+    by_topic: dict[str, list[Response]] = {}
     for part in parts:
-        by_topic.setdefault(part.topic, []).append(part.answered())
-    return {"responses": [{"topic": topic, "partitions": answers} for topic, answers in by_topic.items()]}
+        by_topic.setdefault(part.topic, []).append(part.to_response())
+    return {"responses": [{"topic": topic, "partitions": responses} for topic, responses in by_topic.items()]}
 
 
 def _is_due(parts: Sequence[_Part], least: int) -> bool:
-    """Whether waiting on would bring nothing that is wanted. `least`: bytes of records."""
+    """Return whether to respond now: there are `least` bytes, a partition is full, or there is an error."""
     return sum(part.size for part in parts) >= least or any(
-        part.is_full or part.answer.get("error_code") for part in parts
+        part.is_full or part.response.get("error_code") for part in parts
     )
 
 
 async def _read_all(parts: Sequence[_Part], max_bytes: int, session: Session) -> None:
-    """One after the other: a client that asks for hundreds gets no more at once."""
+    """Read the partitions one by one, so that a request for hundreds gets no more concurrency than others."""
     left = max_bytes - sum(part.size for part in parts)
     for part in parts:
         before = part.size
@@ -138,8 +146,7 @@ async def _read_all(parts: Sequence[_Part], max_bytes: int, session: Session) ->
 
 
 async def _read(part: _Part, max_bytes: int, session: Session, wait_ms: int = 0) -> None:
-    """Add to `part` what there is by now. `max_bytes`: room for records in the answer; without any, only the bounds of
-    the partition are read."""
+    """Add the available records to `part`, up to `max_bytes`. If that is used up, read only the partition's offsets."""
     fetch = broker_pb2.FetchRequest(
         topic=part.topic,
         partition=part.wanted.partition,
@@ -153,7 +160,7 @@ async def _read(part: _Part, max_bytes: int, session: Session, wait_ms: int = 0)
     if wait_ms:
         fetch.max_wait.FromMilliseconds(wait_ms)
     try:
-        found = await session.call("Broker.Fetch", fetch, wait_ms + CALL_MS)
+        found = await session.call(rpc.FETCH, fetch, wait_ms + CALL_MS)
         if max_bytes <= 0:
             part.take(found, b"")
         elif not found.batches and found.next_offset > part.offset:
@@ -161,12 +168,12 @@ async def _read(part: _Part, max_bytes: int, session: Session, wait_ms: int = 0)
         else:
             part.take(found, await _written(found.batches, part.by_log))
     except RaftmqError as error:
-        if not part.size:  # else the next request hears of it
-            part.answer = {"error_code": reading_code(error)}
+        if not part.size:  # otherwise the next request reports it
+            part.response = {"error_code": reading_code(error)}
 
 
 async def _wait_for_any(parts: Sequence[_Part], max_bytes: int, end: float, session: Session) -> None:
-    """Until the first of `parts`, which are all empty, gets records or an error, or the time is `end`."""
+    """Wait until one of the empty `parts` gets records or an error, or until the time `end`."""
     left_s = end - asyncio.get_running_loop().time()
     if not parts or left_s <= 0:
         await asyncio.sleep(max(left_s, 0))
@@ -190,7 +197,7 @@ async def _wait_for_any(parts: Sequence[_Part], max_bytes: int, end: float, sess
 
 
 async def _written(batches: Sequence[types_pb2.StoredBatch], by_log: bool) -> bytes:
-    """The batches as Kafka's clients read them."""
+    """Encode the batches in Kafka's record format."""
     written = []
     for stored in batches:
         if stored.header.codec == types_pb2.CODEC_KAFKA:
@@ -198,5 +205,5 @@ async def _written(batches: Sequence[types_pb2.StoredBatch], by_log: bool) -> by
             continue
         record_set, _ = open_record_set(stored.header, stored.records)
         written.append(kafka.write_batch(stored, record_set, by_log=by_log))
-        await asyncio.sleep(0)  # each takes milliseconds, and others have their turn between them
+        await asyncio.sleep(0)  # each conversion takes milliseconds, so yield between them
     return b"".join(written)

@@ -1,7 +1,7 @@
-"""Takes requests apart from the bytes of a connection, and counts them as memory from the moment at which they arrive.
+"""Splits a connection's byte stream into requests, and charges them to the memory budget as they arrive.
 
-A client often sends many requests at once, and they are taken apart without waiting for each. What a client announces
-takes no room: only what is there does.
+Pipelined requests are split without waiting for each. Only bytes that have arrived are charged, not the size that a
+client announces.
 """
 
 from __future__ import annotations
@@ -13,28 +13,31 @@ from raftmq.node.replica.resources import MemoryBudget, Share
 from raftmq.protocols.kafka.encoding import Malformed
 
 IDLE_S = 600.0
-"""After so long without a request a connection is closed. Clients connect again with their next one."""
+"""A connection is closed after this long without a request. Clients reconnect for their next one."""
 ARRIVAL_S = 60.0
-"""How long a request may take to arrive once it has begun."""
+"""The time in which a request must arrive completely once it has begun."""
 CHUNK_BYTES = 64 * 1024
-"""As much as that is read at once."""
+"""The size of one read."""
 _SIZE_BYTES = 4
 
 
 class FrameReader:
-    """`most`: bytes that a request may have now, which is asked once it says how many it has."""
+    """Reads length-prefixed requests. `most` returns the current size limit, and is called for each length prefix."""
 
     def __init__(self, reader: asyncio.StreamReader, budget: MemoryBudget, most: Callable[[], int]) -> None:
         self._reader = reader
         self._budget = budget
         self._most = most
         self._arrived = b""
-        """What was read, and how much of it was taken."""
+        """The bytes read so far, of which `_at` are consumed."""
         self._at = 0
 
     async def next(self) -> tuple[bytes, Share] | None:
-        """A request without its length, and what it takes of the budget until somebody ends that; None: the client has
-        closed its side. Raises Malformed, MemoryPressure, TimeoutError, OSError and EOFError."""
+        """Return the next request without its length, and its share of the budget, which the caller must end.
+
+        Return None if the client has closed its side. This can raise Malformed, MemoryPressure, TimeoutError, OSError
+        or EOFError.
+        """
         while len(self._arrived) - self._at < _SIZE_BYTES:
             self._arrived, self._at = self._arrived[self._at :], 0  # an idle connection holds nothing that was taken
             async with asyncio.timeout(IDLE_S):
@@ -63,7 +66,7 @@ class FrameReader:
         return frame, share
 
     async def _rest(self, first: bytes, size: int, share: Share) -> bytes:
-        """A request of `size` bytes that begins with `first`."""
+        """Read the rest of a request of `size` bytes that begins with `first`."""
         parts, left = [first], size - len(first)
         share.take(len(first))
         while left:

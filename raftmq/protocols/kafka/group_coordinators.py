@@ -1,9 +1,11 @@
-"""The consumer groups that this node coordinates, for Kafka's clients: those whose partition of the internal topic of
-groups it leads, as for clients that speak gRPC."""
+"""Access to the consumer groups that this node coordinates.
+
+As for gRPC clients, a node coordinates the groups whose partition of the internal groups topic it leads.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from raftmq.common.auth.rules import is_group_name
 from raftmq.common.ids import GroupId, Term
@@ -12,6 +14,8 @@ from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import RaftmqError
+from raftmq.node.broker import rpc
+from raftmq.node.broker.rpc import RequestT, Rpc
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.protocols.kafka.coordinators import coordinated_at
@@ -23,28 +27,32 @@ CHANGE_WITHIN_MS = 5_000
 
 
 class GroupName(str):
-    """The name of a group whose state may be looked at. What a client has named becomes one by `admitted` alone, so
-    that nobody learns which groups there are before it is known who asks."""
+    """The name of a group that the client is authorized for.
+
+    Only `authorized_group` turns a client's string into one, so that no client learns which groups exist before it is
+    authorized.
+    """
 
     __slots__ = ()
 
 
-def admitted(method: str, request: Any, session: Session) -> GroupName:
-    """The group of `request`, if the client may send it to ``Service.Method`` of ``raftmq.v1``. Raises the RaftmqError
-    that it would get there, which is the same whether there is such a group or not."""
-    session.expect_allowed(method, request)
-    return GroupName(request.group)
+def authorized_group(method: Rpc[RequestT, Any], request: RequestT, session: Session) -> GroupName:
+    """Authorize `request` for `method`, and return its group. The error is the same whether or not the group exists."""
+    session.authorize(method, request)
+    return GroupName(cast(Any, request).group)
 
 
-def admitted_reader(group: str, session: Session) -> GroupName:
-    """As `admitted`, for what members do."""
-    return admitted("Groups.Heartbeat", groups_pb2.HeartbeatRequest(group=group), session)
+def authorized_member(group: str, session: Session) -> GroupName:
+    """Authorize the client as a member of `group`, and return the group."""
+    return authorized_group(rpc.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group), session)
 
 
 class GroupCoordinators:
+    """Reads and changes consumer groups through this node's coordinator."""
+
     def __init__(self, view: MetadataView, coordinator: Coordinator) -> None:
         self.local = coordinator
-        """For the groups that this node coordinates."""
+        """The coordinator on this node."""
         self._view = view
 
     @property
@@ -52,7 +60,7 @@ class GroupCoordinators:
         return self._view.controller.image
 
     def group_id(self, name: str) -> GroupId | None:
-        """The Raft group that keeps the consumer group; None: there are no consumer groups at all yet."""
+        """Return the Raft group that stores the consumer group, or None if the groups topic does not exist yet."""
         return coordinated_at(self.image, GROUPS_TOPIC, name)
 
     def leads(self, name: str) -> bool:
@@ -60,7 +68,7 @@ class GroupCoordinators:
         return at is not None and self._view.local_partitions.leads(at)
 
     def term(self, name: str) -> Term:
-        """The term in which this node coordinates the group. Raises GroupError where another node does."""
+        """Return the term in which this node coordinates the group. Raise GroupError if it does not."""
         if not is_group_name(name):
             raise GroupError(ErrorCode.INVALID_GROUP_ID)
         at = self.group_id(name)
@@ -70,7 +78,10 @@ class GroupCoordinators:
         return leader[1]
 
     def known(self, name: GroupName) -> ConsumerGroup | None:
-        """The group as it is applied here; None: there is none. Raises GroupError where another node coordinates it."""
+        """Return the group's applied state, or None if it does not exist.
+
+        Raise GroupError if this node is not its coordinator.
+        """
         assert isinstance(name, GroupName), "who asks is allowed to"
         self.term(name)
         at = self.group_id(name)
@@ -81,7 +92,7 @@ class GroupCoordinators:
             raise GroupError(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS) from None
 
     async def change(self, name: str, change: Change) -> None:
-        """Write a change of the group to the coordinators' log. Raises RaftmqError."""
+        """Write a change of the group to the coordinator's log. This can raise RaftmqError."""
         at = self.group_id(name)
         assert at is not None, "this node coordinated it a moment ago"
         await self.local.change(at, name, change, CHANGE_WITHIN_MS)

@@ -1,4 +1,4 @@
-"""The messages about consumer groups and their offsets."""
+"""Declarations of the Kafka messages for consumer groups and committed offsets."""
 
 from __future__ import annotations
 

@@ -1,47 +1,54 @@
-"""What Kafka's tools ask and change about consumer groups."""
+"""Kafka admin requests that list, describe and delete consumer groups."""
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Mapping
-from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from raftmq.common.auth.rules import Resource
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Assignor, TopicPartition, numbers_by_topic
 from raftmq.errors import RaftmqError, UnknownGroup
+from raftmq.node.broker import rpc
 from raftmq.node.net.fairness import in_turn
 from raftmq.protocols.kafka.classic_group import State
 from raftmq.protocols.kafka.encoding import Malformed, Read, declare, reader
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
-from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, admitted
+from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, authorized_group
 from raftmq.protocols.kafka.groups import GroupHandlers
 from raftmq.protocols.kafka.members import ASSIGNORS, NO_TOPIC, MemberHandlers
-from raftmq.protocols.kafka.session import Answer, Session
+from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import groups_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
 
 _SUBSCRIPTION = reader(declare("version: int16\ntopics: []\n    name: string"), 0, flexible=False)
 _ASSIGNMENT = reader(
     declare("version: int16\ntopics: []\n    name: string\n    partitions: [int32]"), 0, flexible=False
 )
-"""The begin of what clients tell each other, in all versions of it."""
+"""Readers for the start of the consumer protocol's subscriptions and assignments, which all its versions share."""
 CONSUMERS = "consumer"
 _CONSUMER = 1
-"""The type of members to which the coordinator assigns."""
+"""The member type of the KIP-848 protocol."""
 _ASSIGNOR_NAMES = {Assignor(number): name for name, number in ASSIGNORS.items()}
 
 
 class GroupToolHandlers:
+    """Handles the admin requests for consumer groups of both protocols."""
+
     def __init__(self, coordinators: GroupCoordinators, classic: GroupHandlers, members: MemberHandlers) -> None:
         self._coordinators = coordinators
         self._classic = classic
         self._members = members
 
-    async def list_groups(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        """Those that this node coordinates: tools ask every node."""
+    async def list_groups(self, request: requests.ListGroups, _version: int, session: Session) -> Response:
+        """List the groups that this node coordinates. Tools query every node."""
         try:
-            listed = await session.call("Groups.ListConsumerGroups", groups_pb2.ListConsumerGroupsRequest())
+            listed = await session.call(rpc.LIST_CONSUMER_GROUPS, groups_pb2.ListConsumerGroupsRequest())
         except RaftmqError as error:
             return {"error_code": coordinator_code(error)}
         states = {}
@@ -57,16 +64,16 @@ class GroupToolHandlers:
             ]
         }
 
-    async def describe_groups(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def describe_groups(self, request: requests.DescribeGroups, _version: int, session: Session) -> Response:
         return {"groups": [await self._describe(name, session) async for name in in_turn(request.groups)]}
 
-    async def _describe(self, name: str, session: Session) -> Answer:
+    async def _describe(self, name: str, session: Session) -> Response:
         described: dict[str, Any] = {"group_id": name, "protocol_type": CONSUMERS}
         describe = groups_pb2.DescribeConsumerGroupRequest(group=name)
         try:
-            group = self._classic.group(admitted("Groups.DescribeConsumerGroup", describe, session))
+            group = self._classic.group(authorized_group(rpc.DESCRIBE_CONSUMER_GROUP, describe, session))
             if not group.members:
-                members = (await session.call("Groups.DescribeConsumerGroup", describe)).members
+                members = (await session.call(rpc.DESCRIBE_CONSUMER_GROUP, describe)).members
                 return described | {
                     "group_state": (State.STABLE if members else State.EMPTY).value,
                     "members": [{"member_id": member.member_id, "client_id": member.client_id} for member in members],
@@ -91,15 +98,19 @@ class GroupToolHandlers:
             ],
         }
 
-    async def consumer_group_describe(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        """Groups in which the coordinator assigns. Of the others tools ask by DescribeGroups, once they hear that they
-        are not found here."""
+    async def consumer_group_describe(
+        self, request: requests.ConsumerGroupDescribe, _version: int, session: Session
+    ) -> Response:
+        """Describe groups that the coordinator assigns.
+
+        Tools fall back to DescribeGroups for those reported as not found.
+        """
         groups = []
         async for name in in_turn(request.group_ids):
             described: dict[str, Any] = {"group_id": name}
             try:
                 describe = groups_pb2.DescribeConsumerGroupRequest(group=name)
-                group = self._coordinators.known(admitted("Groups.DescribeConsumerGroup", describe, session))
+                group = self._coordinators.known(authorized_group(rpc.DESCRIBE_CONSUMER_GROUP, describe, session))
                 if group is None or not group.members:
                     raise GroupError(ErrorCode.GROUP_ID_NOT_FOUND)
                 described |= self._describe_members(group, session)
@@ -110,9 +121,9 @@ class GroupToolHandlers:
             groups.append(described)
         return {"groups": groups}
 
-    def _describe_members(self, group: ConsumerGroup, session: Session) -> Answer:
+    def _describe_members(self, group: ConsumerGroup, session: Session) -> Response:
         names = {topic.topic_id: topic.name for topic in group.facts.values()}
-        hidden = {number for number, topic in names.items() if not session.sees(topic)}
+        hidden = {number for number, topic in names.items() if not session.sees(Resource.TOPIC, topic)}
         targets: dict[str, list[TopicPartition]] = {}
         for key, member_id in sorted(group.target.items()):
             if key.topic_id not in hidden:
@@ -131,7 +142,7 @@ class GroupToolHandlers:
                     "client_id": member.client_id,
                     "client_host": f"/{self._members.host_of(group.name, name)}",
                     "subscribed_topic_names": [
-                        topic for topic in member.topics if topic != NO_TOPIC and session.sees(topic)
+                        topic for topic in member.topics if topic != NO_TOPIC and session.sees(Resource.TOPIC, topic)
                     ],
                     "assignment": _assignment(
                         (key for key in (*group.assigned(name), *group.revoking(name)) if key.topic_id not in hidden),
@@ -144,24 +155,24 @@ class GroupToolHandlers:
             ],
         }
 
-    async def delete_groups(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def delete_groups(self, request: requests.DeleteGroups, _version: int, session: Session) -> Response:
         results = []
         async for name in in_turn(request.groups_names):
             code = ErrorCode.NONE
             try:
                 delete = groups_pb2.DeleteConsumerGroupRequest(group=name)
-                group = admitted("Groups.DeleteConsumerGroup", delete, session)
+                group = authorized_group(rpc.DELETE_CONSUMER_GROUP, delete, session)
                 if self._classic.group(group).members:
                     raise GroupError(ErrorCode.NON_EMPTY_GROUP)
                 self._classic.forget(group)
-                await session.call("Groups.DeleteConsumerGroup", delete)
+                await session.call(rpc.DELETE_CONSUMER_GROUP, delete)
             except (GroupError, RaftmqError) as error:
                 code = coordinator_code(error)
             results.append({"group_id": name, "error_code": code})
         return {"results": results}
 
 
-def _assignment(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> Answer:
+def _assignment(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> Response:
     return {
         "topic_partitions": [
             {"topic_id": UUID(int=at), "topic_name": names.get(at, ""), "partitions": partitions}
@@ -171,9 +182,10 @@ def _assignment(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> Ans
 
 
 def _shown(data: bytes, read: Read, session: Session) -> bytes:
-    """What a member of the classic protocol subscribes to, or has; nothing where a topic is hidden from the client."""
+    """Return a classic member's subscription or assignment, or nothing if it names a topic that the client may not
+    see."""
     try:
         topics = read(data, 0)[0].topics
     except (Malformed, struct.error, IndexError):
         return data  # of members that are no consumers
-    return data if all(session.sees(topic.name) for topic in topics or ()) else b""
+    return data if all(session.sees(Resource.TOPIC, topic.name) for topic in topics or ()) else b""

@@ -1,11 +1,11 @@
-"""Consumer groups of Kafka's classic protocol, on the node that coordinates them.
+"""The coordinator side of Kafka's classic consumer group protocol.
 
-Committed offsets are those of ``raftmq.v1.Groups``, and the coordinator is the same: the leader of the group's
-partition of the internal topic of groups. A group has members of one protocol at a time.
+The committed offsets and the coordinator are those of ``raftmq.v1.Groups``: the leader of the group's partition of the
+internal groups topic. A group has members of only one protocol at a time.
 
-Once the leader of a group has assigned its partitions, its members are written to the coordinators' log, and only then
-learn what they may read. So the next coordinator knows them, and commits of members are checked where they are applied:
-one of an older generation changes nothing, whoever coordinated it.
+After the group's leader has assigned the partitions, the membership is written to the coordinator's log, and only then
+do members receive their assignments. The next coordinator therefore knows them. Offset commits are checked when they
+are applied, so a commit from an older generation has no effect, whichever coordinator accepted it.
 """
 
 from __future__ import annotations
@@ -15,29 +15,38 @@ import re
 import secrets
 from contextlib import suppress
 from types import SimpleNamespace
+from typing import TYPE_CHECKING
 
 from raftmq.core.consumer_groups.commands import SetClassic
 from raftmq.core.metadata.features import KAFKA
 from raftmq.errors import RaftmqError
 from raftmq.protocols.kafka.classic_group import ClassicGroup, ClassicMember, State, from_log, to_log
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
-from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, admitted_reader
-from raftmq.protocols.kafka.session import Answer, Session
+from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, authorized_member
+from raftmq.protocols.kafka.session import Response, Session
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
 
 _STRANGE = re.compile(r"[^a-zA-Z0-9._-]")
 SESSION_MS = range(1_000, 3_600_001)
 
 
 class GroupHandlers:
+    """Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
+
     def __init__(self, coordinators: GroupCoordinators) -> None:
         self._coordinators = coordinators
         self._groups: dict[GroupName, ClassicGroup] = {}
         self._timers: dict[GroupName, asyncio.TimerHandle] = {}
         self._clearing: set[asyncio.Task[None]] = set()
 
-    def look(self) -> None:
-        """Have members expire that an earlier coordinator knew, and of which none comes back; to be called now and
-        then."""
+    def load_groups(self) -> None:
+        """Load the groups of a previous coordinator, so that their members expire even if none returns.
+
+        Call this periodically.
+        """
         for group in self._coordinators.local.led_groups():
             name = GroupName(group.name)
             if group.classic is not None and name not in self._groups:
@@ -51,13 +60,15 @@ class GroupHandlers:
             task.cancel()
 
     def state(self, name: GroupName) -> State | None:
-        """Of the group, if this node knows members of it that speak the classic protocol."""
+        """Return the group's state, or None if this node holds no classic group of that name."""
         group = self._groups.get(name)
         return None if group is None else group.state
 
     def group(self, name: GroupName, *, joins: bool = False) -> ClassicGroup:
-        """`joins`: the group is to be remembered though it has no members yet. Raises GroupError where another node
-        coordinates it."""
+        """Return the group, or raise GroupError if this node is not its coordinator.
+
+        With `joins`, keep it even if it is empty.
+        """
         assert isinstance(name, GroupName), "who asks is allowed to"
         try:
             term = self._coordinators.term(name)
@@ -78,14 +89,14 @@ class GroupHandlers:
         return group
 
     def forget(self, name: GroupName) -> None:
-        """Another node coordinates the group now, or it is deleted: those who wait here are to look for it."""
+        """Drop a group that has moved or was deleted. Its pending requests fail with NOT_COORDINATOR."""
         if (found := self._groups.pop(name, None)) is not None:
             found.end(GroupError(ErrorCode.NOT_COORDINATOR))
         if (timer := self._timers.pop(name, None)) is not None:
             timer.cancel()
 
     def _watch(self, name: GroupName) -> None:
-        """Look at the group again when a member may have fallen silent, or its round of joining is over."""
+        """Set a timer for the next session or rebalance timeout of the group."""
         if (timer := self._timers.pop(name, None)) is not None:
             timer.cancel()
         group = self._groups.get(name)
@@ -102,26 +113,30 @@ class GroupHandlers:
         self._groups[name].advance(_now())
         self._watch(name)
 
-    def expect_committer(self, name: GroupName, request: SimpleNamespace, *, is_member: bool) -> None:
-        """Raises GroupError where the sender of an OffsetCommit may not commit now."""
+    def check_committer(
+        self, name: GroupName, request: requests.OffsetCommit | requests.TxnOffsetCommit, *, is_member: bool
+    ) -> None:
+        """Raise GroupError if the sender of an OffsetCommit may not commit now."""
         group = self.group(name)
         if is_member:
-            group.member(request.member_id, request.group_instance_id, request.generation_id).heard_at = _now()
+            group.member(request.member_id, request.group_instance_id, request.generation_id).last_seen_at = _now()
             if group.state is State.SYNCING:
                 raise GroupError(ErrorCode.REBALANCE_IN_PROGRESS)
         elif group.members:
             raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
 
     async def _clear(self, name: GroupName, group: ClassicGroup) -> None:
-        """Note that the group has no members any more. Where that fails, the next request for the group finds them, and
-        they expire once more."""
+        """Record in the log that the group is empty.
+
+        If that fails, the next request reloads the members, and they expire again.
+        """
         with suppress(RaftmqError, GroupError):
             await self._save(name, group)
         if self._groups.get(name) is group and not group.members and group.deadline() is None:
             del self._groups[name]
 
     async def _save(self, name: GroupName, group: ClassicGroup) -> None:
-        """Write the members to the coordinators' log, unless they stand there. Raises RaftmqError."""
+        """Write the membership to the coordinator's log if it has changed. This can raise RaftmqError."""
         if self._coordinators.image.cluster_version < KAFKA:
             return
         members, known = to_log(group), self._coordinators.known(name)
@@ -130,16 +145,16 @@ class GroupHandlers:
 
     # -- membership --------------------------------------------------------------------------------------------------
 
-    async def join_group(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
+    async def join_group(self, request: requests.JoinGroup, version: int, session: Session) -> Response:
         try:
             if request.session_timeout_ms not in SESSION_MS:
                 raise GroupError(ErrorCode.INVALID_SESSION_TIMEOUT)
-            name = admitted_reader(request.group_id, session)
+            name = authorized_member(request.group_id, session)
         except (GroupError, RaftmqError) as error:
             return {"error_code": coordinator_code(error), "member_id": request.member_id}
         return await self._join(name, request, version, session)
 
-    async def _join(self, name: GroupName, request: SimpleNamespace, version: int, session: Session) -> Answer:
+    async def _join(self, name: GroupName, request: requests.JoinGroup, version: int, session: Session) -> Response:
         member_id = request.member_id
         try:
             group = self.group(name, joins=True)
@@ -158,7 +173,7 @@ class GroupHandlers:
                 session_s=session_s,
                 rebalance_s=(request.session_timeout_ms if rebalance_ms < 0 else min(rebalance_ms, 3_600_000)) / 1000,
                 protocols={protocol.name: protocol.metadata for protocol in request.protocols or ()},
-                heard_at=_now(),
+                last_seen_at=_now(),
             )
             known = self._coordinators.known(name)
             if known is not None and known.members:  # they speak gRPC: members of both kinds would read everything
@@ -183,10 +198,10 @@ class GroupHandlers:
             ],
         }
 
-    async def sync_group(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def sync_group(self, request: requests.SyncGroup, _version: int, session: Session) -> Response:
         shares = {share.member_id: share.assignment for share in request.assignments or ()}
         try:
-            name = admitted_reader(request.group_id, session)
+            name = authorized_member(request.group_id, session)
             group = self.group(name)
             syncing = group.sync(request.member_id, request.group_instance_id, request.generation_id, shares, _now())
             if group.state is State.STABLE and not syncing.done():
@@ -199,7 +214,7 @@ class GroupHandlers:
             return {"error_code": ErrorCode.REBALANCE_IN_PROGRESS if is_new else code}
 
     async def _keep(self, name: GroupName, group: ClassicGroup) -> None:
-        """Tell the members what they may read, once it stands in the log."""
+        """Save the assignment, and then release it to the members."""
         generation = group.generation
         try:
             await self._save(name, group)
@@ -210,35 +225,38 @@ class GroupHandlers:
         if group.generation == generation and group.state is State.STABLE:
             group.release()
 
-    async def heartbeat(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def heartbeat(self, request: requests.Heartbeat, _version: int, session: Session) -> Response:
         try:
-            name = admitted_reader(request.group_id, session)
+            name = authorized_member(request.group_id, session)
             group = self.group(name)
             group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, _now())
         except (GroupError, RaftmqError) as error:
             code = coordinator_code(error)
             if code is not ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:
                 return {"error_code": code}
-            # As Kafka answers: clients take any other answer for the end of their membership.
+            # Kafka also succeeds here, because clients treat any error as the end of their membership.
         return {}
 
-    async def leave_group(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
+    async def leave_group(self, request: requests.LeaveGroup, version: int, session: Session) -> Response:
         leaving = request.members or ()
         if version < 3:
             leaving = [SimpleNamespace(member_id=request.member_id, group_instance_id=None)]
         members = []
         try:
-            name = admitted_reader(request.group_id, session)
+            name = authorized_member(request.group_id, session)
             group = self.group(name)
             for member in leaving:
-                answer = {"member_id": member.member_id, "group_instance_id": member.group_instance_id}
+                response: dict[str, object] = {
+                    "member_id": member.member_id,
+                    "group_instance_id": member.group_instance_id,
+                }
                 try:
                     group.leave(member.member_id, member.group_instance_id, _now())
                 except GroupError as error:
-                    answer["error_code"] = error.code
-                members.append(answer)
+                    response["error_code"] = error.code
+                members.append(response)
             try:
-                if not group.members:  # who hears that it has left may delete the group, or set its offsets
+                if not group.members:  # the client may delete the group or reset its offsets next
                     await self._save(name, group)
             finally:
                 self._watch(name)

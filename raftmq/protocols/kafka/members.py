@@ -1,12 +1,12 @@
-"""Members of Kafka's newer protocol for consumer groups (KIP-848), in which the coordinator assigns the partitions.
+"""The KIP-848 consumer group protocol, in which the coordinator assigns the partitions.
 
-    ConsumerGroupHeartbeat ──> Groups.Heartbeat ──> what the member may read
+    ConsumerGroupHeartbeat ──> Groups.Heartbeat ──> the member's assignment
 
-That is how raftmq's own members work, so there is one kind of them, and members of both protocols share a group. A
-partition has a new owner once the old one has reported that it reads it no more, or its session is over.
+raftmq's own consumers work the same way, so gRPC and KIP-848 members can share a group. A partition gets a new owner
+when the old one has reported its revocation, or its session has expired.
 
-In a request, null means "as before". Where a member does not say which partitions it has, it has given up none. The
-answer names the whole assignment each time, so that a client that has lost an answer needs nothing but the next one.
+In a request, null means "unchanged". A member that omits its partitions has given up none. Each response contains the
+whole assignment, so a client that loses a response needs only the next one.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import secrets
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from types import SimpleNamespace
+from typing import TYPE_CHECKING
 from uuid import UUID
 
 from raftmq.core.consumer_groups.group import ConsumerGroup
@@ -33,98 +33,111 @@ from raftmq.errors import (
     StaleMember,
     UnknownTopic,
 )
+from raftmq.node.broker import rpc
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
-from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, admitted_reader
-from raftmq.protocols.kafka.session import Answer, Session
+from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, authorized_member
+from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.topic_patterns import TopicPattern
 from raftmq.v1 import groups_pb2
 
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
+
 LEAVE, PAUSE = -1, -2
-"""Epochs that a member names when it leaves: for good, or to come back under its instance id."""
+"""The epochs with which a member leaves for good, or to return under its instance id."""
 SESSION_MS = 45_000
-"""As Kafka has it: in this protocol clients do not choose it."""
+"""Kafka's default session timeout. In this protocol, clients do not choose it."""
 INTERVAL_MIN_MS = 2_000
-"""Clients wait no longer for an answer than until their next heartbeat."""
+"""The shortest heartbeat interval. Clients wait for a response only until their next heartbeat."""
 REBALANCE_MS = range(1_000, 3_600_001)
 CALL_MS = 5_000
 FORGET_AFTER_S = 120.0
-"""What a client said of itself is forgotten when it was silent for so long."""
+"""A client's cached fields are dropped after it has been silent for this long."""
 TOPICS_AT_ONCE = 100
-"""So many names are compared with a pattern before others have their turn."""
+"""The number of topic names that are matched against a pattern before yielding to the event loop."""
 PATTERNS_MAX = 1_000
 NO_TOPIC = "."
-"""A name that no topic can have: of what a member reads that subscribes to nothing yet."""
+"""An invalid topic name, which stands for an empty subscription."""
 ASSIGNORS = {"uniform": groups_pb2.ASSIGNOR_STICKY}
-"""By Kafka's names. Its "uniform" deals equal shares and moves little, which is what STICKY does here."""
+"""The assignors by Kafka's names. "uniform" balances evenly with few moves, as STICKY does here."""
 
 
 @dataclass(slots=True)
 class _Client:
-    """What a member has said of itself, and later leaves out."""
+    """The fields that a member has sent once, and omits from later heartbeats."""
 
     host: str
     instance_id: str
     names: Sequence[str]
-    """Topics that it has named."""
+    """The topics that it subscribes to by name."""
     pattern: str
-    """The names of further topics; "": there are none."""
-    heard_at: float
+    """The regular expression for further topics, if any."""
+    last_seen_at: float
 
 
 class MemberHandlers:
+    """Handles ConsumerGroupHeartbeat."""
+
     def __init__(self, coordinators: GroupCoordinators) -> None:
         self._coordinators = coordinators
         self._clients: dict[tuple[str, str], _Client] = {}
-        """By group and member id."""
+        """The keys are the group and the member id."""
         self._patterns: dict[str, tuple[TopicPattern, Mapping[str, TopicRecord], Sequence[str]]] = {}
-        """With the topics that were looked at, and the names of those that match."""
+        """Each compiled pattern, with the topics that it was last matched against and the names that matched."""
 
     def host_of(self, group: str, member_id: str) -> str:
-        """The address of a member's client; "" if it has not called this node."""
+        """Return a member's address, or an empty string if it has not contacted this node."""
         client = self._clients.get((group, member_id))
         return "" if client is None else client.host
 
     def forget_silent(self) -> None:
-        """Drop what is known of clients that call no more; to be called now and then."""
+        """Drop the cached fields of silent clients. Call this periodically."""
         since = asyncio.get_running_loop().time() - FORGET_AFTER_S
-        self._clients = {key: client for key, client in self._clients.items() if client.heard_at >= since}
+        self._clients = {key: client for key, client in self._clients.items() if client.last_seen_at >= since}
 
-    async def heartbeat(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        """Join, learn the assignment, confirm what was given up, and leave."""
+    async def heartbeat(self, request: requests.ConsumerGroupHeartbeat, _version: int, session: Session) -> Response:
+        """Handle a heartbeat, with which a member joins, gets its assignment, confirms revocations or leaves."""
         member_id = request.member_id or secrets.token_hex(16)  # before version 1, the coordinator may choose it
         try:
-            group = self._coordinators.known(admitted_reader(request.group_id, session))
+            group = self._coordinators.known(authorized_member(request.group_id, session))
             if request.member_epoch == PAUSE:  # its partitions wait for it, until its session is over
                 return {"member_id": member_id, "member_epoch": PAUSE}
             if group is not None and group.classic is not None:
-                return _refusal(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, "the group has members of the classic protocol")
+                return _error_response(
+                    ErrorCode.INCONSISTENT_GROUP_PROTOCOL, "the group has members of the classic protocol"
+                )
             client = self._client(request, member_id, session)
             beat = _translated(request, member_id, group, client, session)
             is_new = not (request.subscribed_topic_names is None and request.subscribed_topic_regex is None)
             if is_new or client.pattern:
                 beat.topics.extend(await self._subscribed(client, session, request.group_id))
-            answer = await session.call("Groups.Heartbeat", beat, CALL_MS, patient=False)
+            response = await session.call(rpc.HEARTBEAT, beat, CALL_MS, patient=False)
         except GroupError as error:
-            return _refusal(error.code)
+            return _error_response(error.code)
         except RaftmqError as error:
-            return _refusal(_code(error), error.message)
+            return _error_response(_code(error), error.message)
         if request.member_epoch == LEAVE:
             self._clients.pop((request.group_id, member_id), None)
             return {"member_id": member_id, "member_epoch": LEAVE}
         return {
             "member_id": member_id,
-            "member_epoch": answer.member_epoch,
-            "heartbeat_interval_ms": max(answer.heartbeat_interval.ToMilliseconds(), INTERVAL_MIN_MS),
+            "member_epoch": response.member_epoch,
+            "heartbeat_interval_ms": max(response.heartbeat_interval.ToMilliseconds(), INTERVAL_MIN_MS),
             "assignment": {
                 "topic_partitions": [
-                    {"topic_id": UUID(int=topic.topic_id), "partitions": topic.partitions} for topic in answer.assigned
+                    {"topic_id": UUID(int=topic.topic_id), "partitions": topic.partitions}
+                    for topic in response.assigned
                 ]
             },
         }
 
-    def _client(self, request: SimpleNamespace, member_id: str, session: Session) -> _Client:
-        """A member that was replaced by another one of its instance id has to learn just that: under any other error it
-        would join again, and replace its successor."""
+    def _client(self, request: requests.ConsumerGroupHeartbeat, member_id: str, session: Session) -> _Client:
+        """Update the member's cached fields.
+
+        The instance id is kept so that a replaced static member is fenced: after any other error it would rejoin and
+        replace its successor.
+        """
         known = self._clients.get((request.group_id, member_id), _Client("", "", (), "", 0.0))
         names, pattern = request.subscribed_topic_names, request.subscribed_topic_regex
         client = _Client(
@@ -138,24 +151,26 @@ class MemberHandlers:
         return client
 
     async def _subscribed(self, client: _Client, session: Session, group: str) -> Collection[str]:
-        """The topics that the member reads: those that it named, and those that match its pattern now, as far as it may
-        read them. Raises InvalidArgument where the pattern is none."""
+        """Return the topics that the member named, and those that match its pattern and that it may read.
+
+        Raise InvalidArgument if the pattern is invalid.
+        """
         names = set(client.names)
         for name in await self._matching(client.pattern) if client.pattern else ():
             with suppress(RaftmqError):
-                session.expect_allowed("Groups.Heartbeat", groups_pb2.HeartbeatRequest(group=group, topics=[name]))
+                session.authorize(rpc.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group, topics=[name]))
                 names.add(name)
         return names or {NO_TOPIC}
 
     async def _matching(self, text: str) -> Sequence[str]:
         topics = self._coordinators.image.topics
-        pattern, looked_at, found = self._patterns.get(text, (None, None, ()))
+        pattern, matched_against, found = self._patterns.get(text, (None, None, ()))
         if pattern is None:
             try:
                 pattern = TopicPattern(text)
             except ValueError as error:
                 raise InvalidArgument(str(error), field="pattern") from None
-        if looked_at is not topics:
+        if matched_against is not topics:
             matching: list[str] = []
             for number, topic in enumerate(topics.values(), 1):
                 if topic.kind is TopicKind.RECORDS and pattern.matches(topic.name):
@@ -170,9 +185,13 @@ class MemberHandlers:
 
 
 def _translated(
-    request: SimpleNamespace, member_id: str, group: ConsumerGroup | None, client: _Client, session: Session
+    request: requests.ConsumerGroupHeartbeat,
+    member_id: str,
+    group: ConsumerGroup | None,
+    client: _Client,
+    session: Session,
 ) -> groups_pb2.HeartbeatRequest:
-    """The call of a member that speaks gRPC, without topics: as before. Raises InvalidArgument."""
+    """Translate the heartbeat to the broker's request, leaving the topics unchanged. This can raise InvalidArgument."""
     beat = groups_pb2.HeartbeatRequest(
         group=request.group_id,
         member_id=member_id,
@@ -195,9 +214,9 @@ def _translated(
 
 
 def _owned(
-    request: SimpleNamespace, member_id: str, group: ConsumerGroup | None
+    request: requests.ConsumerGroupHeartbeat, member_id: str, group: ConsumerGroup | None
 ) -> Iterable[groups_pb2.TopicPartitions]:
-    """What the member still reads."""
+    """Return the partitions that the member still owns."""
     keys: Iterable[TopicPartition] = ()
     if request.topic_partitions is not None:
         keys = (
@@ -216,18 +235,18 @@ def _owned(
         raise InvalidArgument("names a topic or a partition that cannot be", field="topic_partitions") from None
 
 
-def _refusal(code: ErrorCode, message: str | None = None) -> Answer:
+def _error_response(code: ErrorCode, message: str | None = None) -> Response:
     return {"error_code": code, "error_message": message}
 
 
 def _code(error: RaftmqError) -> ErrorCode:
-    """The code by which clients of this protocol do the right thing."""
+    """Return the error code to which clients of this protocol react correctly."""
     match error:
         case NotReady(field="member_id") | StaleMember():
-            return ErrorCode.FENCED_MEMBER_EPOCH  # its session is over: it gives up everything, and joins anew
+            return ErrorCode.FENCED_MEMBER_EPOCH  # the session has expired, so the member rejoins
         case NotReady():
             return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
-        case UnknownTopic():  # topics that are not there are no error: the member may not read one
+        case UnknownTopic():  # a missing topic is no error, so this one is hidden by ACLs
             return ErrorCode.TOPIC_AUTHORIZATION_FAILED
         case PermissionDenied() if error.field.startswith("topics"):
             return ErrorCode.TOPIC_AUTHORIZATION_FAILED

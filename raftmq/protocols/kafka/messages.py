@@ -1,8 +1,8 @@
-"""The messages of Kafka's protocol that this broker understands, and the versions of each that it offers.
+"""Declarations of the supported Kafka messages and their versions.
 
-Field names and versions are those of Kafka's own declarations. Old versions matter: clients based on librdkafka turn a
-feature on only where a certain old version of a message is offered, whatever version they use then. So ``Produce`` is
-offered from version 0 on, as Kafka does, though batches of the format before version 3 are refused.
+Field names and versions follow Kafka's own declarations. Old versions matter: clients based on librdkafka enable a
+feature only if a certain old version of a message is offered, whichever version they then use. ``Produce`` is therefore
+offered from version 0, as in Kafka, although batches in the format before version 3 are rejected.
 """
 
 from __future__ import annotations

@@ -1,53 +1,63 @@
-"""OffsetCommit and OffsetFetch, for members of either protocol and for consumers outside of groups.
+"""OffsetCommit and OffsetFetch, for members of both group protocols and for standalone consumers.
 
-TxnOffsetCommit is for producers, which commit what a consumer has read together with what they made of it.
+TxnOffsetCommit lets a producer commit the consumed offsets in the same transaction as its output.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from types import SimpleNamespace
+from typing import TYPE_CHECKING
 
+from raftmq.common.auth.rules import Resource
 from raftmq.core.metadata.features import KAFKA
 from raftmq.core.records.kafka import EPOCH_MAX
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, StaleMember, UnknownGroup
+from raftmq.node.broker import rpc
 from raftmq.node.broker.groups import METADATA_BYTES_MAX
 from raftmq.node.net.fairness import in_turn
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
-from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, admitted
+from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, authorized_group
 from raftmq.protocols.kafka.groups import GroupHandlers
-from raftmq.protocols.kafka.session import Answer, Session
+from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.transactions import COMMIT_ENLISTS_FROM, transaction_of
 from raftmq.v1 import groups_pb2
 
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
+
 GROUPS_FROM = 8
-"""From this version on, OffsetFetch asks for several groups at once."""
+"""The first version of OffsetFetch that can name several groups."""
 
 GOES_BACK = PreconditionFailed.reason
-"""Why an offset is not committed that is below the one that is."""
+"""The reason with which a commit below the committed offset is rejected."""
 _ELSEWHERE = (ErrorCode.NOT_COORDINATOR, ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
 
 
 class OffsetHandlers:
+    """Handles OffsetCommit, TxnOffsetCommit and OffsetFetch."""
+
     def __init__(self, coordinators: GroupCoordinators, classic: GroupHandlers) -> None:
         self._coordinators = coordinators
         self._classic = classic
 
-    async def offset_commit(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        """Also while members join anew: they commit before they give partitions up."""
+    async def offset_commit(self, request: requests.OffsetCommit, _version: int, session: Session) -> Response:
+        """Commit offsets. This also works during a rebalance, because members commit before they give up partitions."""
         return await self._commit_all(groups_pb2.CommitOffsetsRequest(group=request.group_id), request, session)
 
-    async def txn_offset_commit(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
-        """The offsets count once the transaction is committed. It may go back: its consumer has read anew what an
-        aborted one had read."""
+    async def txn_offset_commit(self, request: requests.TxnOffsetCommit, version: int, session: Session) -> Response:
+        """Add offsets to a transaction. They may move backwards, because a consumer rereads records after an abort."""
         enlisted = version < COMMIT_ENLISTS_FROM
         transaction = transaction_of(request.transactional_id, request, enlisted=enlisted)
         commit = groups_pb2.CommitOffsetsRequest(group=request.group_id, transaction=transaction, rewind=True)
         return await self._commit_all(commit, request, session)
 
     async def _commit_all(
-        self, commit: groups_pb2.CommitOffsetsRequest, request: SimpleNamespace, session: Session
-    ) -> Answer:
+        self,
+        commit: groups_pb2.CommitOffsetsRequest,
+        request: requests.OffsetCommit | requests.TxnOffsetCommit,
+        session: Session,
+    ) -> Response:
         too_large: dict[tuple[str, int], ErrorCode] = {}
         for topic in request.topics or ():
             for partition in topic.partitions or ():
@@ -65,13 +75,13 @@ class OffsetHandlers:
         stale = ErrorCode.ILLEGAL_GENERATION
         failure = ErrorCode.NONE
         try:
-            stale = self._expect_committer(admitted("Groups.CommitOffsets", commit, session), commit, request)
+            stale = self._check_committer(authorized_group(rpc.COMMIT_OFFSETS, commit, session), commit, request)
             if commit.offsets:
                 codes = await self._commit(commit, session, stale)
         except StaleMember:
             failure = stale
         except GroupNotEmpty:
-            failure = ErrorCode.UNKNOWN_MEMBER_ID  # who was a member joins again; no client knows another code here
+            failure = ErrorCode.UNKNOWN_MEMBER_ID  # a former member then rejoins; clients know no other code here
         except (GroupError, RaftmqError) as error:
             failure = coordinator_code(error)
         codes |= too_large
@@ -94,9 +104,13 @@ class OffsetHandlers:
     async def _commit(
         self, commit: groups_pb2.CommitOffsetsRequest, session: Session, stale: ErrorCode
     ) -> dict[tuple[str, int], ErrorCode]:
-        """What was refused. Where a tool goes back, without being a member, it resets the group. Raises RaftmqError."""
+        """Commit, and return the error codes of the rejected offsets.
+
+        If a non-member moves an offset backwards, the group is reset to it. This can raise RaftmqError.
+        """
+        refused: Sequence[groups_pb2.RefusedOffset]
         try:
-            refused = (await session.call("Groups.CommitOffsets", commit)).refused
+            refused = (await session.call(rpc.COMMIT_OFFSETS, commit)).refused
             backwards = {(each.topic, each.partition) for each in refused if each.error.reason == GOES_BACK}
         except PreconditionFailed as error:
             if commit.member_id or error.reason != GOES_BACK:
@@ -111,21 +125,24 @@ class OffsetHandlers:
             reset = groups_pb2.ResetOffsetsRequest(
                 group=commit.group, topic=of_topic, offset=position, metadata=metadata
             )
-            await session.call("Groups.ResetOffsets", reset)
+            await session.call(rpc.RESET_OFFSETS, reset)
         return {
             (each.topic, each.partition): _refused_code(each.error.reason, stale)
             for each in refused
             if commit.member_id or (each.topic, each.partition) not in backwards
         }
 
-    def _expect_committer(
-        self, name: GroupName, commit: groups_pb2.CommitOffsetsRequest, request: SimpleNamespace
+    def _check_committer(
+        self,
+        name: GroupName,
+        commit: groups_pb2.CommitOffsetsRequest,
+        request: requests.OffsetCommit | requests.TxnOffsetCommit,
     ) -> ErrorCode:
-        """Name the member that commits, if it is one. Returns the code for a member that is behind. Raises GroupError
-        where the sender may not commit.
+        """Add the committing member, if any, to `commit`, and return the error code for a stale member.
 
-        The members and their generation stand in the coordinators' log, which checks them. So a commit that arrives
-        while the group has another coordinator, or none, goes on to it: clients would tell the program of an error.
+        Raise GroupError if the sender may not commit. The coordinator's log holds the members and their generation, and
+        checks them. A commit that arrives while the group has another coordinator, or none, is therefore forwarded:
+        clients would pass an error on to the application.
         """
         is_member, is_classic = request.generation_id >= 0 or bool(request.member_id), True
         in_transaction = commit.HasField("transaction")
@@ -134,10 +151,10 @@ class OffsetHandlers:
             known = self._coordinators.known(name)
             is_classic = not (known and known.members)
             if in_transaction and not is_member and known is not None and known.classic is not None:
-                # Before version 3, producers do not say for whom they commit: who has the transaction may do it.
+                # Before version 3, producers do not name the member, so owning the transaction is enough.
                 commit.member_id, commit.member_epoch = min(known.classic.member_ids), known.classic.generation
             elif is_classic:
-                self._classic.expect_committer(name, request, is_member=is_member)
+                self._classic.check_committer(name, request, is_member=is_member)
             elif not is_member:
                 raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
         except GroupError as error:
@@ -148,7 +165,7 @@ class OffsetHandlers:
             commit.rewind = True
         return ErrorCode.ILLEGAL_GENERATION if is_classic or in_transaction else ErrorCode.STALE_MEMBER_EPOCH
 
-    async def offset_fetch(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
+    async def offset_fetch(self, request: requests.OffsetFetch, version: int, session: Session) -> Response:
         is_stable = request.require_stable
         if version < GROUPS_FROM:
             return await self._committed(request.group_id, request.topics, session, is_stable=is_stable)
@@ -163,30 +180,37 @@ class OffsetHandlers:
         }
 
     async def _committed(
-        self, name: str, topics: Sequence[SimpleNamespace] | None, session: Session, *, is_stable: bool
-    ) -> Answer:
-        """`topics` None: everything that the group has committed. `is_stable`: nothing that an open transaction is
-        about to replace."""
+        self,
+        name: str,
+        topics: Sequence[requests.OffsetFetchTopic | requests.OffsetFetchGroupTopic] | None,
+        session: Session,
+        *,
+        is_stable: bool,
+    ) -> Response:
+        """Return the committed offsets for `topics`, or all of them if that is None.
+
+        With `is_stable`, an offset that an open transaction is about to replace gets an error.
+        """
         found: dict[tuple[str, int], groups_pb2.CommittedOffset] = {}
         failure = ErrorCode.NONE
-        wanted = {topic.name: topic.partition_indexes or [] for topic in topics or ()}
+        wanted = {topic.name: list(topic.partition_indexes or ()) for topic in topics or ()}
         codes: dict[tuple[str, int], ErrorCode] = {}
         try:
-            # Of these the answer has nothing. A consumer that took that for no offset would read from somewhere else.
+            # The broker omits hidden topics. A consumer would take that for "no offset", and reset its position.
             for topic, numbers in wanted.items():
-                if not session.sees(topic):
+                if not session.sees(Resource.TOPIC, topic):
                     codes |= {(topic, number): ErrorCode.TOPIC_AUTHORIZATION_FAILED for number in numbers}
-            ask = groups_pb2.FetchOffsetsRequest(group=name, despite_transactions=True)
-            answer = await session.call("Groups.FetchOffsets", ask)
-            found = {(offset.topic, offset.partition): offset for offset in answer.offsets}
-            for doubtful in answer.in_doubt if is_stable else ():
+            query = groups_pb2.FetchOffsetsRequest(group=name, despite_transactions=True)
+            response = await session.call(rpc.FETCH_OFFSETS, query)
+            found = {(offset.topic, offset.partition): offset for offset in response.offsets}
+            for doubtful in response.in_doubt if is_stable else ():
                 codes |= {(doubtful.topic, number): ErrorCode.UNSTABLE_OFFSET_COMMIT for number in doubtful.partitions}
         except UnknownGroup:
             pass  # it has yet to commit
         except RaftmqError as error:
             failure = coordinator_code(error)
             if failure is ErrorCode.COORDINATOR_NOT_AVAILABLE:
-                # This one is tried again by all clients, without telling the program.
+                # All clients retry this code silently.
                 failure = ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
         if topics is None:
             for topic, number in found.keys() | codes.keys():
@@ -196,7 +220,7 @@ class OffsetHandlers:
             "topics": [
                 {
                     "name": topic,
-                    # In versions before 2, an error of the whole request stands at each partition.
+                    # Before version 2, a request-level error is reported for each partition.
                     "partitions": [
                         _partition(number, found.get((topic, number)), failure or codes.get((topic, number), failure))
                         for number in numbers
@@ -208,13 +232,13 @@ class OffsetHandlers:
 
 
 def _refused_code(reason: str, stale: ErrorCode) -> ErrorCode:
-    """Of an offset that could not be committed: its topic or partition is not there, or the member has lost it."""
+    """Return the code for a rejected offset, whose topic or partition is missing or no longer belongs to the member."""
     if reason == StaleMember.reason:
         return stale
     return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if reason.startswith("UNKNOWN_") else ErrorCode.INVALID_REQUEST
 
 
-def _partition(partition: int, offset: groups_pb2.CommittedOffset | None, code: ErrorCode) -> Answer:
+def _partition(partition: int, offset: groups_pb2.CommittedOffset | None, code: ErrorCode) -> Response:
     if offset is None or code:
         return {"partition_index": partition, "metadata": "", "error_code": code}
     return {

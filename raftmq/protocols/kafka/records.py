@@ -1,43 +1,48 @@
-"""Produce and ListOffsets, for Kafka's clients."""
+"""Produce, ListOffsets and OffsetForLeaderEpoch."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.features import KAFKA
 from raftmq.core.records import kafka
 from raftmq.core.records.batch import FLAG_TRANSACTIONAL, open_record_set, open_records, seal_batch
 from raftmq.errors import DeadlineExceeded, KeyRequired, RaftmqError
+from raftmq.node.broker import rpc
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.net.fairness import in_turn
 from raftmq.node.replica.reading import Visibility
+from raftmq.protocols.context import CALL_MS
 from raftmq.protocols.kafka.appends import Appends
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, reading_code
-from raftmq.protocols.kafka.session import CALL_MS, Answer, Beginnings, Session
+from raftmq.protocols.kafka.session import PendingStarts, Response, Session
 from raftmq.protocols.kafka.times import NewestRecords, first_since, last_batch
 from raftmq.protocols.kafka.topic_configs import has_time_of_append
 from raftmq.protocols.kafka.transactions import PRODUCE_ENLISTS_FROM, transaction_of
 from raftmq.v1 import broker_pb2, types_pb2
 
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
+
 ACKS = {-1: types_pb2.ACKS_ALL, 0: types_pb2.ACKS_NONE, 1: types_pb2.ACKS_LEADER}
 ACKS_WAIT_MAX_MS = 120_000
 LATEST, EARLIEST, NEWEST = -1, -2, -3
-"""Times in ListOffsets that stand for something else."""
+"""The timestamps with a special meaning in ListOffsets."""
 READ_COMMITTED = 1
-"""The isolation level of who reads no record of a transaction before its end."""
+"""The isolation level that hides the records of open transactions."""
 FEW, FEW_BYTES = 16, 16 * 1024
 AT_ONCE = 1_000
-"""Partitions of a request. No producer sends records for more in one, so that its batches begin in their order."""
+"""The number of a request's partitions that start together. No producer sends more, so its batches start in order."""
 
 
 class RecordHandlers:
-    """`view`: what this node knows of topics."""
+    """Handles Produce, ListOffsets and OffsetForLeaderEpoch."""
 
     def __init__(self, view: MetadataView) -> None:
         self._view = view
@@ -46,16 +51,21 @@ class RecordHandlers:
 
     # -- Produce -----------------------------------------------------------------------------------------------------
 
-    async def produce(self, request: SimpleNamespace, version: int, session: Session) -> Answer | None:
+    async def produce(self, request: requests.Produce, version: int, session: Session) -> Response | None:
         append = partial(self._append, request, version, session)
-        answers = await each_partition(
-            request.topic_data, "partition_data", append, answers="partition_responses", before=session.beginnings
+        responses = await each_partition(
+            request.topic_data, "partition_data", append, responses="partition_responses", before=session.pending_starts
         )
-        return None if request.acks == 0 else {"responses": answers}
+        return None if request.acks == 0 else {"responses": responses}
 
     async def _append(
-        self, request: SimpleNamespace, version: int, session: Session, topic: str, partition: SimpleNamespace
-    ) -> Answer:
+        self,
+        request: requests.Produce,
+        version: int,
+        session: Session,
+        topic: str,
+        partition: requests.ProduceTopicDataPartitionData,
+    ) -> Response:
         index = partition.index
         if request.acks not in ACKS:
             return _failed(index, ErrorCode.INVALID_REQUEST, f"acks {request.acks} mean nothing")
@@ -84,9 +94,11 @@ class RecordHandlers:
         return {"index": index, "base_offset": base_offset}
 
     def _fill(self, produce: broker_pb2.ProduceRequest, batch: types_pb2.RecordBatch) -> None:
-        """Have `produce` append the batch as it came, once all nodes can read it; until then as other clients would
-        have made it. Of a few records without a producer id only the records count: they may share an entry, and so a
-        sync, with those of other requests."""
+        """Put the batch into `produce`: unchanged if all nodes can read Kafka's format, and otherwise converted.
+
+        A few records without a producer id are passed as records, so that they can share a log entry and an fsync with
+        others.
+        """
         header = batch.header
         is_small = header.count <= FEW and len(batch.records) <= FEW_BYTES
         if is_small and not header.producer_id and not header.flags:
@@ -102,33 +114,33 @@ class RecordHandlers:
 
     # -- offsets -----------------------------------------------------------------------------------------------------
 
-    async def list_offsets(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def list_offsets(self, request: requests.ListOffsets, _version: int, session: Session) -> Response:
         is_committed = request.isolation_level == READ_COMMITTED
 
-        async def look(topic: str, partition: SimpleNamespace) -> Answer:
+        async def lookup(topic: str, partition: requests.ListOffsetsTopicPartition) -> Response:
             index, at = partition.partition_index, partition.timestamp
             if at < NEWEST:
                 return {"partition_index": index, "error_code": ErrorCode.UNSUPPORTED_VERSION}
             try:
                 wanted = broker_pb2.ListOffsetsRequest(topic=topic, partitions=[index])
-                (bounds,) = (await session.call("Broker.ListOffsets", wanted)).partitions
-                answer = {"partition_index": index, "leader_epoch": min(bounds.leader_epoch, kafka.EPOCH_MAX)}
-                if is_committed:  # whoever reads no further looks for nothing beyond
+                (bounds,) = (await session.call(rpc.LIST_OFFSETS, wanted)).partitions
+                response = {"partition_index": index, "leader_epoch": min(bounds.leader_epoch, kafka.EPOCH_MAX)}
+                if is_committed:  # read_committed ends at the last stable offset
                     bounds.high_watermark = bounds.last_stable_offset
                 if at in (LATEST, EARLIEST):
-                    return answer | {"offset": bounds.high_watermark if at == LATEST else bounds.log_start_offset}
+                    return response | {"offset": bounds.high_watermark if at == LATEST else bounds.log_start_offset}
                 found = await self._find(topic, bounds, at)
             except RaftmqError as error:
                 return {"partition_index": index, "error_code": reading_code(error)}
             if found is None or found[0] >= bounds.high_watermark:
-                return answer
-            return answer | {"offset": found[0], "timestamp": found[1]}
+                return response
+            return response | {"offset": found[0], "timestamp": found[1]}
 
-        return {"topics": await each_partition(request.topics, "partitions", look)}
+        return {"topics": await each_partition(request.topics, "partitions", lookup)}
 
     async def _find(self, topic: str, bounds: broker_pb2.PartitionOffsets, at_ms: int) -> tuple[Offset, int] | None:
-        """Offset and time of the first record since `at_ms`, or of the newest one; None: there is none. Raises
-        NotLeader where another node leads the partition."""
+        """Return the offset and timestamp of the first record since `at_ms`, or of the newest, or None if there is
+        none. Raise NotLeader if another node leads the partition."""
         found = self._view.topic(topic)
         group = self._view.partition(found, bounds.partition).group
         by_log = has_time_of_append(found.settings.kafka_settings)
@@ -152,33 +164,40 @@ class RecordHandlers:
         except TimeoutError:
             raise DeadlineExceeded("the record was not found in time") from None
 
-    async def offset_for_leader_epoch(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        """Only committed records are ever read here, so what a consumer has read is never taken back: it is told that
-        the epoch which it asks about goes on to the end."""
+    async def offset_for_leader_epoch(
+        self, request: requests.OffsetForLeaderEpoch, _version: int, session: Session
+    ) -> Response:
+        """Report that the requested epoch extends to the end of the log.
 
-        async def look(topic: str, partition: SimpleNamespace) -> Answer:
+        Consumers read only committed records, so nothing that they have read is ever truncated.
+        """
+
+        async def lookup(topic: str, partition: requests.OffsetForLeaderEpochTopicPartition) -> Response:
             index = partition.partition
             try:
                 wanted = broker_pb2.ListOffsetsRequest(topic=topic, partitions=[index])
-                (found,) = (await session.call("Broker.ListOffsets", wanted)).partitions
+                (found,) = (await session.call(rpc.LIST_OFFSETS, wanted)).partitions
             except RaftmqError as error:
                 return {"partition": index, "error_code": reading_code(error)}
             return {"partition": index, "leader_epoch": partition.leader_epoch, "end_offset": found.high_watermark}
 
-        return {"topics": await each_partition(request.topics, "partitions", look, name="topic")}
+        return {"topics": await each_partition(request.topics, "partitions", lookup, name="topic")}
 
 
 async def each_partition(
-    topics: Sequence[SimpleNamespace] | None,
+    topics: Sequence[Any] | None,
     partitions: str,
-    work: Callable[[str, Any], Awaitable[Answer]],
+    work: Callable[[str, Any], Awaitable[Response]],
     *,
     name: str = "name",
-    answers: str = "partitions",
-    before: Beginnings | None = None,
-) -> list[Answer]:
-    """What `work` answers for each partition of a request, by topic. `AT_ONCE` begin at once, in order, and behind
-    those of `before`. `partitions`, `name` and `answers` are the fields of a topic in the request and the response."""
+    responses: str = "partitions",
+    before: PendingStarts | None = None,
+) -> list[Response]:
+    """Run `work` for each partition of a request, and return the results by topic.
+
+    Up to `AT_ONCE` start together, in order, and after those of `before`. `partitions`, `name` and `responses` are the
+    field names of a topic in the request and the response.
+    """
     named = [(getattr(topic, name), getattr(topic, partitions) or ()) for topic in topics or ()]
     wanted = [(topic, part) for topic, parts in named for part in parts]
     if len(wanted) == 1 and not before:  # as in most requests of producers: it needs no task of its own
@@ -191,8 +210,8 @@ async def each_partition(
                 before.add()
             found += await working
     done = iter(found)
-    return [{name: topic, answers: [next(done) for _ in parts]} for topic, parts in named]
+    return [{name: topic, responses: [next(done) for _ in parts]} for topic, parts in named]
 
 
-def _failed(index: int, code: ErrorCode, message: str) -> Answer:
+def _failed(index: int, code: ErrorCode, message: str) -> Response:
     return {"index": index, "error_code": code, "error_message": message}

@@ -1,7 +1,6 @@
-"""From the bytes of a request to those of its answer: header, login, handler.
+"""Turns the bytes of a request into those of its response: header, authentication check, handler and encoding.
 
-Before a client is known it is answered what it needs to sign in, and nothing else; see
-``raftmq.node.broker.security.admission``.
+An unauthenticated client gets only ApiVersions and the SASL exchange; see ``raftmq.node.broker.security.admission``.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftmq.errors import Unauthenticated
-from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.protocols.kafka.api import Api, ApiKey
 from raftmq.protocols.kafka.encoding import Malformed, skip_tags
 from raftmq.protocols.kafka.errors import ErrorCode
@@ -21,10 +19,9 @@ from raftmq.protocols.kafka.messages import APIS
 from raftmq.protocols.kafka.session import Session
 
 LONG_BYTES = 64 * 1024
-"""Longer requests are read in a thread, but for those with records: of these only a few numbers are read, and their
-order counts."""
+"""Longer requests are decoded in a thread. Produce is not, because it needs little decoding and its order matters."""
 OUT_OF_RANGE = "Value out of range"
-"""What protobuf says of a partition or an offset below 0, which no client of Kafka's sends."""
+"""Protobuf's error text for a negative partition or offset, which no Kafka client sends."""
 SIGNING_IN = (ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE)
 _HEADER = struct.Struct(">hhih")
 _FRAME = struct.Struct(">ii")
@@ -32,38 +29,38 @@ _SIZE = struct.Struct(">i")
 
 
 def _feature(low: int, high: int) -> bytes:
-    """An array of one feature with two of its versions."""
+    """Encode an array of one feature with two version numbers."""
     name = b"transaction.version"
     return bytes([2, len(name) + 1]) + name + struct.pack(">hhx", low, high)
 
 
 _TAGGED = (_feature(1, 2), bytes(8), _feature(2, 2))
-"""The tagged fields of ApiVersions: what nodes understand, since when, and what is in use: see ``transactions``."""
+"""The tagged fields of ApiVersions: the supported features, their epoch and the finalized ones. See ``transactions``.
+"""
 _FEATURES = bytes([len(_TAGGED)]) + b"".join(bytes([tag, len(data)]) + data for tag, data in enumerate(_TAGGED))
 
-Handler = Callable[[SimpleNamespace, int, Session], Awaitable[Mapping[str, Any] | None]]
-"""(request, its version, session) -> the fields of the response; None: there is none."""
+Handler = Callable[[Any, int, Session], Awaitable[Mapping[str, Any] | None]]
+"""A function from (request, version, session) to the fields of the response, or to None if there is no response."""
 
 
-class Answering:
-    """`handlers`: by the key of what they answer; other requests are malformed. `check`: raises Unauthenticated where
-    the login of a connection is over."""
+class RequestHandler:
+    """Dispatches requests to `handlers`. `check` raises Unauthenticated if a connection's login has expired."""
 
     def __init__(
         self,
-        calls: CallDispatcher,
         handlers: Mapping[ApiKey, Handler],
         check: Callable[[Session], Awaitable[None]],
     ) -> None:
-        self._calls = calls
         self._handlers = handlers
         self._check = check
 
-    async def answer(self, frame: bytes, session: Session) -> bytes | None:
-        """The answer to a request, with its length before it; None: none is wanted. Raises Malformed and
-        Unauthenticated, after which the connection ends."""
+    async def handle(self, frame: bytes, session: Session) -> bytes | None:
+        """Return the length-prefixed response, or None if the request wants none.
+
+        Malformed and Unauthenticated, which this can raise, close the connection.
+        """
         if session.speaks_sasl and session.mechanism:
-            return await self._answer_sasl(frame, session)
+            return await self._handle_sasl(frame, session)
         try:
             key, version, correlation, size = _HEADER.unpack_from(frame)
             at = _HEADER.size + max(size, 0)
@@ -71,16 +68,16 @@ class Answering:
             if api is None or (not api.offers(version) and key != ApiKey.API_VERSIONS) or at > len(frame):
                 raise Malformed(f"request {key} of version {version} is not offered")
             if not api.offers(version):
-                # Clients begin with the newest version that they know, and go on with one that this answer offers.
+                # Clients try their newest version first, and then one that this response offers.
                 return _framed(api, 0, correlation, _api_versions(ErrorCode.UNSUPPORTED_VERSION))
             if key not in SIGNING_IN and key != ApiKey.API_VERSIONS:
                 await self._check(session)
-                if not self._calls.admits(session.caller):
+                if not session.is_admitted:
                     raise Unauthenticated(f"the client asks for {api.key.name} before it has signed in")
             request = await self._read(api, version, frame, at)
         except (struct.error, IndexError) as error:
             raise Malformed(f"the request ends too early: {error}") from None
-        # Only now: what somebody sends who speaks something else may be a password, and this gets into the log.
+        # The client id is logged. Set it only now, because the bytes of another protocol could be a password.
         session.client_id = frame[_HEADER.size : at].decode("utf-8", "replace")
         if key == ApiKey.API_VERSIONS:
             return _framed(api, version, correlation, _api_versions(ErrorCode.NONE))
@@ -99,14 +96,14 @@ class Answering:
             return api.read(version, frame, at)
         return await asyncio.to_thread(api.read, version, frame, at)
 
-    async def _answer_sasl(self, message: bytes, session: Session) -> bytes:
-        """After a handshake of version 0, clients send the messages of SASL as they are."""
+    async def _handle_sasl(self, message: bytes, session: Session) -> bytes:
+        """Handle a raw SASL message, as clients send them after a handshake of version 0."""
         request = SimpleNamespace(auth_bytes=message)
-        answer = await self._handlers[ApiKey.SASL_AUTHENTICATE](request, 0, session)
-        assert answer is not None, "each message of a login has an answer"
-        if answer.get("error_code"):
-            raise Unauthenticated(answer["error_message"])  # there is no other way to tell
-        data: bytes = answer["auth_bytes"]
+        response = await self._handlers[ApiKey.SASL_AUTHENTICATE](request, 0, session)
+        assert response is not None, "each message of a login has an answer"
+        if response.get("error_code"):
+            raise Unauthenticated(response["error_message"])  # raw SASL has no error response
+        data: bytes = response["auth_bytes"]
         return _SIZE.pack(len(data)) + data
 
 
@@ -117,7 +114,7 @@ def _api_versions(code: ErrorCode) -> Mapping[str, Any]:
 
 def _framed(api: Api, version: int, correlation: int, response: Mapping[str, Any]) -> bytes:
     out: list[bytes] = [b""]
-    if api.is_flexible(version) and api.key is not ApiKey.API_VERSIONS:  # its client does not know yet what is spoken
+    if api.is_flexible(version) and api.key is not ApiKey.API_VERSIONS:  # its header is never flexible
         out.append(b"\0")
     api.response_writer(version)(response, out)
     if api.is_flexible(version) and api.key is ApiKey.API_VERSIONS:

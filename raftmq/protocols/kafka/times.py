@@ -1,8 +1,8 @@
-"""Finds records by the time that they carry, where a log knows only when they were appended.
+"""Searches records by their timestamps, although the log knows only when they were appended.
 
-Records stand in a partition about in the order of their times: producers' clocks differ a little, and a history that is
-written again keeps its order. So the neighbourhood of a time is found by halving, which reads one batch a step, and the
-record by reading on from `SKEW_MS` before. The newest record may be anywhere: for it every batch is looked at, once.
+Records are roughly in timestamp order: producers' clocks differ a little, and replayed history keeps its order. A
+binary search, which reads one batch per step, finds the position `SKEW_MS` before the timestamp, and a scan from there
+finds the record. The record with the highest timestamp can be anywhere, so that search reads every batch once.
 """
 
 from __future__ import annotations
@@ -16,20 +16,22 @@ from raftmq.node.interfaces import BatchRow
 from raftmq.v1 import types_pb2
 
 SKEW_MS = 1_000
-"""So much earlier may the time of a record be than that of another one before it."""
+"""The most by which a record's timestamp may be lower than that of an earlier record."""
 AT_ONCE_BYTES = 1024 * 1024
 PARTITIONS_MAX = 10_000
 
 Read = Callable[[Offset, int], Awaitable[Sequence[BatchRow]]]
-"""(offset, bytes) -> batches from the one that holds the offset on, or from the next one if its record is gone; one at
-least, if there is any."""
+"""A function from (offset, bytes) to the batches from that offset on, or from the next record if it was removed. It
+returns at least one batch if any exists."""
 
 
 async def first_since(
     read: Read, start: Offset, end: Offset, at_ms: int, *, by_log: bool = False
 ) -> tuple[Offset, int] | None:
-    """Offset and time of the first record in [`start`, `end`) that carries `at_ms` or later. None: there is none.
-    `by_log`: records carry the time at which they were appended."""
+    """Return the offset and timestamp of the first record in [`start`, `end`) at or after `at_ms`, or None.
+
+    `by_log` means that the topic uses LogAppendTime.
+    """
     low, high = start, end
     while low < high:
         middle = Offset(low + (high - low) // 2)
@@ -62,33 +64,35 @@ async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
 
 @dataclass(slots=True)
 class _Newest:
-    """The batch with the latest time of those before `looked_until`; `begin` -1: there were none."""
+    """The batch with the highest timestamp before `scanned_until`. `begin` is -1 if there is none."""
 
-    looked_until: Offset
+    scanned_until: Offset
     begin: Offset = Offset(-1)
     time_ms: int = -1
 
 
 class NewestRecords:
-    """Remembers for each partition how far it has looked: the next call goes on there, also after one that took too
-    long."""
+    """Finds the record with the highest timestamp.
+
+    It remembers how far it has scanned each partition, so the next call resumes there, even after a timeout.
+    """
 
     def __init__(self) -> None:
         self._known: dict[GroupId, _Newest] = {}
 
     async def find(self, partition: GroupId, read: Read, start: Offset, end: Offset) -> tuple[Offset, int] | None:
-        """Offset and time of the record in [`start`, `end`) with the latest time, of several the first. None: there is
-        none."""
+        """Return the offset and timestamp of the first record with the highest timestamp in [`start`, `end`), or
+        None."""
         known = self._known.get(partition)
         if is_new := known is None or known.begin < start:  # the newest one is deleted, or may be
             if len(self._known) >= PARTITIONS_MAX:
                 self._known.clear()
             known = self._known[partition] = _Newest(start)
-        while known.looked_until < end and (batches := await read(known.looked_until, AT_ONCE_BYTES)):
+        while known.scanned_until < end and (batches := await read(known.scanned_until, AT_ONCE_BYTES)):
             for batch in batches:
                 if (time_ms := _latest_ms(batch)) > known.time_ms:
                     known.begin, known.time_ms = max(batch.base_offset, start), time_ms
-                known.looked_until = batch.next_offset
+                known.scanned_until = batch.next_offset
         if known.begin < 0:
             return None
         found = [one for batch in await read(known.begin, 1) for one in _times_in(batch, start)]
@@ -113,7 +117,7 @@ def _first_in(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple
 
 
 def _times_in(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:
-    """Offset and time of the batch's records from `start` on."""
+    """Yield the offset and timestamp of the batch's records from `start` on."""
     header = types_pb2.BatchHeader.FromString(batch.header)
     for position, record in enumerate(open_records(header, batch.payload)):
         offset = Offset(batch.base_offset + (record.offset_delta if record.HasField("offset_delta") else position))

@@ -1,11 +1,11 @@
-"""Kafka's names for settings of topics.
+"""The mapping between Kafka's topic configs and raftmq's topic settings.
 
-A setting has Kafka's name, or its own name here. Where Kafka writes "no limit" as -1, or as the largest number that it
-has, the setting is 0.
+A setting is known by its Kafka name, or by its raftmq name if it has none. Kafka writes "no limit" as -1 or as the
+largest number, and raftmq as 0.
 
-Programs and tools also send settings that make no difference here, such as how long the files of a log are. These are
-kept with the topic (`TopicSettings.kafka_settings`) and told again, so that a tool finds what it has set. Refused is
-what does not exist in Kafka either, and what would mislead: a value by which somebody counts on what does not happen.
+Clients also send configs that have no effect here, such as segment sizes. These are stored in
+`TopicSettings.kafka_settings` and reported back, so that a tool finds what it has set. A config is rejected if Kafka
+does not have it either, or if its value promises behaviour that raftmq does not provide.
 """
 
 from __future__ import annotations
@@ -14,14 +14,18 @@ import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Any
+from typing import Any, TypeVar, cast
+
+from google.protobuf.message import Message
 
 from raftmq.common.schema import AGE_MAX_MS, Setting, Value
 from raftmq.core.raft.membership import majority
 from raftmq.errors import ClusterTooOld, InvalidArgument
-from raftmq.protocols.kafka.session import CALL_MS, Session
+from raftmq.node.broker.rpc import ResponseT, Rpc
+from raftmq.protocols.context import CALL_MS
+from raftmq.protocols.kafka.session import Session
 from raftmq.settings import TOPIC_SETTINGS
-from raftmq.v1 import broker_pb2
+from raftmq.v1 import admin_pb2, broker_pb2
 
 MIN_IN_SYNC, CLEANUP, DIRTY_RATIO = "min.insync.replicas", "cleanup.policy", "min.cleanable.dirty.ratio"
 LONGEST_LAG = "max.compaction.lag.ms"
@@ -38,9 +42,9 @@ NAMES = {
 }
 UNLIMITED = ("retention_ms", "retention_bytes")
 OF_COMPACTION = ("delete.retention.ms", "min.compaction.lag.ms", LONGEST_LAG, DIRTY_RATIO)
-"""These change nothing in a topic that is not compacted. Before cluster version 10 they were among `KEPT`."""
+"""These affect only compacted topics. Before cluster version 10 they were among `KEPT`."""
 _POLICIES = {"delete": "delete", "compact": "compact", "compact,delete": "compact_delete"}
-"""How Kafka writes them. The two words may also come the other way around, and are told again like that."""
+"""Kafka's spelling of each policy. The two words may also come in reverse order, and are reported back that way."""
 
 _NUMBER, _TRUTH = r"-?\d{1,19}", "true|false"
 _REPLICAS = r"\*|(\d+:\d+(,\d+:\d+)*)?"
@@ -70,19 +74,19 @@ KEPT = {
     "segment.jitter.ms": _NUMBER,
     "segment.ms": _NUMBER,
 }
-"""What else a topic of Kafka's has, with the values that it takes. Only `TIMESTAMPS` does anything here."""
+"""Kafka's other topic configs, with a pattern of their values. Only `TIMESTAMPS` has an effect here."""
 ONLY = {
     "remote.storage.enable": ("false", "records stay on the nodes' disks"),
     "unclean.leader.election.enable": ("false", "a replica that lacks acknowledged records never leads"),
 }
-"""Settings with the only value that they have here, and why."""
+"""The configs that have only one possible value here, with the reason."""
 DEFAULTS = {name: value for name, (value, _) in ONLY.items()} | {
     "compression.type": "producer",
     TIMESTAMPS: "CreateTime",
 }
-"""What clients look for, whether it was set or not."""
+"""The configs that clients expect to find even if they were never set."""
 _SOURCE_TOPIC, _SOURCE_STATIC, _SOURCE_DEFAULT = 1, 4, 5
-"""Where a value comes from: the topic, the node's configuration, or nobody has set it."""
+"""The source of a value: the topic, the node's configuration or the default."""
 _TYPE_STRING, _TYPE_LONG, _TYPE_DOUBLE, _TYPE_LIST = 2, 5, 6, 7
 _TYPES = {CLEANUP: _TYPE_LIST, DIRTY_RATIO: _TYPE_DOUBLE}
 _OWN = {
@@ -94,20 +98,22 @@ _OWN = {
 
 @lru_cache(1_000)
 def kept(text: str) -> Mapping[str, str]:
-    """The settings in `TopicSettings.kafka_settings`, by name."""
+    """Parse `TopicSettings.kafka_settings`."""
     words = (word.partition("=") for word in text.split())
     return MappingProxyType({name: value for name, _, value in words})
 
 
 def has_time_of_append(kafka_settings: str) -> bool:
-    """Whether Kafka's consumers are told when a record was appended, and not what its producer says."""
+    """Return whether the topic uses LogAppendTime instead of the producer's timestamps."""
     return kept(kafka_settings).get(TIMESTAMPS) == BY_LOG
 
 
 def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str = "") -> dict[str, Value]:
-    """The settings in `configs`, by their names here. A value of None: the default. `replicas`: of each partition.
-    `before`: the `kafka_settings` that the topic has. Raises InvalidArgument, whose text names the setting that a topic
-    cannot have."""
+    """Translate Kafka configs to raftmq's settings. A value of None selects the default.
+
+    `replicas` is the replication factor, and `before` the topic's current `kafka_settings`. An unsupported config
+    raises InvalidArgument, which names it.
+    """
     found: dict[str, Value] = {}
     others: dict[str, str | None] = {}
     for name, text in configs:
@@ -129,12 +135,12 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
         for name in OF_COMPACTION:
             if (text := kept(before).get(name)) is not None and name not in others:
                 found[NAMES[name]], others[name] = _value(TOPIC_SETTINGS[NAMES[name]], name, text), None
-    asked = found.get("min_in_sync_replicas")
-    if asked is not None:
-        # Less than the majority adds nothing to what is promised anyway, and is what many programs ask for.
-        is_less = 0 < int(asked) < majority(replicas)
-        others[MIN_IN_SYNC] = str(asked) if is_less else None
-        found["min_in_sync_replicas"] = majority(replicas) if is_less else asked
+    requested = found.get("min_in_sync_replicas")
+    if requested is not None:
+        # Many programs ask for less than a majority, which Raft guarantees anyway.
+        is_less = 0 < int(requested) < majority(replicas)
+        others[MIN_IN_SYNC] = str(requested) if is_less else None
+        found["min_in_sync_replicas"] = majority(replicas) if is_less else requested
     after = {name: value for name, value in {**kept(before), **others}.items() if value is not None}
     if after != kept(before):
         found["kafka_settings"] = " ".join(f"{name}={value}" for name, value in sorted(after.items()))
@@ -176,7 +182,7 @@ def _value(setting: Setting, name: str, text: str | None) -> Value:
 
 
 def _words(text: str) -> str:
-    """A list as Kafka writes it: some tools send brackets, or spaces."""
+    """Normalize a list value, which some tools send with brackets or spaces."""
     return ",".join(word.strip() for word in text.strip("[] ").split(","))
 
 
@@ -206,7 +212,7 @@ def _age_ms(name: str, number: int) -> int:
 
 
 def _text(name: str, value: Value) -> str:
-    """`value` as Kafka has it."""
+    """Format a setting's value as Kafka does."""
     own = NAMES[name]
     if name == CLEANUP:
         return next(text for text, policy in _POLICIES.items() if policy == value)
@@ -217,8 +223,16 @@ def _text(name: str, value: Value) -> str:
     return "-1" if own in UNLIMITED and not value else str(value)
 
 
-async def write(session: Session, method: str, request: Any, within_ms: int = CALL_MS) -> Any:
-    """Send `request`, which has settings in it. During an upgrade, the cluster cannot keep what makes no difference."""
+_Change = TypeVar("_Change", admin_pb2.CreateTopicRequest, admin_pb2.AlterTopicRequest)
+
+
+async def write(
+    session: Session, method: Rpc[_Change, ResponseT], request: _Change, within_ms: int = CALL_MS
+) -> ResponseT:
+    """Send a request with topic settings.
+
+    During an upgrade, drop those without effect that the cluster cannot store yet.
+    """
     idle = [[TOPIC_SETTINGS[NAMES[name]].path for name in OF_COMPACTION]]
     if not has_time_of_append(request.kafka_settings):
         idle.append(["kafka_settings"])
@@ -231,19 +245,19 @@ async def write(session: Session, method: str, request: Any, within_ms: int = CA
             if not idle:
                 raise
             for field in idle.pop(0):
-                request.ClearField(field)
+                cast(Message, request).ClearField(field)
 
 
 def describe(topic: Any) -> list[dict[str, Any]]:
-    """All settings of a topic, a ``raftmq.v1.TopicInfo``, as responses have them."""
+    """Return all settings of a ``raftmq.v1.TopicInfo`` as config entries of a response."""
     found: list[dict[str, Any]] = []
     settings: Mapping[str, Value] = TOPIC_SETTINGS.given(topic, strict=False)
     others = dict(kept(topic.kafka_settings))
     for name, setting in [*((name, TOPIC_SETTINGS[own]) for name, own in NAMES.items()), *_OWN.items()]:
         value = settings.get(setting.name, setting.default)
-        asked = others.pop(name, None)
-        if asked is not None and _still_holds(name, asked, value, topic):
-            text = asked
+        requested = others.pop(name, None)
+        if requested is not None and _still_holds(name, requested, value, topic):
+            text = requested
         else:
             text = _text(name, value) if name in NAMES else setting.text(value)
         found.append(
@@ -261,16 +275,16 @@ def describe(topic: Any) -> list[dict[str, Any]]:
     return found
 
 
-def _still_holds(name: str, asked: str, value: Value, topic: Any) -> bool:
-    """Whether a tool that has set `name` to `asked` finds that again. `value`: what the setting is now."""
+def _still_holds(name: str, requested: str, value: Value, topic: Any) -> bool:
+    """Return whether to report `requested`, the text that a tool set, given that the setting is now `value`."""
     if name == MIN_IN_SYNC:
         return bool(value == majority(topic.replication_factor))
     if name == CLEANUP:
-        return value == _policy(asked)
+        return value == _policy(requested)
     return bool(topic.cleanup_policy <= broker_pb2.CLEANUP_POLICY_DELETE)
 
 
 def fixed(name: str, value: str) -> dict[str, Any]:
-    """A setting that tools may read and not change."""
+    """Return a read-only config entry."""
     source = {"read_only": True, "config_source": _SOURCE_STATIC, "config_type": _TYPE_STRING}
     return {"name": name, "value": value, **source}

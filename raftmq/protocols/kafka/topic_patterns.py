@@ -1,8 +1,8 @@
-"""Regular expressions over the names of topics, as members of consumer groups subscribe by them.
+"""Regular expressions over topic names, for pattern subscriptions of consumer groups.
 
-Users write them, and the node evaluates them. Python's ``re`` may take for ever over a short expression, so this is an
-automaton: the time is proportional to the name's length, whatever the expression. It understands what RE2 and Kafka's
-clients agree on: characters, classes, groups, alternatives, repetitions and anchors.
+Clients supply the expressions, and Python's ``re`` can take exponential time on a short one. This automaton runs in
+time proportional to the length of the name for any expression. It supports what RE2 and Kafka clients agree on:
+characters, classes, groups, alternatives, repetitions and anchors.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from functools import lru_cache
 TEXT_MAX = 4_096
 STATES_MAX = 500
 DEPTH_MAX = 50
-"""Of groups in groups."""
+"""The maximum nesting depth of groups."""
 CACHE_MAX = 10_000
 REPEAT_MAX = 250
-"""The length of the longest name."""
+"""The largest repetition count, which covers the longest topic name."""
 
 _EVERY = frozenset(string.ascii_letters + string.digits + "._-")
-"""What names of topics are made of."""
+"""The characters of topic names."""
 _CLASSES = {
     "d": frozenset(string.digits),
     "w": frozenset(string.ascii_letters + string.digits + "_"),
@@ -28,21 +28,24 @@ _CLASSES = {
 }
 
 Build = Callable[[int], int]
-"""(the state that follows) -> the state in which the part of the expression begins."""
+"""A function from the following state to the first state of a subexpression."""
 
 
 class TopicPattern:
-    """Raises ValueError, whose text is meant for users, where `text` is no expression that is understood here.
-    `characters`: what names are made of; nothing else has to match."""
+    """A compiled pattern.
+
+    `characters` is the alphabet of the names to match. An unsupported expression raises ValueError, whose text is meant
+    for users.
+    """
 
     def __init__(self, text: str, characters: frozenset[str] = _EVERY) -> None:
         if len(text) > TEXT_MAX:
             raise ValueError(f"it has {len(text)} characters, at most {TEXT_MAX}")
         self._every = characters
         self._reads: list[tuple[frozenset[str], int]] = []
-        """Of each state: what it reads, and the state that follows."""
+        """For each state, the characters that it reads and the next state."""
         self._skips: list[tuple[int, ...]] = []
-        """Of each state: those that are entered with it."""
+        """For each state, the states that are entered with it."""
         self._anchors: dict[int, str] = {}
         """States that are entered only where the name begins (^) or ends ($)."""
         self._after = lru_cache(CACHE_MAX)(self._read)
@@ -56,7 +59,7 @@ class TopicPattern:
         self._start = expression(self._end)
 
     def matches(self, name: str) -> bool:
-        """Whether the whole name matches."""
+        """Return whether the whole name matches."""
         states = self._entered({self._start}, begins=True, ends=not name)
         for position, char in enumerate(name, 1):
             states = self._after(states, char, position == len(name))
@@ -144,7 +147,7 @@ class TopicPattern:
         return state
 
     def _chars(self, char: str) -> frozenset[str]:
-        """What a single character stands for, outside of brackets and in them."""
+        """Parse one character or escape, inside or outside of brackets, and return the characters that it matches."""
         if char != "\\":
             return frozenset(char)
         escaped = self._take()

@@ -1,4 +1,4 @@
-"""Metadata, and what Kafka's tools ask and change about topics."""
+"""The Metadata request, and the admin requests that create, grow and delete topics."""
 
 from __future__ import annotations
 
@@ -6,35 +6,45 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from itertools import chain
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from uuid import UUID
 
 from raftmq.common.ids import NodeId
 from raftmq.core.records.kafka import EPOCH_MAX
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
+from raftmq.node.broker import rpc
 from raftmq.node.broker.admin import SIDE_BY_SIDE
 from raftmq.node.net.fairness import in_turn
 from raftmq.protocols.kafka import topic_configs
 from raftmq.protocols.kafka.errors import ErrorCode, code_of
-from raftmq.protocols.kafka.session import Address, Answer, Session
+from raftmq.protocols.kafka.session import Address, Response, Session
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2
 
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
+
 CREATE_WAIT_MAX_MS = 60_000
-LOOKS_MAX, LOOK_S = 100, 0.1
-"""How often this node looks whether it knows of others, and the pause in between."""
+POLLS_MAX, POLL_S = 100, 0.1
+"""The number of checks for a live broker, and the pause between them."""
+
+ItemT = TypeVar("ItemT")
 
 
 class TopicHandlers:
-    """`address_of`: where Kafka's clients reach a node; None: nowhere. `replicas`: of topics for which nobody says how
-    many. `creates`: a topic that a client asks for is created unless the client says otherwise."""
+    """Handles Metadata and topic administration.
+
+    `address_of` returns a node's Kafka address, if it has one. `replicas` is the default replication factor. With
+    `creates`, Metadata creates missing topics unless the client opts out.
+    """
 
     def __init__(self, address_of: Callable[[NodeId], Address | None], replicas: int, *, creates: bool) -> None:
         self._address_of = address_of
         self._replicas = replicas
         self._creates = creates
 
-    async def metadata(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
+    async def metadata(self, request: requests.Metadata, version: int, session: Session) -> Response:
         known = await metadata_of(session)
         by_name = {topic.name: topic for topic in known.topics if not topic.internal}
         brokers = brokers_of(known, self._address_of)
@@ -59,11 +69,11 @@ class TopicHandlers:
         }
 
     async def _missing(self, name: str | None, may_create: bool, session: Session) -> ErrorCode:
-        """What a client is told of a topic that it has asked for, and that is not there."""
+        """Return the error code for a missing topic, after creating it if that is enabled."""
         if not (name and may_create and self._creates):
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         try:
-            await session.call("Admin.CreateTopic", admin_pb2.CreateTopicRequest(name=name))
+            await session.call(rpc.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name=name))
         except AlreadyExists:
             pass
         except RaftmqError as error:
@@ -72,24 +82,24 @@ class TopicHandlers:
 
     # -- administration ----------------------------------------------------------------------------------------------
 
-    async def create_topics(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def create_topics(self, request: requests.CreateTopics, _version: int, session: Session) -> Response:
         within_ms = min(max(request.timeout_ms, 1_000), CREATE_WAIT_MAX_MS)
 
-        async def create_or_exists(topic: SimpleNamespace) -> Answer:
+        async def create_or_exists(topic: requests.CreateTopicsTopic) -> Response:
             try:
                 return await create(topic)
             except InvalidArgument:
                 # Programs create their topics at each start. What else they ask for does not matter if these are there.
                 bare = admin_pb2.CreateTopicRequest(name=topic.name, validate_only=True)
                 try:
-                    await session.call("Admin.CreateTopic", bare)
+                    await session.call(rpc.CREATE_TOPIC, bare)
                 except AlreadyExists:
                     raise
                 except RaftmqError:
-                    pass  # the first refusal says more
+                    pass  # the first error is more useful
                 raise
 
-        async def create(topic: SimpleNamespace) -> Answer:
+        async def create(topic: requests.CreateTopicsTopic) -> Response:
             if topic.assignments:
                 raise InvalidArgument("replicas are placed by the cluster: name a number of partitions instead")
             creation = admin_pb2.CreateTopicRequest(
@@ -102,64 +112,67 @@ class TopicHandlers:
             replicas = creation.replication_factor or self._replicas
             TOPIC_SETTINGS.write(topic_configs.read(configs, replicas), creation)
             creation.timeout.FromMilliseconds(within_ms)
-            created = (await topic_configs.write(session, "Admin.CreateTopic", creation, within_ms + 1_000)).topic
+            created = (await topic_configs.write(session, rpc.CREATE_TOPIC, creation, within_ms + 1_000)).topic
             return {
                 "num_partitions": len(created.partitions),
                 "replication_factor": created.replication_factor,
                 "configs": topic_configs.describe(created),
             }
 
-        # Topics that are asked for side by side share the controller's entries, and elect their leaders together.
-        wanted, answers = request.topics or [], list[Answer]()
+        # Topics that are created concurrently share the controller's log entries, and elect their leaders together.
+        wanted, responses = request.topics or [], list[Response]()
         for first in range(0, len(wanted), SIDE_BY_SIDE):
-            each = (answer_each([topic], ("name",), create_or_exists) for topic in wanted[first : first + SIDE_BY_SIDE])
-            answers += chain.from_iterable(await asyncio.gather(*each))
-        return {"topics": answers}
+            each = (
+                respond_each([topic], ("name",), create_or_exists) for topic in wanted[first : first + SIDE_BY_SIDE]
+            )
+            responses += chain.from_iterable(await asyncio.gather(*each))
+        return {"topics": responses}
 
-    async def create_partitions(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
+    async def create_partitions(self, request: requests.CreatePartitions, _version: int, session: Session) -> Response:
         within_ms = min(max(request.timeout_ms, 1_000), CREATE_WAIT_MAX_MS)
 
-        async def create(topic: SimpleNamespace) -> Answer:
+        async def create(topic: requests.CreatePartitionsTopic) -> Response:
             if topic.assignments:
                 raise InvalidArgument("replicas are placed by the cluster: name only a number")
             describe = admin_pb2.DescribeTopicRequest(name=topic.name)
-            present = len((await session.call("Admin.DescribeTopic", describe)).topic.partitions)
-            if topic.count == present:  # the cluster takes that for done; Kafka's tools expect a refusal
+            present = len((await session.call(rpc.DESCRIBE_TOPIC, describe)).topic.partitions)
+            if topic.count == present:  # the broker would succeed, but Kafka tools expect an error
                 raise InvalidArgument(f"topic {topic.name} has {present} partitions already", field="partitions")
             alter = admin_pb2.AlterTopicRequest(
                 name=topic.name, partitions=max(topic.count, 0), validate_only=request.validate_only
             )
-            await session.call("Admin.AlterTopic", alter, within_ms + 1_000)
+            await session.call(rpc.ALTER_TOPIC, alter, within_ms + 1_000)
             return {}
 
-        return {"results": await answer_each(request.topics, ("name",), create)}
+        return {"results": await respond_each(request.topics, ("name",), create)}
 
-    async def delete_topics(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        async def delete(topic: SimpleNamespace) -> Answer:
-            await session.call("Admin.DeleteTopic", admin_pb2.DeleteTopicRequest(name=topic.name))
+    async def delete_topics(self, request: requests.DeleteTopics, _version: int, session: Session) -> Response:
+        async def delete(topic: SimpleNamespace) -> Response:
+            await session.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=topic.name))
             return {}
 
         topics = [SimpleNamespace(name=name) for name in request.topic_names or ()]
-        return {"responses": await answer_each(topics, ("name",), delete)}
+        return {"responses": await respond_each(topics, ("name",), delete)}
 
 
 async def metadata_of(session: Session) -> broker_pb2.GetMetadataResponse:
-    """What this node knows of topics and nodes. While it knows of no node, as when all are starting, it waits: a client
-    that is told of none asks again only after minutes."""
-    for _ in range(LOOKS_MAX):
-        known: broker_pb2.GetMetadataResponse = await session.call(
-            "Broker.GetMetadata", broker_pb2.GetMetadataRequest()
-        )
+    """Return this node's metadata.
+
+    Wait while it knows no live node, as during a cluster start, because a client that gets an empty broker list asks
+    again only after minutes.
+    """
+    for _ in range(POLLS_MAX):
+        known = await session.call(rpc.GET_METADATA, broker_pb2.GetMetadataRequest())
         if not all(node.fenced for node in known.nodes):
             break
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
     return known
 
 
 def brokers_of(
     known: broker_pb2.GetMetadataResponse, address_of: Callable[[NodeId], Address | None], *, fenced: bool = False
 ) -> list[dict[str, Any]]:
-    """The nodes that Kafka's clients reach. `fenced`: also those that are fenced."""
+    """Return the nodes that have a Kafka address. With `fenced`, include the fenced ones."""
     found: list[dict[str, Any]] = []
     for node in known.nodes:
         address = address_of(NodeId(node.node_id)) if fenced or not node.fenced else None
@@ -171,33 +184,37 @@ def brokers_of(
 
 
 def controller_of(known: broker_pb2.GetMetadataResponse, reached: Collection[int]) -> int:
-    """Where clients send what is for the controller: any node forwards it. Told of none, as there is while nodes start,
-    some clients would wait for minutes."""
+    """Return the node to which clients send controller requests; any node forwards them.
+
+    While nodes start there may be no controller, and some clients would then wait for minutes.
+    """
     return known.controller_node_id if known.controller_node_id in reached else min(reached, default=-1)
 
 
-async def answer_each(
-    items: Iterable[SimpleNamespace] | None,
+async def respond_each(
+    items: Iterable[ItemT] | None,
     names: Sequence[str],
-    work: Callable[[SimpleNamespace], Awaitable[Answer]],
-) -> list[Answer]:
-    """For each topic or resource of a request, one after the other, its fields `names` with what `work` answers, or
-    with why it was refused. `work` asks the controller: while there is none, Java's clients go on asking."""
-    answers: list[Answer] = []
+    work: Callable[[ItemT], Awaitable[Response]],
+) -> list[Response]:
+    """Run `work` for each topic or resource in turn, and return the item's fields `names` with the result or the error.
+
+    While there is no controller, the code is NOT_CONTROLLER, which Java clients retry.
+    """
+    responses: list[Response] = []
     async for item in in_turn(items):
         try:
-            answer = await work(item)
+            response = await work(item)
         except RaftmqError as error:
             code = topic_code(error)
             if code is ErrorCode.NOT_LEADER_OR_FOLLOWER:
                 code = ErrorCode.NOT_CONTROLLER
-            answer = {"error_code": code, "error_message": error.message}
-        answers.append({**{name: getattr(item, name) for name in names}, **answer})
-    return answers
+            response = {"error_code": code, "error_message": error.message}
+        responses.append({**{name: getattr(item, name) for name in names}, **response})
+    return responses
 
 
 def topic_code(error: RaftmqError) -> ErrorCode:
-    """As `code_of`, with the codes that tools of topics expect."""
+    """Return the error code that topic admin tools expect."""
     if isinstance(error, UnknownTopic):
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     code = code_of(error)
@@ -219,7 +236,7 @@ def _uuid(topic: broker_pb2.TopicInfo) -> UUID:
     return UUID(int=topic.topic_id)
 
 
-def _topic(topic: broker_pb2.TopicInfo, reached: set[Any]) -> Answer:
+def _topic(topic: broker_pb2.TopicInfo, reached: set[Any]) -> Response:
     return {
         "error_code": ErrorCode.NONE,
         "name": topic.name,
@@ -228,7 +245,7 @@ def _topic(topic: broker_pb2.TopicInfo, reached: set[Any]) -> Answer:
     }
 
 
-def _partition(partition: broker_pb2.PartitionInfo, reached: set[Any]) -> Answer:
+def _partition(partition: broker_pb2.PartitionInfo, reached: set[Any]) -> Response:
     replicas: Sequence[int] = partition.replicas
     leader = partition.leader_node_id if partition.leader_node_id in reached else -1
     return {

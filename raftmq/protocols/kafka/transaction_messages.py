@@ -1,4 +1,4 @@
-"""The messages about producers and their transactions."""
+"""Declarations of the Kafka messages for producer ids and transactions."""
 
 from __future__ import annotations
 

@@ -1,10 +1,9 @@
-"""What Kafka's tools ask about producers and transactions, and how operators end one that hangs."""
+"""Kafka admin requests that inspect producers and transactions, and abort hanging transactions."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Sequence
-from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 
@@ -12,15 +11,20 @@ from raftmq.common.ids import ProducerId
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.core.records.kafka import SEQUENCES
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
+from raftmq.node.broker import rpc
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.net.fairness import in_turn
 from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, transaction_code
 from raftmq.protocols.kafka.records import each_partition
-from raftmq.protocols.kafka.session import Answer, Session
+from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.topic_patterns import TopicPattern
 from raftmq.protocols.kafka.topics import topic_code
 from raftmq.v1 import broker_pb2, transactions_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
 
 _log = structlog.get_logger(__name__)
 
@@ -32,25 +36,27 @@ STATES = {
     "CompleteCommit": transactions_pb2.TRANSACTION_STATE_COMMITTED,
     "CompleteAbort": transactions_pb2.TRANSACTION_STATE_ABORTED,
 }
-"""By Kafka's names."""
+"""The transaction states, by Kafka's names."""
 _NAMES = {state: name for name, state in STATES.items()}
 OPEN = transactions_pb2.TRANSACTION_STATE_OPEN
 ENDING = (transactions_pb2.TRANSACTION_STATE_COMMITTING, transactions_pb2.TRANSACTION_STATE_ABORTING)
 PAGE = 10_000
-"""Producers that are asked for at once."""
+"""The number of producers fetched per call."""
 END_WITHIN_MS = 5_000
 
 
 class TransactionToolHandlers:
-    """`view`: what this node knows of topics."""
+    """Handles DescribeProducers, ListTransactions, DescribeTransactions and WriteTxnMarkers."""
 
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
-    # -- looking -----------------------------------------------------------------------------------------------------
+    # -- inspecting --------------------------------------------------------------------------------------------------
 
-    async def describe_producers(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        async def describe(topic: str, index: int) -> Answer:
+    async def describe_producers(
+        self, request: requests.DescribeProducers, _version: int, session: Session
+    ) -> Response:
+        async def describe(topic: str, index: int) -> Response:
             try:
                 found = [producer async for producer in _producers(session, topic, index)]
             except RaftmqError as error:
@@ -59,22 +65,22 @@ class TransactionToolHandlers:
 
         return {"topics": await each_partition(request.topics, "partition_indexes", describe)}
 
-    async def list_transactions(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        """Those that this node coordinates: tools ask every node."""
+    async def list_transactions(self, request: requests.ListTransactions, _version: int, session: Session) -> Response:
+        """List the transactions that this node coordinates. Tools query every node."""
         unknown = [name for name in request.state_filters or () if name not in STATES]
         wanted = [STATES[name] for name in request.state_filters or () if name in STATES]
         found: list[transactions_pb2.TransactionListing] = []
         try:
-            session.expect_allowed("Transactions.ListTransactions", transactions_pb2.ListTransactionsRequest())
+            session.authorize(rpc.LIST_TRANSACTIONS, transactions_pb2.ListTransactionsRequest())
             for number in self._coordinated() if wanted or not unknown else ():
-                ask = transactions_pb2.ListTransactionsRequest(coordinator=number, states=wanted)
-                found += (await session.call("Transactions.ListTransactions", ask)).transactions
+                query = transactions_pb2.ListTransactionsRequest(coordinator=number, states=wanted)
+                found += (await session.call(rpc.LIST_TRANSACTIONS, query)).transactions
             found = await _chosen(found, request)
         except InvalidArgument:
             return {"error_code": ErrorCode.INVALID_REGULAR_EXPRESSION}
         except RaftmqError as error:
             code = transaction_code(error)
-            # This one is tried again by tools.
+            # Tools retry this code.
             is_passing = code in (ErrorCode.COORDINATOR_NOT_AVAILABLE, ErrorCode.CONCURRENT_TRANSACTIONS)
             return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS if is_passing else code}
         return {
@@ -86,18 +92,20 @@ class TransactionToolHandlers:
         }
 
     def _coordinated(self) -> Iterator[int]:
-        """The partitions of the internal topic that this node leads."""
+        """Yield the partitions of the internal transactions topic that this node leads."""
         topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
         for partition in () if topic is None else topic.partitions:
             if self._view.local_partitions.leads(partition.group):
                 yield partition.partition
 
-    async def describe_transactions(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        states: list[Answer] = []
+    async def describe_transactions(
+        self, request: requests.DescribeTransactions, _version: int, session: Session
+    ) -> Response:
+        states: list[Response] = []
         async for name in in_turn(request.transactional_ids):
-            ask = transactions_pb2.DescribeTransactionRequest(id=name)
+            query = transactions_pb2.DescribeTransactionRequest(id=name)
             try:
-                state = _described(await session.call("Transactions.DescribeTransaction", ask))
+                state = _described(await session.call(rpc.DESCRIBE_TRANSACTION, query))
             except UnknownTransaction:
                 state = {"error_code": ErrorCode.TRANSACTIONAL_ID_NOT_FOUND}
             except RaftmqError as error:
@@ -105,10 +113,10 @@ class TransactionToolHandlers:
             states.append({"transactional_id": name, **state})
         return {"transaction_states": states}
 
-    # -- ending ------------------------------------------------------------------------------------------------------
+    # -- aborting ----------------------------------------------------------------------------------------------------
 
-    async def write_txn_markers(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        """Abort what operators have found to hang in a partition."""
+    async def write_txn_markers(self, request: requests.WriteTxnMarkers, _version: int, session: Session) -> Response:
+        """Abort transactions that an operator has found hanging in a partition."""
         return {
             "markers": [
                 {"producer_id": marker.producer_id, "topics": await self._abort(marker, session)}
@@ -116,17 +124,22 @@ class TransactionToolHandlers:
             ]
         }
 
-    async def _abort(self, marker: SimpleNamespace, session: Session) -> list[Answer]:
+    async def _abort(self, marker: requests.WriteTxnMarkersMarker, session: Session) -> list[Response]:
         code = await _abort_known(marker, session)
 
-        async def end(topic: str, index: int) -> Answer:
+        async def end(topic: str, index: int) -> Response:
             ended = await self._end_here(marker, topic, index, session) if code is None else code
             return {"partition_index": index, "error_code": ended}
 
         return await each_partition(marker.topics, "partition_indexes", end)
 
-    async def _end_here(self, marker: SimpleNamespace, topic: str, index: int, session: Session) -> ErrorCode:
-        """As after a loss of data: no coordinator knows of the transaction any more, and none would ever end it."""
+    async def _end_here(
+        self, marker: requests.WriteTxnMarkersMarker, topic: str, index: int, session: Session
+    ) -> ErrorCode:
+        """Abort a transaction directly in a partition.
+
+        After data loss no coordinator knows it, so none would ever end it.
+        """
         try:
             async for producer in _producers(session, topic, index, marker.producer_id):
                 if "current_txn_start_offset" not in producer:
@@ -138,27 +151,28 @@ class TransactionToolHandlers:
                     ProducerId(marker.producer_id), marker.producer_epoch, False, max(marker.coordinator_epoch, 0)
                 )
                 _log.warning("hanging transaction aborted", topic=topic, partition=index, producer=end.producer_id)
-                await self._view.local_partitions.end_transaction(group, end, END_WITHIN_MS)
+                abort = self._view.local_partitions.end_transaction(group, end, END_WITHIN_MS)
+                await session.audited(rpc.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest(), abort)
         except RaftmqError as error:
             return topic_code(error)
         return ErrorCode.NONE
 
 
-async def _abort_known(marker: SimpleNamespace, session: Session) -> ErrorCode | None:
-    """Have a transaction aborted by its coordinator, which tells all of its partitions. None: nothing is open there."""
+async def _abort_known(marker: requests.WriteTxnMarkersMarker, session: Session) -> ErrorCode | None:
+    """Abort a transaction through its coordinator, in all its partitions. Return None if no coordinator has it open."""
     try:
-        session.expect_allowed("Transactions.AbortTransaction", transactions_pb2.AbortTransactionRequest())
+        session.authorize(rpc.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest())
         if marker.transaction_result:
             raise InvalidArgument("only coordinators commit transactions")
-        ask = transactions_pb2.ListTransactionsRequest(states=[OPEN, *ENDING])
-        for known in (await session.call("Transactions.ListTransactions", ask)).transactions:
+        query = transactions_pb2.ListTransactionsRequest(states=[OPEN, *ENDING])
+        for known in (await session.call(rpc.LIST_TRANSACTIONS, query)).transactions:
             if known.producer_id != marker.producer_id:
                 continue
             if known.state in ENDING:
-                return ErrorCode.CONCURRENT_TRANSACTIONS  # it was decided, and the partition is about to hear of it
+                return ErrorCode.CONCURRENT_TRANSACTIONS  # it is decided, and the marker is on its way
             if known.producer_epoch == marker.producer_epoch:
                 abort = transactions_pb2.AbortTransactionRequest(id=known.id)
-                await session.call("Transactions.AbortTransaction", abort)
+                await session.call(rpc.ABORT_TRANSACTION, abort)
                 return ErrorCode.NONE
     except RaftmqError as error:
         return code_of(error)
@@ -166,15 +180,15 @@ async def _abort_known(marker: SimpleNamespace, session: Session) -> ErrorCode |
 
 
 async def _producers(session: Session, topic: str, index: int, only: int = 0) -> AsyncIterator[dict[str, Any]]:
-    """What a partition remembers of its producers, or of one of them. Raises RaftmqError."""
-    ask = broker_pb2.DescribeProducersRequest(topic=topic, partitions=[index], producer_id=only, page_size=PAGE)
+    """Yield the producer states of a partition, or only that of one producer. This can raise RaftmqError."""
+    query = broker_pb2.DescribeProducersRequest(topic=topic, partitions=[index], producer_id=only, page_size=PAGE)
     while True:
-        answer = await session.call("Broker.DescribeProducers", ask)
-        for producer in answer.partitions[0].producers if answer.partitions else ():
+        response = await session.call(rpc.DESCRIBE_PRODUCERS, query)
+        for producer in response.partitions[0].producers if response.partitions else ():
             yield _producer(producer)
-        if not answer.HasField("next"):
+        if not response.HasField("next"):
             return
-        ask.after.CopyFrom(answer.next)
+        query.after.CopyFrom(response.next)
 
 
 def _producer(known: broker_pb2.ProducerInfo) -> dict[str, Any]:
@@ -203,9 +217,9 @@ def _described(found: transactions_pb2.DescribeTransactionResponse) -> dict[str,
 
 
 async def _chosen(
-    found: Sequence[transactions_pb2.TransactionListing], request: SimpleNamespace
+    found: Sequence[transactions_pb2.TransactionListing], request: requests.ListTransactions
 ) -> list[transactions_pb2.TransactionListing]:
-    """Those that a tool asks for. Raises InvalidArgument where its pattern is none."""
+    """Apply the request's filters. Raise InvalidArgument if its pattern is invalid."""
     pattern = None
     if request.transactional_id_pattern:
         try:

@@ -1,72 +1,75 @@
-"""Ids of producers, and their transactions, for Kafka's clients.
+"""Producer ids and transactions for Kafka clients.
 
     InitProducerId ──> BeginTransaction    AddPartitionsToTxn, AddOffsetsToTxn ──> Enlist    EndTxn ──> EndTransaction
 
-Clients speak one of two protocols. In the older one they name each partition, and each group, before they send anything
-for it, and go on in the same epoch after the end of a transaction: so whatever they send says that it is enlisted
-already, lest it is taken for a part of the next transaction when it comes late. In the newer one (KIP-890) they name
-nothing, and each end tells them the next epoch, as it does clients that speak gRPC. They choose it where ApiVersions
-tells of version 2 of the feature `transaction.version`.
+Clients use one of two protocols. In the older one, they add each partition and group before they write to it, and keep
+their epoch after a transaction ends. Their writes are therefore marked as already enlisted, so that a late one cannot
+join the next transaction. In the newer one (KIP-890) they add nothing, and each EndTxn returns a new epoch, as it does
+for gRPC clients. Clients choose it when ApiVersions reports version 2 of the feature `transaction.version`.
 """
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError
+from raftmq.node.broker import rpc
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code, transaction_code
-from raftmq.protocols.kafka.session import Answer, Session
+from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import broker_pb2, groups_pb2, transactions_pb2, types_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
 
 PRODUCER_EPOCH_MAX = 2**15 - 1
 TIMEOUT_MIN_MS = 1_000
-"""What has less time gets this."""
+"""Shorter transaction timeouts are raised to this value."""
 INIT_KNOWS_FENCED, KNOWS_FENCED = 4, 2
-"""The versions from which on InitProducerId, and the others, have a code for producers that are over."""
+"""The first versions of InitProducerId, and of the other requests, that support PRODUCER_FENCED."""
 
 
 PRODUCE_ENLISTS_FROM, COMMIT_ENLISTS_FROM, NEW_EPOCH_FROM = 12, 5, 5
-"""The versions of Produce, TxnOffsetCommit and EndTxn from which on clients speak the newer protocol."""
+"""The first versions of Produce, TxnOffsetCommit and EndTxn that use the newer protocol."""
 
 
 class Producer(Protocol):
-    """What names a producer: a request, or the header of a batch."""
+    """Anything that names a producer: a request, or a batch header."""
 
     producer_id: int
     producer_epoch: int
 
 
 def transaction_of(name: str | None, producer: Producer, *, enlisted: bool = False) -> types_pb2.Transaction:
-    """The transaction with the id `name`. Raises ValueError for numbers that no producer has."""
+    """Build the reference to the transaction `name`. Raise ValueError if the producer id or epoch is out of range."""
     return types_pb2.Transaction(
         id=name or "", producer_id=producer.producer_id, producer_epoch=producer.producer_epoch, enlisted=enlisted
     )
 
 
 class TransactionHandlers:
-    """What producers ask of the coordinator of their transactions. Each call may come to any node."""
+    """Handles a producer's requests to its transaction coordinator. Any node accepts them."""
 
-    async def init_producer_id(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
+    async def init_producer_id(self, request: requests.InitProducerId, version: int, session: Session) -> Response:
         if request.transactional_id is not None:
             return await self._begin(request, version, session)
         wanted = broker_pb2.InitProducerRequest()
         if request.producer_id >= 0 and request.producer_epoch < PRODUCER_EPOCH_MAX:  # else it goes on under a new id
             wanted.producer_id, wanted.producer_epoch = request.producer_id, max(request.producer_epoch, 0)
         try:
-            found = await session.call("Broker.InitProducer", wanted)
+            found = await session.call(rpc.INIT_PRODUCER, wanted)
         except RaftmqError as error:
             return {"error_code": code_of(error)}
         return {"producer_id": found.producer_id, "producer_epoch": found.producer_epoch}
 
-    async def _begin(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
-        begin = transactions_pb2.BeginTransactionRequest(id=request.transactional_id)
+    async def _begin(self, request: requests.InitProducerId, version: int, session: Session) -> Response:
+        begin = transactions_pb2.BeginTransactionRequest(id=request.transactional_id or "")
         timeout_ms = request.transaction_timeout_ms
         begin.timeout.FromMilliseconds(max(timeout_ms, TIMEOUT_MIN_MS) if timeout_ms > 0 else timeout_ms)
         if request.producer_id >= 0:
             begin.producer_id, begin.producer_epoch = request.producer_id, max(request.producer_epoch, 0)
         try:
-            begun = await session.call("Transactions.BeginTransaction", begin)
+            begun = await session.call(rpc.BEGIN_TRANSACTION, begin)
         except InvalidArgument as error:
             is_too_long = error.field == "timeout"
             code = ErrorCode.INVALID_TRANSACTION_TIMEOUT if is_too_long else transaction_code(error)
@@ -75,8 +78,10 @@ class TransactionHandlers:
             return {"error_code": transaction_code(error, knows_fenced=version >= INIT_KNOWS_FENCED)}
         return {"producer_id": begun.producer_id, "producer_epoch": begun.producer_epoch}
 
-    async def add_partitions_to_txn(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
-        """All of them, or none."""
+    async def add_partitions_to_txn(
+        self, request: requests.AddPartitionsToTxn, version: int, session: Session
+    ) -> Response:
+        """Add either all of the partitions to the transaction, or none."""
         enlist = transactions_pb2.EnlistRequest(transaction=transaction_of(request.transactional_id, request))
         code, forbidden = ErrorCode.NONE, set[str]()
         for topic in request.topics or ():
@@ -85,7 +90,7 @@ class TransactionHandlers:
                 for partition in topic.partitions or ()
             )
             try:
-                session.expect_allowed("Broker.Produce", broker_pb2.ProduceRequest(topic=topic.name))
+                session.authorize(rpc.PRODUCE, broker_pb2.ProduceRequest(topic=topic.name))
             except PermissionDenied:
                 forbidden.add(topic.name)
             except RaftmqError as error:
@@ -110,24 +115,24 @@ class TransactionHandlers:
             ]
         }
 
-    async def add_offsets_to_txn(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
+    async def add_offsets_to_txn(self, request: requests.AddOffsetsToTxn, version: int, session: Session) -> Response:
         enlist = transactions_pb2.EnlistRequest(
             transaction=transaction_of(request.transactional_id, request), groups=[request.group_id]
         )
         try:
-            session.expect_allowed("Groups.CommitOffsets", groups_pb2.CommitOffsetsRequest(group=request.group_id))
+            session.authorize(rpc.COMMIT_OFFSETS, groups_pb2.CommitOffsetsRequest(group=request.group_id))
         except RaftmqError as error:
             return {"error_code": coordinator_code(error)}
         return {"error_code": await _enlist(enlist, version, session)}
 
-    async def end_txn(self, request: SimpleNamespace, version: int, session: Session) -> Answer:
+    async def end_txn(self, request: requests.EndTxn, version: int, session: Session) -> Response:
         end = transactions_pb2.EndTransactionRequest(
             transaction=transaction_of(request.transactional_id, request),
             commit=request.committed,
             keep_epoch=version < NEW_EPOCH_FROM,
         )
         try:
-            ended = await session.call("Transactions.EndTransaction", end)
+            ended = await session.call(rpc.END_TRANSACTION, end)
         except RaftmqError as error:
             return {"error_code": transaction_code(error, knows_fenced=version >= KNOWS_FENCED)}
         return {"producer_id": ended.producer_id, "producer_epoch": ended.producer_epoch}
@@ -135,7 +140,7 @@ class TransactionHandlers:
 
 async def _enlist(enlist: transactions_pb2.EnlistRequest, version: int, session: Session) -> ErrorCode:
     try:
-        await session.call("Transactions.Enlist", enlist)
+        await session.call(rpc.ENLIST, enlist)
     except RaftmqError as error:
         return transaction_code(error, knows_fenced=version >= KNOWS_FENCED)
     return ErrorCode.NONE

@@ -1,1 +1,1 @@
-"""The port for clients of Amazon SQS: their queues are topics with the queue group "sqs"."""
+"""The Amazon SQS and SNS front end. An SQS queue is a topic with the queue group "sqs"."""

@@ -1,7 +1,7 @@
-"""Queues, their names and their attributes in raftmq's terms. Pure.
+"""The mapping of SQS queues, their names and their attributes to raftmq's settings. This does no IO.
 
-A queue is a topic that has the queue group "sqs". Each attribute is kept in one place, so that it cannot disagree with
-itself: with the group's settings if there is one for it, where 'raftmq queue set' finds it too; else in the label.
+A queue is a topic with the queue group "sqs". Each attribute is stored in exactly one place: in the group's settings if
+one of them corresponds to it, where 'raftmq queue set' also finds it, and otherwise in the label.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from typing import Any
 from raftmq.common.frozen import frozen
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, find
-from raftmq.protocols.sqs.errors import Refusal, invalid, shown
+from raftmq.protocols.sqs.errors import SqsError, invalid, shown
 from raftmq.protocols.sqs.fields import json_object
 from raftmq.protocols.sqs.label import DELAY_S_MAX, MESSAGE_BYTES_MAX, WAIT_S_MAX, Label, label_of
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN, QueueSettings
 
 GROUP = "sqs"
 ACCOUNT = "000000000000"
-"""In addresses and names of resources. Those that clients send may have any other."""
+"""The account id in the URLs and ARNs of responses. Requests may use any other."""
 FIFO_SUFFIX = ".fifo"
 VISIBILITY_S_MAX = LEASE_MS_MAX // 1000
 RETENTION_S_MAX = 14 * 86_400
@@ -51,7 +51,7 @@ _OF_FIFO = {
     "DeduplicationScope": ("queue", "messageGroup"),
     "FifoThroughputLimit": ("perQueue", "perMessageGroupId"),
 }
-"""Choices, the default first."""
+"""The allowed values of each FIFO attribute, with the default first."""
 _NOT_ENCRYPTED = {"KmsMasterKeyId": "", "SqsManagedSseEnabled": "false"}
 NAMES = frozenset(
     {
@@ -59,12 +59,12 @@ NAMES = frozenset(
         "RedriveAllowPolicy", "CreatedTimestamp", "LastModifiedTimestamp",
     }
 )  # fmt: skip
-"""What may be asked for."""
+"""The attribute names that a client may request."""
 
 
 @frozen
 class Queue:
-    """As the metadata had it at one moment."""
+    """A snapshot of a queue's metadata."""
 
     topic: TopicRecord
     group: QueueGroupRecord
@@ -93,19 +93,19 @@ def queue_in(image: MetadataImage, name: str) -> Queue | None:
 
 
 def check_name(name: str) -> None:
-    """Raises Refusal."""
+    """Raise SqsError unless `name` is a valid queue name."""
     if not _NAME.fullmatch(name):
         problem = "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length"
-        raise Refusal("InvalidParameterValue", problem)
+        raise SqsError("InvalidParameterValue", problem)
 
 
 def name_in_url(url: str) -> str:
-    """The name by itself will do, too."""
+    """Return the queue name in a URL. A bare name is also accepted."""
     return url.rstrip("/").rpartition("/")[2]
 
 
 def name_in_arn(arn: object) -> str:
-    """Empty: it names no queue."""
+    """Return the queue name in an ARN, or an empty string if it is not the ARN of a queue."""
     parts = arn.split(":", 6) if isinstance(arn, str) and arn.isascii() else []
     return parts[5] if len(parts) == 6 and (parts[0], parts[2]) == ("arn", "sqs") else ""
 
@@ -114,15 +114,21 @@ def name_in_arn(arn: object) -> str:
 
 
 def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
-    """Of a queue without attributes. `is_own`: its topic is made for it; else that keeps its records as before."""
+    """Return the settings of a queue without attributes.
+
+    `is_own` means that its topic is created for it; an existing topic keeps its retention.
+    """
     return QueueSettings(
-        ordered_by_key=is_fifo, attempts_max=0, late_acks=True, message_ttl_ms=4 * 86_400_000,
+        ordered_by_key=is_fifo,
+        attempts_max=0,
+        late_acks=True,
+        message_ttl_ms=4 * 86_400_000,
         retention="delete_on_ack" if is_own else "log",
-    )  # fmt: skip
+    )
 
 
 def lease_ms_of(visibility_s: int) -> int:
-    """No lease is as short as 0: the shortest stands for it."""
+    """Return the lease for a visibility timeout. The shortest possible lease stands for 0."""
     return max(LEASE_MS_MIN, visibility_s * 1000)
 
 
@@ -130,8 +136,8 @@ def _visibility_s(settings: QueueSettings) -> int:
     return 0 if settings.lease_ms == LEASE_MS_MIN else -(-settings.lease_ms // 1000)
 
 
-def told(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -> dict[str, str]:
-    """The attributes that can be set, as a queue has them."""
+def describe(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -> dict[str, str]:
+    """Return the current values of a queue's settable attributes."""
     found = {name: str(getattr(label, field)) for name, field in _IN_LABEL.items()}
     found["VisibilityTimeout"] = str(_visibility_s(settings))
     found["MessageRetentionPeriod"] = str(-(-settings.message_ttl_ms // 1000) or RETENTION_S_MAX)
@@ -146,7 +152,7 @@ def told(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -> di
 
 
 def changed(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> tuple[QueueSettings, Label]:
-    """Both with the attributes `given`. Raises Refusal."""
+    """Return the settings and the label with the attributes `given` applied. Raise SqsError if one is invalid."""
     for spelled, value in given.items():
         name = spelled.strip()
         if name == "VisibilityTimeout":
@@ -163,16 +169,18 @@ def changed(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> 
     return settings, label
 
 
-def _bad(name: str, reason: str = "") -> Refusal:
-    return Refusal("InvalidAttributeValue", f"Invalid value for the parameter {name}.{reason and f' Reason: {reason}'}")
+def _bad(name: str, reason: str = "") -> SqsError:
+    return SqsError(
+        "InvalidAttributeValue", f"Invalid value for the parameter {name}.{reason and f' Reason: {reason}'}"
+    )
 
 
-def unknown(name: str) -> Refusal:
-    return Refusal("InvalidAttributeName", f"Unknown Attribute {shown(name)}.")
+def unknown(name: str) -> SqsError:
+    return SqsError("InvalidAttributeName", f"Unknown Attribute {shown(name)}.")
 
 
 def _whole(value: object, low: int, high: int) -> int | None:
-    """None: `value` is no number in that range, nor the text of one."""
+    """Return `value` as an integer, or None unless it is a number in this range or the text of one."""
     if isinstance(value, str) and re.fullmatch("[0-9]{1,10}", value):
         value = int(value)
     return value if type(value) is int and low <= value <= high else None
@@ -185,7 +193,8 @@ def _number(name: str, value: str) -> int:
 
 
 def _text(name: str, value: str, *, is_fifo: bool) -> str:
-    """What the label keeps of another attribute; empty: nothing."""
+    """Validate another attribute, and return the text to store in the label, which is empty if there is nothing to
+    store."""
     word = value.lower() if value.lower() in ("true", "false") else value
     if name == "FifoQueue":
         if word != str(is_fifo).lower():
@@ -247,7 +256,7 @@ def _with_redrive(settings: QueueSettings, value: str) -> QueueSettings:
 
 
 def takes_dead_letters(target: Queue, source: str) -> bool:
-    """By the RedriveAllowPolicy of `target`."""
+    """Return whether the RedriveAllowPolicy of `target` allows the queue `source`."""
     policy: dict[str, Any] = json_object(target.label.texts.get("RedriveAllowPolicy", "")) or {}
     sources = policy.get("sourceQueueArns")
     if isinstance(sources, list) and sources:
@@ -256,15 +265,15 @@ def takes_dead_letters(target: Queue, source: str) -> bool:
 
 
 def with_tags(label: Label, tags: Mapping[str, str], queue: str) -> Label:
-    """With exactly these. Raises Refusal."""
+    """Return the label with exactly these tags. Raise SqsError if they exceed the limits."""
     if len(tags) > TAGS_MAX:
-        raise Refusal("InvalidParameterValue", f"Too many tags added for queue {queue}.")
+        raise SqsError("InvalidParameterValue", f"Too many tags added for queue {queue}.")
     if not all(1 <= len(key) <= TAG_KEY_MAX for key in tags):
         raise bad_tag_keys()
     if any(len(value) > TAG_VALUE_MAX for value in tags.values()):
-        raise Refusal("InvalidParameterValue", f"Tag values must be at most {TAG_VALUE_MAX} characters in length.")
+        raise SqsError("InvalidParameterValue", f"Tag values must be at most {TAG_VALUE_MAX} characters in length.")
     return label.model_copy(update={"tags": dict(tags)})
 
 
-def bad_tag_keys() -> Refusal:
-    return Refusal("InvalidParameterValue", f"Tag keys must be between 1 and {TAG_KEY_MAX} characters in length.")
+def bad_tag_keys() -> SqsError:
+    return SqsError("InvalidParameterValue", f"Tag keys must be between 1 and {TAG_KEY_MAX} characters in length.")

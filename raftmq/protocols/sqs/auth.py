@@ -1,7 +1,7 @@
-"""Who has sent a request: the user of the access key that has signed it, else whom its connection's certificate names.
+"""Authenticates a request by the access key that signed it, or else by the client certificate of its connection.
 
-With permissions a signature must be right. Without, all SDKs sign all the same, by any key: then only one of this
-cluster's is looked at, so that programs can be given theirs before the cluster is closed.
+With ACLs, a signature must be valid. Without ACLs, SDKs still sign with an arbitrary key. Only this cluster's own keys
+are checked then, so that programs can be given their keys before the cluster is secured.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from raftmq.common.auth.keys import UnknownKey, is_key_id
 from raftmq.common.frozen import frozen
 from raftmq.errors import NotReady, Unauthenticated
 from raftmq.protocols.sqs.connections import Connection
-from raftmq.protocols.sqs.context import Parts
-from raftmq.protocols.sqs.errors import Refusal
+from raftmq.protocols.sqs.context import SqsContext
+from raftmq.protocols.sqs.errors import SqsError
 from raftmq.protocols.sqs.signatures import Claim, Head, SigningKeys, claim_of, mismatch, string_to_sign
 
 T = TypeVar("T")
@@ -28,54 +28,59 @@ CATCH_UP_MS = 500
 
 
 @frozen
-class Signed:
-    """A request that names an access key which there is."""
+class SignedRequest:
+    """A request that is signed with a known access key, and whose signature is not verified yet."""
 
     head: Head
     claim: Claim
 
 
-class Callers:
-    def __init__(self, parts: Parts) -> None:
-        self._calls = parts.calls
-        self._cluster = parts.cluster
+class RequestAuthenticator:
+    """Authenticates requests in two steps: by their headers before the body is read, and by their signature
+    afterwards."""
+
+    def __init__(self, context: SqsContext) -> None:
+        self._calls = context.calls
+        self._cluster = context.cluster
         self._keys = SigningKeys()
-        self._asking = asyncio.Lock()
+        self._catching_up = asyncio.Lock()
         self._waiting: dict[asyncio.Timeout, str] = {}
-        """Requests that wait, with the ids of their keys."""
+        """The long polls in progress, with the ids of their access keys."""
         self._watch: asyncio.Task[None] | None = None
 
-    async def before_body(self, request: web.BaseRequest, connection: Connection) -> Signed | None:
-        """None: the connection tells who calls. Raises Refusal and RaftmqError if the head shows that the request is
-        not let in."""
+    async def before_body(self, request: web.BaseRequest, connection: Connection) -> SignedRequest | None:
+        """Check the headers, and raise SqsError or RaftmqError if they show that the client is not admitted.
+
+        Return None if the connection identifies the client.
+        """
         signed = None
         if self._calls.authorizer is not None:
             if (signed := _signed(request)) is not None:
-                await self._expect_key(signed.claim.key_id, connection.host)
+                await self._require_key(signed.claim.key_id, connection.host)
         elif keys := self._cluster.image.users.keys:
-            with suppress(Refusal):
+            with suppress(SqsError):
                 signed = _signed(request)
             signed = signed if signed is not None and signed.claim.key_id in keys else None
         if signed is None and not self._calls.admits(connection.certified):
             problem = "This cluster asks who is calling: sign by an access key that 'raftmq user add-key' has made."
-            raise Refusal("MissingAuthenticationToken", problem, 403)
+            raise SqsError("MissingAuthenticationToken", problem, 403)
         return signed
 
-    async def _expect_key(self, key_id: str, address: str) -> None:
+    async def _require_key(self, key_id: str, address: str) -> None:
         cluster = self._cluster
         if is_key_id(key_id) and not (key_id in cluster.image.users.keys and cluster.was_current()):
-            # It may have been made a moment ago. One at a time: strangers must not keep the controller busy.
+            # The key may be new. The lock keeps unauthenticated clients from flooding the controller.
             with suppress(TimeoutError):
-                async with asyncio.timeout(2 * CATCH_UP_MS / 1000), self._asking:
+                async with asyncio.timeout(2 * CATCH_UP_MS / 1000), self._catching_up:
                     await cluster.catch_up(CATCH_UP_MS)
-            if not cluster.was_current():  # then it may know a key, and not yet that it was withdrawn
+            if not cluster.was_current():  # the key may have been revoked without this node knowing
                 raise NotReady("this node has yet to learn from the controller which access keys there are")
         if key_id not in cluster.image.users.keys:
             self._calls.authenticator.note_failure("", address)
             raise _unknown_key()
 
-    async def caller(self, signed: Signed | None, connection: Connection, body: bytes) -> Caller:
-        """Raises Refusal and RaftmqError."""
+    async def caller(self, signed: SignedRequest | None, connection: Connection, body: bytes) -> Caller:
+        """Verify the signature, and return the principal. This can raise SqsError or RaftmqError."""
         if signed is None:
             return connection.certified
 
@@ -89,16 +94,16 @@ class Callers:
         except Unauthenticated:
             raise mismatch("The secret is wrong, or the request was changed on its way.") from None
 
-    async def while_known(self, signed: Signed | None, answer: Awaitable[T]) -> T:
-        """`answer`. It is cancelled, and Refusal is raised, once the key that asked for it is withdrawn."""
+    async def while_known(self, signed: SignedRequest | None, operation: Awaitable[T]) -> T:
+        """Await `operation`. If the request's access key is revoked meanwhile, cancel it and raise SqsError."""
         if signed is None:
-            return await answer
+            return await operation
         try:
             async with asyncio.timeout(None) as waiting:
                 self._waiting[waiting] = signed.claim.key_id
                 self._watch = self._watch or asyncio.create_task(self._end_withdrawn(), name="sqs-keys")
                 try:
-                    return await answer
+                    return await operation
                 finally:
                     del self._waiting[waiting]
                     if not self._waiting:
@@ -120,21 +125,21 @@ class Callers:
             await self._cluster.change()
 
 
-def _signed(request: web.BaseRequest) -> Signed | None:
-    """Raises Refusal."""
+def _signed(request: web.BaseRequest) -> SignedRequest | None:
+    """Parse the request's signature, if it has one. Raise SqsError if it is malformed."""
     headers: dict[str, list[str]] = {}
     for name, value in request.headers.items():
         headers.setdefault(name.lower(), []).append(value)
     head = Head(request.method, *target_of(request), headers)
     claim = claim_of(head, time.time())
-    return None if claim is None else Signed(head, claim)
+    return None if claim is None else SignedRequest(head, claim)
 
 
 def target_of(request: web.BaseRequest) -> tuple[bytes, bytes]:
-    """Path and query, as they were sent."""
+    """Return the raw path and query of a request."""
     path, _, query = request.raw_path.encode(errors="surrogateescape").partition(b"?")
     return path, query
 
 
-def _unknown_key() -> Refusal:
-    return Refusal("InvalidClientTokenId", "There is no access key of this id: it may have been withdrawn.", 403)
+def _unknown_key() -> SqsError:
+    return SqsError("InvalidClientTokenId", "There is no access key of this id: it may have been withdrawn.", 403)

@@ -1,6 +1,6 @@
-"""The HTTP server of the port: aiohttp's low-level one, behind limits on connections, time and memory.
+"""The HTTP server for SQS: aiohttp's low-level server, with limits on time and memory.
 
-A connection has one request at a time, so the limit on connections is that on long polls, too.
+A connection carries one request at a time, so the connection limit also limits the long polls.
 """
 
 from __future__ import annotations
@@ -13,78 +13,88 @@ from contextlib import suppress
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from raftmq.common.auth.callers import ANONYMOUS, by_certificate
+from raftmq.common.auth.callers import ANONYMOUS
 from raftmq.errors import Overloaded
-from raftmq.node.broker.security.identity import address_of
-from raftmq.node.net.tls_sniffing import origin
-from raftmq.protocols.sqs.context import Parts
-from raftmq.protocols.sqs.errors import Refusal
+from raftmq.protocols.listener import ConnectionRegistry, peer_of
+from raftmq.protocols.sqs.context import SqsContext
+from raftmq.protocols.sqs.errors import SqsError
 
-HANDSHAKE_S = 10.0
 IDLE_S = 120.0
-"""Also for the head of a request."""
+"""The keep-alive timeout, which also applies to the headers of a request."""
 BODY_S = 30.0
-"""To send a request's body, and to take a large answer."""
+"""The time that a client has to send a request body, or to read a large response."""
 HEADER_BYTES_MAX = 8 * 1024
 HEADERS_MAX = 64
 BODY_BYTES_MAX = 5 * 1024 * 1024
 """A message of 1 MiB takes up to three times that in JSON, and four times in a form."""
 SMALL_BYTES = 64 * 1024
-"""So much of a request, and of an answer, each connection may hold without asking."""
+"""Requests and responses up to this size are not charged to the memory budget."""
 
-_nobody = logging.Logger("sqs", logging.CRITICAL + 1)
-"""aiohttp would log an error for each request that cannot be read, and whoever reaches the port may send millions."""
+_silent_log = logging.Logger("sqs", logging.CRITICAL + 1)
+"""A logger that discards everything. aiohttp logs each malformed request, and any client could send millions."""
 
 Handler = Callable[[web.BaseRequest, "Connection"], Awaitable[web.Response]]
 
 
 class Connection(web.RequestHandler):
-    def __init__(self, connections: Connections) -> None:
+    """One HTTP connection, which accounts for the memory of its large requests and responses."""
+
+    def __init__(self, http: HttpServer) -> None:
         super().__init__(
-            connections.server, loop=asyncio.get_running_loop(), keepalive_timeout=IDLE_S, logger=_nobody,
-            access_log=_nobody, max_line_size=HEADER_BYTES_MAX, max_field_size=HEADER_BYTES_MAX,
-            max_headers=HEADERS_MAX, read_bufsize=SMALL_BYTES, auto_decompress=False,
-        )  # fmt: skip
-        self._connections = connections
-        self._parts = connections.parts
+            http.server,
+            loop=asyncio.get_running_loop(),
+            keepalive_timeout=IDLE_S,
+            logger=_silent_log,
+            access_log=_silent_log,
+            max_line_size=HEADER_BYTES_MAX,
+            max_field_size=HEADER_BYTES_MAX,
+            max_headers=HEADERS_MAX,
+            read_bufsize=SMALL_BYTES,
+            auto_decompress=False,
+        )
+        self._registry = http.connections
+        self._context = http.context
         self._held = 0
         self.host = ""
         """The client's address."""
         self.certified = ANONYMOUS
-        """Who is there by the client's certificate."""
+        """The principal of the client's certificate."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        host, port, *_ = transport.get_extra_info("peername") or ("?", 0)
-        self.host = address_of(origin(f"ipv4:{host}:{port}"))
-        self.certified = by_certificate(transport.get_extra_info("peercert"))
-        self._connections.came(self)
+        peer = peer_of(transport)
+        self.host, self.certified = peer.host, peer.caller
+        if self._registry.admit(self, peer.host):
+            self._registry.mark_idle(self)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._connections.went(self)
+        self._registry.discard(self)
         super().connection_lost(exc)
 
     def abort(self) -> None:
-        """End it, without waiting for a client that does not read."""
+        """Close the connection without waiting for a client that is not reading."""
         if self.transport is not None:
             self.transport.abort()
 
-    # -- room --------------------------------------------------------------------------------------------------------
+    # -- memory ------------------------------------------------------------------------------------------------------
 
     def _hold(self, size: int) -> None:
-        """Count so many bytes more as under way, until ``let_go``."""
+        """Charge `size` more bytes to the memory budget, until ``release_memory``."""
         self._held += size
-        self._parts.bytes_under_way += size
-        self._parts.calls.budget.take(size)
+        self._context.bytes_in_flight += size
+        self._context.calls.budget.take(size)
 
-    def let_go(self) -> None:
+    def release_memory(self) -> None:
         if size := self._held:
             self._held = 0
-            self._parts.bytes_under_way -= size
-            self._parts.calls.budget.give(size)
+            self._context.bytes_in_flight -= size
+            self._context.calls.budget.give(size)
 
     async def read(self, request: web.BaseRequest) -> bytes:
-        """The body. It takes room as it arrives: to announce one costs others nothing. Raises Refusal, RaftmqError."""
+        """Read the request body, or raise SqsError or RaftmqError.
+
+        Memory is charged as bytes arrive, so merely announcing a large body costs other clients nothing.
+        """
         content = request.content
         if (request.content_length or 0) > BODY_BYTES_MAX:
             raise _too_large()
@@ -95,9 +105,9 @@ class Connection(web.RequestHandler):
                 self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             return await self._read_slowly(request)
         except TimeoutError:
-            raise Refusal("RequestTimeout", f"The request's body has not come within {BODY_S:.0f} s.", 408) from None
+            raise SqsError("RequestTimeout", f"The request's body has not come within {BODY_S:.0f} s.", 408) from None
         except (HttpProcessingError, web.RequestPayloadError):
-            raise Refusal("MalformedInput", "The request's body is not what its headers say.") from None
+            raise SqsError("MalformedInput", "The request's body is not what its headers say.") from None
 
     async def _read_slowly(self, request: web.BaseRequest) -> bytes:
         data = bytearray()
@@ -107,20 +117,23 @@ class Connection(web.RequestHandler):
                 if len(data) > BODY_BYTES_MAX:
                     raise _too_large()
                 if len(data) > SMALL_BYTES:
-                    self.expect_room(len(chunk))
+                    self.require_memory(len(chunk))
                     self._hold(len(data) - self._held)
         return bytes(data)
 
-    def expect_room(self, size: int) -> None:
-        """Raises RaftmqError. One request always fits, if no other takes room."""
-        parts = self._parts
-        if parts.bytes_under_way > self._held:
-            if parts.bytes_under_way + size > parts.config.limits.produce_memory_bytes:
+    def require_memory(self, size: int) -> None:
+        """Raise RaftmqError if there is no memory for `size` more bytes.
+
+        A request always fits if no other one holds any.
+        """
+        context = self._context
+        if context.bytes_in_flight > self._held:
+            if context.bytes_in_flight + size > context.config.limits.produce_memory_bytes:
                 raise Overloaded("this node holds as many large requests and answers as it may")
-            parts.calls.budget.check(size)
+            context.calls.budget.check(size)
 
     async def write(self, request: web.BaseRequest, response: web.Response) -> None:
-        """Send a large answer: it takes room until the client has it, and the client has a time for that."""
+        """Send a large response. It is charged to the memory budget until the client has read it, within `BODY_S`."""
         self._hold(response.content_length or 0)
         try:
             async with asyncio.timeout(BODY_S):
@@ -130,69 +143,57 @@ class Connection(web.RequestHandler):
             self.abort()
 
 
-def _too_large() -> Refusal:
-    return Refusal("InvalidParameterValue", f"A request must be shorter than {BODY_BYTES_MAX} bytes.", 413)
+def _too_large() -> SqsError:
+    return SqsError("InvalidParameterValue", f"A request must be shorter than {BODY_BYTES_MAX} bytes.", 413)
 
 
-class Connections:
-    """Those of one node. `answer`: raises nothing. It is cancelled when its client goes away."""
+class HttpServer:
+    """Passes each request to `handle`, which must not raise, and which is cancelled when its client disconnects."""
 
-    def __init__(self, parts: Parts, answer: Handler, most: int) -> None:
-        self.parts = parts
+    def __init__(self, context: SqsContext, handle: Handler, connections: ConnectionRegistry[Connection]) -> None:
+        self.context = context
+        self.connections = connections
         self.server = web.Server(self._serve, handler_cancellation=True)
-        self._answer = answer
-        self._most = most
-        self._silent: dict[Connection, None] = {}
-        """Without a request that is being answered, those that have been so for longest first."""
+        self._handle = handle
         self._busy: set[Connection] = set()
         self._changed = asyncio.Event()
 
-    def came(self, connection: Connection) -> None:
-        """Beyond the limit the connection ends that has been silent for longest: if all others are busy, the new."""
-        self.parts.connections += 1
-        self._silent[connection] = None
-        if len(self._silent) + len(self._busy) > self._most:
-            oldest = next(iter(self._silent))
-            del self._silent[oldest]
-            oldest.abort()
+    def accept(self) -> Connection:
+        return Connection(self)
 
-    def went(self, connection: Connection) -> None:
-        self.parts.connections -= 1
-        self._silent.pop(connection, None)
-
-    def is_busy(self, connection: Connection) -> None:
-        """Its request has come, from somebody who is let in. Until then it gives way to new connections."""
-        self._silent.pop(connection, None)
+    def mark_busy(self, connection: Connection) -> None:
+        """Record that an authenticated request has arrived. Until then, a new connection may replace this one."""
+        self.connections.mark_busy(connection)
         self._busy.add(connection)
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = request.protocol
         assert isinstance(connection, Connection)
         try:
-            await self.parts.turnstile.turn()
-            response = await self._answer(request, connection)
-            if self.parts.is_closing or not request.content.is_eof():
+            await self.context.turnstile.turn()
+            response = await self._handle(request, connection)
+            if self.context.is_closing or not request.content.is_eof():
                 response.force_close()
             if (response.content_length or 0) > SMALL_BYTES:
                 await connection.write(request, response)
             return response
         finally:
-            connection.let_go()
+            connection.release_memory()
             if connection in self._busy:
                 self._busy.remove(connection)
                 self._changed.set()
-                if connection.transport is not None:
-                    self._silent[connection] = None
+                self.connections.mark_idle(connection)
 
     async def close(self, grace_s: float) -> None:
-        """Answer the requests under way, for so long at most, and end all connections."""
+        """Finish the requests in flight within `grace_s`, and close all connections."""
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 while self._busy:
                     self._changed.clear()
                     await self._changed.wait()
-        for connection in list(self._busy):
-            connection.abort()
-        for connection in list(self._silent):
-            connection.force_close()
+        for connection in self.connections:
+            if connection in self._busy:
+                connection.abort()
+            else:
+                connection.force_close()
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""What all of the port shares on one node: the way into the broker, and counts."""
+"""The state that all SQS and SNS requests of a node share: broker access, memory accounting and metrics."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from raftmq.node.net.fairness import Turnstile
 from raftmq.node.net.interceptor import CallCounts
 
 AT_ONCE = 32
-"""Requests that begin in one pass of the event loop."""
+"""The number of requests that may start in one event loop iteration."""
 EVENTS = ("sent", "duplicate", "received", "deleted", "deleted_too_late", "moved")
-"""What can happen to a message, and is counted."""
+"""The message events that the metrics count."""
 
 
-class Parts:
+class SqsContext:
+    """The shared state of the SQS front end on one node."""
+
     def __init__(self, config: ClusterConfig, view: MetadataView, calls: CallDispatcher, counts: CallCounts) -> None:
         self.config = config
         self.view = view
@@ -28,19 +30,21 @@ class Parts:
         self.call_counts = counts
         self.leaders = LeaderWatch(view.local_partitions)
         self.router = Router({})
-        """Of the exchanges as they were when SNS last needed them."""
+        """The router for the exchanges as they were when SNS last published."""
         self.turnstile = Turnstile(AT_ONCE)
-        self.connections = 0
-        self.bytes_under_way = 0
-        """Of requests that are read or answered, and of large answers that their clients have yet to take."""
+        self.bytes_in_flight = 0
+        """The size of the large requests in progress, and of the large responses that clients have yet to read."""
         self.polls: set[asyncio.Timeout] = set()
         self.is_closing = False
         self.requests: Counter[tuple[str, str]] = Counter({("SendMessage", "OK"): 0, ("ReceiveMessage", "OK"): 0})
-        """By operation, and "OK" or the error's name."""
+        """Request counts by operation and outcome, which is "OK" or the name of an error."""
         self.messages = dict.fromkeys(EVENTS, 0)
 
     def end_polls(self) -> None:
-        """The node stops: those that wait are answered with nothing, and ask again elsewhere."""
+        """End all long polls because the node is stopping.
+
+        They return no messages, and clients poll again elsewhere.
+        """
         self.is_closing = True
         for poll in self.polls:
             if not poll.expired():

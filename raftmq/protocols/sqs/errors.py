@@ -1,7 +1,7 @@
-"""Errors as SQS's clients know them. Pure.
+"""SQS errors, and the mapping from broker errors to them. This does no IO.
 
-SDKs repeat a request that ends with a status of 500 or more, or with RequestThrottled: only what may succeed later gets
-one of these.
+SDKs retry a request after a status of 500 or more, or after RequestThrottled. Only errors that may be transient get one
+of these.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from raftmq import errors
 from raftmq.errors import RaftmqError
 
 SHOWN = 200
-"""Characters of a request that an error repeats."""
+"""The maximum number of characters of a request that an error message quotes."""
 _PREFIXED = (
     "BatchEntryIdsNotDistinct", "BatchRequestTooLong", "EmptyBatchRequest", "InvalidBatchEntryId", "MessageNotInflight",
     "TooManyEntriesInBatchRequest", "UnsupportedOperation",
@@ -34,8 +34,8 @@ _BY_KIND: tuple[tuple[type[RaftmqError], str, int], ...] = (
 )
 
 
-class Refusal(Exception):
-    """`name`: of the error in the JSON protocol. `status`: of HTTP."""
+class SqsError(Exception):
+    """An error response. `name` is the error's name in the JSON protocol, and `status` is the HTTP status."""
 
     def __init__(self, name: str, text: str, status: int = 400) -> None:
         super().__init__(text)
@@ -45,7 +45,7 @@ class Refusal(Exception):
 
     @property
     def code(self) -> str:
-        """What the query protocol calls it, and programs still look for."""
+        """The error's code in the query protocol, which programs still check."""
         return _CODES.get(self.name, self.name)
 
     @property
@@ -53,31 +53,31 @@ class Refusal(Exception):
         return self.status < 500 and self.name != "RequestThrottled"
 
 
-def refusal_of(error: RaftmqError | Refusal) -> Refusal:
-    """What a client is told of `error`."""
-    if isinstance(error, Refusal):
+def to_sqs_error(error: RaftmqError | SqsError) -> SqsError:
+    """Translate a broker error to the error that the client receives."""
+    if isinstance(error, SqsError):
         return error
     if isinstance(error, errors.UnknownTopic | errors.UnknownQueueGroup):
         return no_such_queue()
     name, status = next((row[1:] for row in _BY_KIND if isinstance(error, row[0])), ("ServiceUnavailable", 503))
-    return Refusal(name, f"{error.reason}: {error}", status)
+    return SqsError(name, f"{error.reason}: {error}", status)
 
 
-def no_such_queue() -> Refusal:
-    return Refusal("QueueDoesNotExist", "The specified queue does not exist.")
+def no_such_queue() -> SqsError:
+    return SqsError("QueueDoesNotExist", "The specified queue does not exist.")
 
 
-def missing(parameter: str) -> Refusal:
-    return Refusal("MissingParameter", f"The request must contain the parameter {parameter}.")
+def missing(parameter: str) -> SqsError:
+    return SqsError("MissingParameter", f"The request must contain the parameter {parameter}.")
 
 
-def invalid(parameter: str, value: object, reason: str) -> Refusal:
-    """`reason`: a sentence."""
-    return Refusal(
+def invalid(parameter: str, value: object, reason: str) -> SqsError:
+    """Return the error for an invalid parameter. `reason` is a full sentence."""
+    return SqsError(
         "InvalidParameterValue", f"Value {shown(value)} for parameter {parameter} is invalid. Reason: {reason}"
     )
 
 
 def shown(value: object) -> str:
-    """Of a list or a map nothing is repeated: it may be nested to any depth."""
+    """Format a value for an error message. Lists and maps are not quoted, because they can be nested to any depth."""
     return "(a structure)" if isinstance(value, list | dict) else str(value)[:SHOWN]

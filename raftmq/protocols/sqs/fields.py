@@ -1,5 +1,7 @@
-"""The parameters of a request, which may be any JSON. Pure. Each function returns what its name says, or raises
-Refusal. A parameter that is null counts as absent."""
+"""Typed access to the parameters of a request, which can be arbitrary JSON. This does no IO.
+
+Each accessor returns the type that its name says, or raises SqsError. A null parameter counts as absent.
+"""
 
 from __future__ import annotations
 
@@ -8,22 +10,22 @@ import re
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from raftmq.protocols.sqs.errors import Refusal, invalid, missing
+from raftmq.protocols.sqs.errors import SqsError, invalid, missing
 
 T = TypeVar("T")
 Json = dict[str, Any]
 ENTRIES_MAX = 10
 VALUES_MAX = 4_000
-"""Of one request. The fullest batch has 600."""
+"""The maximum number of JSON values in a request. The largest valid batch has 600."""
 TEXTS_MAX = 1_000
-"""Of a list or a map of texts: no operation has a use for more."""
+"""The maximum length of a list or map of strings. No operation needs more."""
 FORBIDDEN = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-"""What XML cannot carry, and SQS takes in no text. Halves of surrogate pairs, which have no UTF-8, are among it."""
+"""The characters that XML cannot carry and SQS rejects. They include lone surrogates, which have no UTF-8 encoding."""
 _ENTRY_ID = re.compile(r"[A-Za-z0-9_-]{1,80}")
 
 
 def json_object(data: bytes | str) -> Json | None:
-    """None: `data` is none, or has more than `VALUES_MAX` values."""
+    """Parse a JSON object. Return None if `data` is not one, or has more than `VALUES_MAX` values."""
     try:
         source = data if isinstance(data, str) else data.decode()
         found = json.loads(source) if _has_few_values(source) else None
@@ -33,8 +35,11 @@ def json_object(data: bytes | str) -> Json | None:
 
 
 def _has_few_values(source: str) -> bool:
-    """Found out before they are made: three bytes of JSON can be seventy in memory. Each value but the first stands
-    behind a comma or a bracket. Those within strings are told apart only where it takes that."""
+    """Count the values before parsing, because three bytes of JSON can take seventy in memory.
+
+    Each value but the first follows a comma or a bracket. Such characters within strings are excluded only if the count
+    is too high.
+    """
     if len(source) < VALUES_MAX or _marks(source) < VALUES_MAX:
         return True
     pieces = source.replace("\\\\", "").replace('\\"', "").split('"', 4 * VALUES_MAX)
@@ -45,20 +50,20 @@ def _marks(source: str) -> int:
     return source.count(",") + source.count("[") + source.count("{")
 
 
-def text(ask: Json, name: str) -> str:
-    """Empty: absent."""
-    value = ask.get(name)
+def text(params: Json, name: str) -> str:
+    """Return a string parameter, or an empty string if it is absent."""
+    value = params.get(name)
     return "" if value is None else _checked(name, value)
 
 
-def required(ask: Json, name: str) -> str:
-    if not (value := text(ask, name)):
+def required(params: Json, name: str) -> str:
+    if not (value := text(params, name)):
         raise missing(name)
     return value
 
 
-def number(ask: Json, name: str, low: int, high: int, default: T) -> int | T:
-    value = ask.get(name)
+def number(params: Json, name: str, low: int, high: int, default: T) -> int | T:
+    value = params.get(name)
     if value is None:
         return default
     if type(value) is not int or not low <= value <= high:
@@ -66,8 +71,8 @@ def number(ask: Json, name: str, low: int, high: int, default: T) -> int | T:
     return value
 
 
-def texts(ask: Json, name: str) -> list[str]:
-    values = ask.get(name)
+def texts(params: Json, name: str) -> list[str]:
+    values = params.get(name)
     if values is None:
         return []
     if not isinstance(values, list) or len(values) > TEXTS_MAX:
@@ -75,8 +80,8 @@ def texts(ask: Json, name: str) -> list[str]:
     return [_checked(name, value) for value in values]
 
 
-def mapping(ask: Json, name: str) -> Json:
-    values = ask.get(name)
+def mapping(params: Json, name: str) -> Json:
+    values = params.get(name)
     if values is None:
         return {}
     if not isinstance(values, dict) or len(values) > TEXTS_MAX:
@@ -84,48 +89,48 @@ def mapping(ask: Json, name: str) -> Json:
     return values
 
 
-def text_mapping(ask: Json, name: str) -> dict[str, str]:
-    return {_checked(name, key): _checked(name, value) for key, value in mapping(ask, name).items()}
+def text_mapping(params: Json, name: str) -> dict[str, str]:
+    return {_checked(name, key): _checked(name, value) for key, value in mapping(params, name).items()}
 
 
 def _checked(name: str, value: object) -> str:
     if not isinstance(value, str):
         raise invalid(name, value, "Must be a string.")
     if FORBIDDEN.search(value):
-        raise Refusal("InvalidParameterValue", f"The parameter {name} contains characters outside the allowed set.")
+        raise SqsError("InvalidParameterValue", f"The parameter {name} contains characters outside the allowed set.")
     return value
 
 
-def entries(ask: Json, operation: str) -> list[Json]:
-    """Those of a batch; each has an `Id` of its own."""
-    found = ask.get("Entries")
+def entries(params: Json, operation: str) -> list[Json]:
+    """Return the entries of a batch request, after checking that each has a distinct `Id`."""
+    found = params.get("Entries")
     if not found:
-        raise Refusal("EmptyBatchRequest", f"There should be at least one {operation}RequestEntry in the request.")
+        raise SqsError("EmptyBatchRequest", f"There should be at least one {operation}RequestEntry in the request.")
     if not isinstance(found, list):
         raise invalid("Entries", found, "Must be a list.")
     if len(found) > ENTRIES_MAX:
         problem = f"Maximum number of entries per request are {ENTRIES_MAX}. You have sent {len(found)}."
-        raise Refusal("TooManyEntriesInBatchRequest", problem)
+        raise SqsError("TooManyEntriesInBatchRequest", problem)
     seen = set[str]()
     for entry in found:
         name = entry.get("Id") if isinstance(entry, dict) else None
         if not isinstance(name, str) or not _ENTRY_ID.fullmatch(name):
-            raise Refusal(
+            raise SqsError(
                 "InvalidBatchEntryId",
                 "A batch entry id can only contain alphanumeric characters, hyphens and underscores. It can be at most "
                 "80 letters long.",
             )
         if name in seen:
-            raise Refusal("BatchEntryIdsNotDistinct", f"Id {name} repeated.")
+            raise SqsError("BatchEntryIdsNotDistinct", f"Id {name} repeated.")
         seen.add(name)
     return found
 
 
-def results(asked: Sequence[Json], outcomes: Sequence[Json | Refusal]) -> Json:
-    """The answer to a batch, of what became of each of its entries."""
+def results(batch: Sequence[Json], outcomes: Sequence[Json | SqsError]) -> Json:
+    """Build the result of a batch request from the outcome of each entry."""
     successful, failed = [], []
-    for entry, outcome in zip(asked, outcomes, strict=True):
-        if isinstance(outcome, Refusal):
+    for entry, outcome in zip(batch, outcomes, strict=True):
+        if isinstance(outcome, SqsError):
             fault = outcome.is_senders_fault
             failed.append({"Id": entry["Id"], "SenderFault": fault, "Code": outcome.code, "Message": outcome.text})
         else:
@@ -133,9 +138,9 @@ def results(asked: Sequence[Json], outcomes: Sequence[Json | Refusal]) -> Json:
     return {"Successful": successful, "Failed": failed}
 
 
-def only(outcomes: Sequence[Json | Refusal]) -> Json:
-    """The answer to a request that was done as a batch of one."""
+def only(outcomes: Sequence[Json | SqsError]) -> Json:
+    """Return or raise the outcome of a request that was run as a batch of one."""
     (outcome,) = outcomes
-    if isinstance(outcome, Refusal):
+    if isinstance(outcome, SqsError):
         raise outcome
     return outcome

@@ -1,7 +1,6 @@
-"""The node's port for SQS and SNS: from a request of HTTP to an operation, and back. While the cluster
-accepts TLS and plain text, so does this port.
+"""Handles an SQS or SNS request, in the JSON protocol or the query protocol.
 
-    head ──> may anybody be behind it? ──> body ──> who calls? ──> operation and parameters ──> result, or refusal
+headers ──> admission check ──> body ──> signature check ──> operation ──> result or error
 """
 
 from __future__ import annotations
@@ -16,18 +15,16 @@ from aiohttp import web
 
 from raftmq.common.auth.audit import client_address
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.security.quotas import client_at
-from raftmq.node.net.lazy_listener import Accepting
-from raftmq.node.net.listener import MakeContext
+from raftmq.protocols.listener import ConnectionRegistry
 from raftmq.protocols.sqs import query
-from raftmq.protocols.sqs.auth import Callers, target_of
-from raftmq.protocols.sqs.call import REGION, Call
-from raftmq.protocols.sqs.connections import HANDSHAKE_S, Connection, Connections
-from raftmq.protocols.sqs.context import Parts
-from raftmq.protocols.sqs.errors import Refusal, refusal_of, shown
+from raftmq.protocols.sqs.auth import RequestAuthenticator, target_of
+from raftmq.protocols.sqs.connections import Connection, HttpServer
+from raftmq.protocols.sqs.context import SqsContext
+from raftmq.protocols.sqs.errors import SqsError, shown, to_sqs_error
 from raftmq.protocols.sqs.fields import Json, json_object, text
 from raftmq.protocols.sqs.operations import OPERATIONS
 from raftmq.protocols.sqs.records import new_id
+from raftmq.protocols.sqs.session import REGION, Session
 from raftmq.protocols.sqs.sns import operations as sns
 
 _log = structlog.get_logger(__name__)
@@ -38,89 +35,92 @@ _REGION = re.compile(r"/[0-9]{8}/([a-z0-9-]{1,40})/")
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circular=False).encode
 
 
-class SqsPort:
-    """What is behind ``door.SqsDoor``."""
+class RequestHandler:
+    """Authenticates each HTTP request, runs its operation and encodes the result."""
 
-    def __init__(self, parts: Parts, connections_max: int) -> None:
-        self._parts = parts
-        self._connections = Connections(parts, self._answer, connections_max)
-        self._callers = Callers(parts)
+    def __init__(self, context: SqsContext, connections: ConnectionRegistry[Connection]) -> None:
+        self.http = HttpServer(context, self._handle, connections)
+        self._context = context
+        self._authenticator = RequestAuthenticator(context)
 
-    def server(self, tls: MakeContext | None) -> Accepting:
-        return Accepting(lambda: Connection(self._connections), tls, HANDSHAKE_S)
-
-    async def close(self, grace_s: float) -> None:
-        """Answer the requests under way; polls that wait, with no messages."""
-        self._parts.end_polls()
-        await self._connections.close(grace_s)
-
-    async def _answer(self, request: web.BaseRequest, connection: Connection) -> web.Response:
+    async def _handle(self, request: web.BaseRequest, connection: Connection) -> web.Response:
         client_address.set(connection.host)  # for the audit log
         name, outcome = "", "OK"
         service = None if "X-Amz-Target" in request.headers else query.SQS  # None: the JSON protocol
         try:
-            _expect_no_browser(request)
-            signed = await self._callers.before_body(request, connection)
+            _reject_browsers(request)
+            signed = await self._authenticator.before_body(request, connection)
             body = await connection.read(request)
-            caller = await self._callers.caller(signed, connection, body)
-            self._connections.is_busy(connection)
+            caller = await self._authenticator.caller(signed, connection, body)
+            self.http.mark_busy(connection)
             if service is None:
-                name, ask = _asked(request, body)
+                name, params = _parse_json_request(request, body)
             else:
-                service, name, ask = _asked_in_form(request, body)
+                service, name, params = _parse_query_request(request, body)
             del body
             if name == "ReceiveMessage":
-                connection.expect_room(0)
-            call = Call(self._parts, caller, caller.name or client_at(connection.host), *_place(request))
-            answer = (sns.OPERATIONS if service is query.SNS else OPERATIONS)[name](call, ask)
-            result = await (self._callers.while_known(signed, answer) if name == "ReceiveMessage" else answer)
+                connection.require_memory(0)
+            session = Session(self._context, caller, connection.host, *_place(request))
+            operation = (sns.OPERATIONS if service is query.SNS else OPERATIONS)[name](session, params)
+            result = await (
+                self._authenticator.while_known(signed, operation) if name == "ReceiveMessage" else operation
+            )
             response = _response(result) if service is None else _in_xml(partial(query.answer, service, name, result))
         except Exception as error:  # noqa: BLE001  one request must cost neither the others nor the node
-            refusal = _refusal(error)
+            sqs_error = _error_of(error)
             if service is query.SNS:
-                refusal = sns.retold(error if isinstance(error, RaftmqError) else refusal, name)
-            outcome, status = refusal.name, refusal.status
-            response = _refused(refusal) if service is None else _in_xml(partial(query.error, service, refusal), status)
-        self._parts.requests[name, outcome] += 1
+                sqs_error = sns.to_sns_error(error if isinstance(error, RaftmqError) else sqs_error, name)
+            outcome, status = sqs_error.name, sqs_error.status
+            response = (
+                _error_response(sqs_error)
+                if service is None
+                else _in_xml(partial(query.error, service, sqs_error), status)
+            )
+        self._context.requests[name, outcome] += 1
         return response
 
 
-def _expect_no_browser(request: web.BaseRequest) -> None:
-    """Raises Refusal. Any page that somebody looks at could send requests to an open cluster on that machine."""
+def _reject_browsers(request: web.BaseRequest) -> None:
+    """Raise SqsError for a request from a browser.
+
+    Any web page could otherwise reach an unsecured cluster on the same machine.
+    """
     if "Origin" in request.headers or "Sec-Fetch-Site" in request.headers:
-        raise Refusal("AccessDenied", "This port does not answer browsers.", 403)
+        raise SqsError("AccessDenied", "This port does not answer browsers.", 403)
 
 
-def _asked_in_form(request: web.BaseRequest, body: bytes) -> tuple[query.Service, str, Json]:
-    """As ``_asked``, in the query protocol. Older SDKs name a queue by sending to its address."""
+def _parse_query_request(request: web.BaseRequest, body: bytes) -> tuple[query.Service, str, Json]:
+    """Return the service, operation and parameters of a query request. Older SDKs name a queue by the request's URL."""
     path, parameters = target_of(request)
-    ask = query.read(parameters, body)
-    if request.method not in ("GET", "POST") or not (name := text(ask, "Action")):
-        raise Refusal("MissingAction", "This port speaks Amazon SQS and SNS: a request has X-Amz-Target, or an Action.")
+    params = query.read(parameters, body)
+    if request.method not in ("GET", "POST") or not (name := text(params, "Action")):
+        raise SqsError(
+            "MissingAction", "This port speaks Amazon SQS and SNS: a request has X-Amz-Target, or an Action."
+        )
     if name in sns.OPERATIONS:
-        return query.SNS, name, ask
-    if ask.get("Version") == query.SNS.version:
+        return query.SNS, name, params
+    if params.get("Version") == query.SNS.version:
         raise sns.not_offered(name)
     if name not in OPERATIONS:
-        raise Refusal("InvalidAction", f"The action {shown(name)} is not valid for this endpoint.")
-    return query.SQS, name, {"QueueUrl": path.decode(errors="replace").strip("/")} | ask
+        raise SqsError("InvalidAction", f"The action {shown(name)} is not valid for this endpoint.")
+    return query.SQS, name, {"QueueUrl": path.decode(errors="replace").strip("/")} | params
 
 
-def _asked(request: web.BaseRequest, body: bytes) -> tuple[str, Json]:
-    """The name of an operation that there is, and its parameters. Raises Refusal."""
+def _parse_json_request(request: web.BaseRequest, body: bytes) -> tuple[str, Json]:
+    """Return the operation and parameters of a JSON request. Raise SqsError if it is unknown or malformed."""
     target = request.headers.get("X-Amz-Target", "")
     if request.method != "POST" or not target:
-        raise Refusal("MissingAction", "This port speaks Amazon SQS: a POST with the header X-Amz-Target.")
+        raise SqsError("MissingAction", "This port speaks Amazon SQS: a POST with the header X-Amz-Target.")
     name = target.removeprefix(TARGET)
     if name == target or name not in OPERATIONS:
-        raise Refusal("InvalidAction", f"The action {shown(target)} is not valid for this endpoint.")
-    if (ask := json_object(body or b"{}")) is None:
-        raise Refusal("SerializationException", "The request's body is no JSON object, or has far too many values.")
-    return name, ask
+        raise SqsError("InvalidAction", f"The action {shown(target)} is not valid for this endpoint.")
+    if (params := json_object(body or b"{}")) is None:
+        raise SqsError("SerializationException", "The request's body is no JSON object, or has far too many values.")
+    return name, params
 
 
 def _place(request: web.BaseRequest) -> tuple[str, str]:
-    """The address and the region that the client believes to talk to. Both are only told to itself again."""
+    """Return the endpoint and region that the client used. They are only echoed back to that client."""
     headers = request.headers
     host = headers.get("Host", "")
     scheme = "https" if request.secure or headers.get("X-Forwarded-Proto") == "https" else "http"
@@ -128,30 +128,31 @@ def _place(request: web.BaseRequest) -> tuple[str, str]:
     return f"{scheme}://{host if _HOST.fullmatch(host) else 'localhost'}", region[1] if region else REGION
 
 
-def _refusal(error: Exception) -> Refusal:
-    if isinstance(error, Refusal | RaftmqError):
-        return refusal_of(error)
+def _error_of(error: Exception) -> SqsError:
+    if isinstance(error, SqsError | RaftmqError):
+        return to_sqs_error(error)
     if not isinstance(error, ConnectionError):
         _log.error("the sqs port failed with a bug", exc_info=error)
-    return Refusal("InternalFailure", "This request failed; the node's log says why.", 500)
+    return SqsError("InternalFailure", "This request failed; the node's log says why.", 500)
 
 
-def _response(said: Json, status: int = 200) -> web.Response:
+def _response(result: Json, status: int = 200) -> web.Response:
     headers = {
-        "Content-Type": "application/x-amz-json-1.0", "Server": "raftmq",
+        "Content-Type": "application/x-amz-json-1.0",
+        "Server": "raftmq",
         "x-amzn-RequestId": new_id(),
-    }  # fmt: skip
-    return web.Response(body=_encode(said).encode(errors="replace"), status=status, headers=headers)
+    }
+    return web.Response(body=_encode(result).encode(errors="replace"), status=status, headers=headers)
 
 
-def _refused(refusal: Refusal) -> web.Response:
-    response = _response({"__type": f"com.amazonaws.sqs#{refusal.name}", "message": refusal.text}, refusal.status)
-    response.headers["x-amzn-query-error"] = f"{refusal.code};{'Sender' if refusal.status < 500 else 'Receiver'}"
+def _error_response(sqs_error: SqsError) -> web.Response:
+    response = _response({"__type": f"com.amazonaws.sqs#{sqs_error.name}", "message": sqs_error.text}, sqs_error.status)
+    response.headers["x-amzn-query-error"] = f"{sqs_error.code};{'Sender' if sqs_error.status < 500 else 'Receiver'}"
     return response
 
 
 def _in_xml(document: Callable[[str], bytes], status: int = 200) -> web.Response:
-    """`document`: makes it with the request's id."""
+    """Build an XML response. `document` renders the body for a request id."""
     request_id = new_id()
     headers = {"Content-Type": query.CONTENT_TYPE, "Server": "raftmq", "x-amzn-RequestId": request_id}
     return web.Response(body=document(request_id), status=status, headers=headers)

@@ -1,6 +1,6 @@
-"""What a queue has that raftmq has no setting for: JSON in the topic's setting `sqs_settings`. Pure.
+"""A queue's label: the attributes without a raftmq setting, stored as JSON in the topic's `sqs_settings`.
 
-Whoever may alter the topic may write anything there. What cannot be read counts as no label.
+Anyone who may alter the topic can write anything there. An unreadable label counts as empty. This does no IO.
 """
 
 from __future__ import annotations
@@ -23,41 +23,43 @@ class _Stored(BaseModel):
 
 
 class Move(_Stored):
-    """A task that moves the messages of this queue to others."""
+    """A message move task, which moves this queue's messages to other queues."""
 
     id: str
     status: Literal["RUNNING", "COMPLETED", "CANCELLED", "FAILED"]
     started_ms: Count
     until: tuple[Count, ...]
-    """For each partition: the first offset that came after the start, and stays."""
+    """The end offset of each partition when the task started. Later messages are not moved."""
     destination: str = ""
-    """Empty: each message goes to the queue whose dead letter it is."""
+    """The destination queue. If it is empty, each dead letter returns to its source queue."""
     per_s: Annotated[int, Field(ge=0, le=RATE_MAX)] = 0
     user: str = ""
-    """Whose rights it has."""
+    """The user with whose permissions the task runs."""
     seal: str = ""
-    """Proves that this user has started it."""
+    """An HMAC that proves that this user started the task."""
     to_move: Count = 0
     acked_before: Count = 0
-    """How many messages the queue's group had acknowledged at the start."""
+    """The number of messages that the queue's group had acknowledged when the task started."""
     moved: Count = 0
-    """Once it has ended."""
+    """The number of messages moved. It is set when the task ends."""
     failure: str = ""
 
 
 class Label(_Stored):
+    """The SQS attributes, tags and move tasks of one queue."""
+
     is_own: bool = False
-    """The topic was made for this queue, and ends with it."""
+    """Whether the topic was created for this queue, and is deleted with it."""
     created_s: Count = 0
     modified_s: Count = 0
     delay_s: Annotated[int, Field(ge=0, le=DELAY_S_MAX)] = 0
     wait_s: Annotated[int, Field(ge=0, le=WAIT_S_MAX)] = 0
     message_bytes: Annotated[int, Field(ge=1, le=MESSAGE_BYTES_MAX)] = MESSAGE_BYTES_MAX
     texts: dict[str, str] = {}
-    """The other attributes, by SQS's names."""
+    """The remaining attributes, by their SQS names."""
     tags: dict[str, str] = {}
     moves: tuple[Move, ...] = ()
-    """The newest first. No other one can be running."""
+    """The move tasks, newest first. Only the first can be running."""
 
     @property
     def text(self) -> str:

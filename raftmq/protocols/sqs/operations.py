@@ -1,21 +1,23 @@
-"""The operations of SQS, by name. Each takes and returns a dict in the shape of the JSON protocol, and raises Refusal
-or RaftmqError."""
+"""The table of SQS operations.
+
+Each takes and returns a dict in the shape of the JSON protocol, and can raise SqsError or RaftmqError.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
 from raftmq.protocols.sqs import moves, queues, receiving, sending
-from raftmq.protocols.sqs.call import Call
-from raftmq.protocols.sqs.errors import Refusal
+from raftmq.protocols.sqs.errors import SqsError
 from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs.session import Session
 
-Operation = Callable[[Call, Json], Awaitable[Json]]
+Operation = Callable[[Session, Json], Awaitable[Json]]
 
 
-async def _no_permissions(_call: Call, _ask: Json) -> Json:
+async def _no_permissions(_session: Session, _params: Json) -> Json:
     problem = "AddPermission and RemovePermission are not offered: 'raftmq acl' says who may do what with a queue."
-    raise Refusal("UnsupportedOperation", problem)
+    raise SqsError("UnsupportedOperation", problem)
 
 
 OPERATIONS: Mapping[str, Operation] = {

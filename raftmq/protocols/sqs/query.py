@@ -1,8 +1,9 @@
-"""The query protocol, which all SDKs speak to SNS and older ones to SQS: a form comes in, XML goes out. Pure.
+"""The AWS query protocol, with form-encoded requests and XML responses. This does no IO.
 
     Action=TagQueue&Tag.1.Key=team&Tag.1.Value=socks    <->    {"Tags": {"team": "socks"}}
 
-Operations know only the shape of the JSON protocol; the tables here say where the two differ.
+All SDKs use it for SNS, and older ones for SQS. Operations know only the shape of the JSON protocol, and the tables
+here describe where the two differ.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from typing import Any
 from urllib.parse import unquote_to_bytes
 
 from raftmq.common.frozen import frozen
-from raftmq.protocols.sqs.errors import Refusal, shown
+from raftmq.protocols.sqs.errors import SqsError, shown
 from raftmq.protocols.sqs.fields import FORBIDDEN, Json
 
 CONTENT_TYPE = "text/xml; charset=utf-8"
 PARAMETERS_MAX = 2_000
 DEPTH_MAX = 10
-"""Parts of a parameter's name."""
+"""The maximum number of dot-separated parts in a parameter name."""
 
 _ENTRIES = ("SendMessageBatch", "DeleteMessageBatch", "ChangeMessageVisibilityBatch")
 _OF_TEXTS = ("AttributeName", "MessageAttributeName", "MessageSystemAttributeName", "TagKey")
@@ -32,7 +33,7 @@ _MAPS = {
     for one in ("Attribute", "MessageAttribute", "MessageSystemAttribute", "Tag")
     for name in (one, f"{one}s")
 }
-"""As `_LISTS`: by their names in a form, what they are called in JSON."""
+"""Like `_LISTS`, this maps a name in a form to its name in JSON."""
 _NUMBERS = frozenset(
     {
         "DelaySeconds", "MaxNumberOfMessages", "MaxNumberOfMessagesPerSecond", "MaxResults", "VisibilityTimeout",
@@ -43,21 +44,23 @@ _ELEMENTS = {
     "Messages": "Message", "QueueUrls": "QueueUrl", "queueUrls": "QueueUrl", "Successful": "{}ResultEntry",
     "Results": "{}ResultEntry", "Failed": "BatchResultErrorEntry",
 }  # fmt: skip
-"""What SQS calls each element of a list in an answer, with the operation's name in the braces."""
+"""The XML element for each item of a list in an SQS response. The braces stand for the operation's name."""
 _PAIRS = {
     "Attributes": ("Attribute", "Name"),
     "MessageAttributes": ("MessageAttribute", "Name"),
     "Tags": ("Tag", "Key"),
 }
-"""What SQS calls each entry of a map in an answer, and its key."""
+"""The XML elements for each entry of a map in an SQS response, and for its key."""
 _NUMBER = re.compile(r"-?[0-9]{1,18}")
 _POSITION = re.compile(r"[0-9]{1,9}")
 
 
 @frozen
 class Service:
+    """The API version and XML namespace of SQS or SNS."""
+
     version: str
-    """The parameter `Version` of its requests."""
+    """The value of the `Version` parameter in its requests."""
     namespace: str
 
 
@@ -69,7 +72,10 @@ SNS = Service("2010-03-31", "http://sns.amazonaws.com/doc/2010-03-31/")
 
 
 def pairs(form: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Names and values. Signatures are checked by this same reading, so what is signed is what is done."""
+    """Yield the names and values of a form.
+
+    Signature checks use the same parser, so what is signed is what is executed.
+    """
     for parameter in filter(None, form.replace(b"+", b" ").split(b"&", PARAMETERS_MAX)):
         if b"&" in parameter:
             raise _malformed(f"It has more than {PARAMETERS_MAX} parameters.")
@@ -78,17 +84,20 @@ def pairs(form: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def read(*forms: bytes) -> Json:
-    """The parameters of an address and of a body, with `Action` and `Version`. Raises Refusal."""
+    """Parse the parameters of a URL and a body, including `Action` and `Version`.
+
+    Raise SqsError if they are malformed.
+    """
     tree: Json = {}
     for name, value in (pair for form in forms for pair in pairs(form)):
         try:
             _put(tree, name.decode(), value.decode())
         except UnicodeDecodeError:
             raise _malformed("It is not in UTF-8.") from None
-    ask: Json = _shaped(tree)
-    if ask.get("Action") == "CreateQueue" and "Tags" in ask:
-        ask["tags"] = ask.pop("Tags")
-    return ask
+    params: Json = _shaped(tree)
+    if params.get("Action") == "CreateQueue" and "Tags" in params:
+        params["tags"] = params.pop("Tags")
+    return params
 
 
 def _put(tree: Json, name: str, value: str) -> None:
@@ -120,7 +129,10 @@ def _shaped(tree: Json | str) -> Any:
 
 
 def _elements(name: str, tree: Json | str) -> list[Json | str]:
-    """SQS numbers them as "Name.1", SNS as "Name.member.1" or "Name.entry.1"; a single one may lack its number."""
+    """Return a list's items.
+
+    SQS numbers them as "Name.1", and SNS as "Name.member.1" or "Name.entry.1". A single item may have no number.
+    """
     if isinstance(tree, dict) and list(tree) in (["member"], ["entry"]):
         (tree,) = tree.values()
     if isinstance(tree, str):
@@ -139,11 +151,11 @@ def _entry(name: str, element: Json | str) -> tuple[str, Any]:
     raise _malformed(f"An entry of {name} has no name.")
 
 
-def _malformed(problem: str) -> Refusal:
-    return Refusal("MalformedQueryString", f"The request's form cannot be read. {problem}")
+def _malformed(problem: str) -> SqsError:
+    return SqsError("MalformedQueryString", f"The request's form cannot be read. {problem}")
 
 
-# -- answers -----------------------------------------------------------------------------------------------------------
+# -- responses ---------------------------------------------------------------------------------------------------------
 
 
 def answer(service: Service, action: str, result: Json, request_id: str) -> bytes:
@@ -152,10 +164,10 @@ def answer(service: Service, action: str, result: Json, request_id: str) -> byte
     return _document(service, f"{action}Response", _element(f"{action}Result", content) + metadata)
 
 
-def error(service: Service, refusal: Refusal, request_id: str) -> bytes:
-    code = refusal.name if service is SNS else refusal.code
-    told = {"Type": "Sender" if refusal.status < 500 else "Receiver", "Code": code, "Message": refusal.text}
-    return _document(service, "ErrorResponse", _of_sns({"Error": told, "RequestId": request_id}))
+def error(service: Service, sqs_error: SqsError, request_id: str) -> bytes:
+    code = sqs_error.name if service is SNS else sqs_error.code
+    details = {"Type": "Sender" if sqs_error.status < 500 else "Receiver", "Code": code, "Message": sqs_error.text}
+    return _document(service, "ErrorResponse", _of_sns({"Error": details, "RequestId": request_id}))
 
 
 def _document(service: Service, name: str, content: str) -> bytes:
@@ -163,7 +175,7 @@ def _document(service: Service, name: str, content: str) -> bytes:
 
 
 def _of_sqs(action: str, value: Any) -> str:
-    """Elements of lists and entries of maps stand side by side, with nothing around them."""
+    """Render a value for SQS, which flattens lists and maps without a wrapper element."""
     if not isinstance(value, Mapping):
         return _text(value)
     parts: list[str] = []
@@ -189,13 +201,15 @@ def _of_sns(value: Any, name: str = "") -> str:
 
 
 def _element(name: str, content: str) -> str:
-    """`name`: one of ours, never a user's."""
+    """Render an element. `name` is not escaped, and must never come from a client."""
     return f"<{name}>{content}</{name}>"
 
 
 def _text(value: object) -> str:
-    """A parser would make a line feed of a bare carriage return. What XML cannot carry at all is replaced: only errors
-    repeat such characters."""
+    """Escape text for XML, including carriage returns, which a parser would turn into line feeds.
+
+    Characters that XML cannot carry are replaced; only error messages contain them.
+    """
     if isinstance(value, bool):
         return "true" if value else "false"
     text = FORBIDDEN.sub("\N{REPLACEMENT CHARACTER}", str(value))

@@ -1,7 +1,7 @@
-"""ReceiveMessage, and what is done with a receipt handle: DeleteMessage, ChangeMessageVisibility, and their batches.
+"""ReceiveMessage, DeleteMessage and ChangeMessageVisibility, with their batch forms.
 
-A handle is the id of the queue's group and a delivery token, so it is good at every node, and every other queue
-rejects it as invalid.
+A receipt handle consists of the id of the queue's group and a delivery token. It is therefore valid on every node, and
+every other queue rejects it as invalid.
 """
 
 from __future__ import annotations
@@ -17,18 +17,20 @@ from typing import Any
 
 from raftmq.common import grpc_status
 from raftmq.errors import InvalidArgument, LeaseExpired, QueuePaused, RaftmqError, ShuttingDown, Unavailable
+from raftmq.node.broker import rpc
 from raftmq.node.broker.queues.receive import in_background, partition_of, release_unused
+from raftmq.protocols.context import CALL_MS, RETRY_PAUSE_S
 from raftmq.protocols.sqs import fields, records
 from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, VISIBILITY_S_MAX, Queue, lease_ms_of
-from raftmq.protocols.sqs.call import CALL_MS, PAUSE_S, Call, only_group
-from raftmq.protocols.sqs.context import Parts
-from raftmq.protocols.sqs.errors import Refusal, invalid, missing, refusal_of, shown
+from raftmq.protocols.sqs.context import SqsContext
+from raftmq.protocols.sqs.errors import SqsError, invalid, missing, shown, to_sqs_error
 from raftmq.protocols.sqs.fields import ENTRIES_MAX, Json
 from raftmq.protocols.sqs.label import WAIT_S_MAX
+from raftmq.protocols.sqs.session import Session, only_group
 from raftmq.v1 import queue_pb2
 
 PAUSED_S = 1.0
-"""How often a poll looks whether its queue is still paused."""
+"""The interval at which a long poll checks whether its queue is still paused."""
 _GROUP_BYTES = 8
 _HANDLE_MAX = 1_024
 _NOTHING = queue_pb2.ReceiveResponse()
@@ -37,82 +39,86 @@ _NOTHING = queue_pb2.ReceiveResponse()
 # -- receiving ---------------------------------------------------------------------------------------------------------
 
 
-async def receive_message(call: Call, ask: Json) -> Json:
-    queue = await call.queue(ask)
-    count = fields.number(ask, "MaxNumberOfMessages", 1, ENTRIES_MAX, 1)
-    wait_s = fields.number(ask, "WaitTimeSeconds", 0, WAIT_S_MAX, queue.label.wait_s)
-    visibility_s = fields.number(ask, "VisibilityTimeout", 0, VISIBILITY_S_MAX, queue.visibility_s)
-    telling = Telling(call, queue, ask)
+async def receive_message(session: Session, params: Json) -> Json:
+    queue = await session.queue(params)
+    count = fields.number(params, "MaxNumberOfMessages", 1, ENTRIES_MAX, 1)
+    wait_s = fields.number(params, "WaitTimeSeconds", 0, WAIT_S_MAX, queue.label.wait_s)
+    visibility_s = fields.number(params, "VisibilityTimeout", 0, VISIBILITY_S_MAX, queue.visibility_s)
+    formatter = MessageFormatter(session, queue, params)
     request = queue_pb2.ReceiveRequest(
         topic=queue.name, group=GROUP, max_messages=count, worker=GROUP, only_existing_group=True
     )
     request.lease.FromMilliseconds(lease_ms_of(visibility_s))
     if queue.is_fifo:
         request.key_run_max = count
-    attempt = fields.text(ask, "ReceiveRequestAttemptId") if queue.is_fifo else ""
+    attempt = fields.text(params, "ReceiveRequestAttemptId") if queue.is_fifo else ""
     if only_group(queue) is None:
         request.fill = True
     else:
-        named = sha256(f"{call.caller}\n{attempt}".encode()).digest() if attempt else os.urandom(16)
+        named = sha256(f"{session.caller}\n{attempt}".encode()).digest() if attempt else os.urandom(16)
         request.partition, request.attempt_id, request.reuse_attempt_id = 0, named.hex(), bool(attempt)
-    messages = (await _poll(call, queue, request, wait_s, gives_back=bool(request.attempt_id) and not attempt)).messages
+    messages = (
+        await _poll(session, queue, request, wait_s, gives_back=bool(request.attempt_id) and not attempt)
+    ).messages
     if not messages:
         return {}
     if not visibility_s:
         with suppress(RaftmqError):  # then they come back with the end of the shortest lease
-            await _hide(call, queue, [message.token for message in messages], 0)
-    call.parts.messages["received"] += len(messages)
-    return {"Messages": [telling.of(message) for message in messages]}
+            await _hide(session, queue, [message.token for message in messages], 0)
+    session.context.messages["received"] += len(messages)
+    return {"Messages": [formatter.format(message) for message in messages]}
 
 
 async def _poll(
-    call: Call, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int, *, gives_back: bool
+    session: Session, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int, *, gives_back: bool
 ) -> queue_pb2.ReceiveResponse:
-    """`gives_back`: what was leased for a client that goes away. Not for one that names its attempts, and asks again;
-    and for a poll of several partitions the broker does it."""
-    parts = call.parts
-    if parts.is_closing:
+    """Run a long poll.
+
+    With `gives_back`, release the leased messages if the client disconnects. That is not done for a client that names
+    its attempt and will repeat it, nor for several partitions, where the broker does it.
+    """
+    context = session.context
+    if context.is_closing:
         raise ShuttingDown("this node is shutting down: go on through another one")
     try:
         async with asyncio.timeout(None) as poll:
-            parts.polls.add(poll)
+            context.polls.add(poll)
             try:
-                return await _receive(call, queue, request, wait_s)
+                return await _receive(session, queue, request, wait_s)
             except asyncio.CancelledError:
                 if gives_back:
-                    _give_back(parts, queue, request)
+                    _give_back(context, queue, request)
                 raise
             finally:
-                parts.polls.discard(poll)
+                context.polls.discard(poll)
     except TimeoutError:
         return _NOTHING
 
 
-def _give_back(parts: Parts, queue: Queue, request: queue_pb2.ReceiveRequest) -> None:
-    """The leader takes back what a cancelled call was about to get. But its answer may have been on the way from
-    another node, or held up by a quota: so it is asked what the call has got, and that is released."""
+def _give_back(context: SqsContext, queue: Queue, request: queue_pb2.ReceiveRequest) -> None:
+    """Release what a cancelled poll has leased.
+
+    The leader normally does this, unless its response was already on the way from another node or delayed by a quota.
+    """
 
     async def in_turn() -> None:
-        await parts.turnstile.turn()
-        release_unused(parts.calls, request, None)
+        await context.turnstile.turn()
+        release_unused(context.calls, request, None)
 
-    if parts.calls.quotas.active or not parts.view.local_partitions.leads(queue.topic.partitions[0].group):
+    if context.calls.quotas.active or not context.view.local_partitions.leads(queue.topic.partitions[0].group):
         in_background(in_turn)
 
 
 async def _receive(
-    call: Call, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int
+    session: Session, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int
 ) -> queue_pb2.ReceiveResponse:
-    """Goes on under the next leader, for what is left of its time."""
+    """Receive messages. After a leader change, continue for the rest of the wait time."""
     loop = asyncio.get_running_loop()
     began, wait_ms = loop.time(), wait_s * 1000
     while True:
         request.max_wait.FromMilliseconds(wait_ms)
         try:
-            response: queue_pb2.ReceiveResponse = await call.once(
-                "Queue.Receive", request, wait_ms + CALL_MS, only_group(queue)
-            )
-            return response
+            return await session.call(rpc.RECEIVE, request, wait_ms + CALL_MS, group=only_group(queue))
         except QueuePaused:
             if not wait_ms:
                 return _NOTHING
@@ -120,43 +126,43 @@ async def _receive(
         except Unavailable:
             if loop.time() - began > max(wait_s, CALL_MS / 1000):
                 raise
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_PAUSE_S)
         wait_ms = max(0, int((began + wait_s - loop.time()) * 1000))
 
 
-class Telling:
-    """Makes of leased records the messages that one request asks for."""
+class MessageFormatter:
+    """Converts leased records to SQS messages, with the attributes that one request asks for."""
 
-    def __init__(self, call: Call, queue: Queue, ask: Json) -> None:
-        self._call = call
+    def __init__(self, session: Session, queue: Queue, params: Json) -> None:
+        self._session = session
         self._is_fifo = queue.is_fifo
         self._group = queue.group.id.to_bytes(_GROUP_BYTES, "big")
-        self._origin = records.origin_of(call.parts.cluster.cluster_id, queue.topic.topic_id)
-        self._selection = records.Selection(fields.texts(ask, "MessageAttributeNames"))
-        self._system = {*fields.texts(ask, "AttributeNames"), *fields.texts(ask, "MessageSystemAttributeNames")}
+        self._origin = records.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id)
+        self._selection = records.Selection(fields.texts(params, "MessageAttributeNames"))
+        self._system = {*fields.texts(params, "AttributeNames"), *fields.texts(params, "MessageSystemAttributeNames")}
 
-    def of(self, message: queue_pb2.QueueMessage) -> Json:
+    def format(self, message: queue_pb2.QueueMessage) -> Json:
         record = message.record
         headers, value = {header.name: header.value for header in record.headers}, record.value
         text = records.text_of(value)
         if text is None:
             value, headers[records.ENCODING] = base64.b64encode(value), b"base64"
-        told: Json = {
+        result: Json = {
             "MessageId": records.message_id(record, headers, self._origin, message.partition, message.offset),
             "ReceiptHandle": b2a_base64(self._group + message.token, newline=False).decode(),
             "MD5OfBody": records.digest(value),
             "Body": value.decode() if text is None else text,
         }
         if self._system and (system := self._system_attributes(message, headers)):
-            told["Attributes"] = system
+            result["Attributes"] = system
         if self._selection and (attributes := self._selection.of(records.attributes_in(record, headers))):
-            told["MessageAttributes"] = records.attributes_told(attributes)
-            told["MD5OfMessageAttributes"] = records.attributes_digest(attributes)
-        return told
+            result["MessageAttributes"] = records.attributes_as_json(attributes)
+            result["MD5OfMessageAttributes"] = records.attributes_digest(attributes)
+        return result
 
     def _system_attributes(self, message: queue_pb2.QueueMessage, headers: dict[str, bytes]) -> dict[str, str]:
         source = records.text_of(headers.get(records.SOURCE))
-        first_ms = message.first_delivery_time_ms or self._call.parts.view.local_partitions.wall_ms()
+        first_ms = message.first_delivery_time_ms or self._session.context.view.local_partitions.wall_ms()
         found = {
             "SenderId": records.text_of(headers.get(records.SENDER)) or ACCOUNT,
             "SentTimestamp": str(message.append_time_ms),
@@ -166,7 +172,7 @@ class Telling:
             "MessageDeduplicationId": records.text_of(headers.get(records.DEDUPLICATION_ID)),
             "SequenceNumber": records.sequence_number(message.offset) if self._is_fifo else None,
             "AWSTraceHeader": records.text_of(headers.get(records.TRACE)),
-            "DeadLetterQueueSourceArn": source and self._call.arn(source),
+            "DeadLetterQueueSourceArn": source and self._session.arn(source),
         }
         has_all = "All" in self._system
         return {name: value for name, value in found.items() if value and (has_all or name in self._system)}
@@ -175,12 +181,12 @@ class Telling:
 # -- handles -----------------------------------------------------------------------------------------------------------
 
 
-def _tokens(queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[bytes | Refusal]:
+def _tokens(queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[bytes | SqsError]:
     group = queue.group.id.to_bytes(_GROUP_BYTES, "big")
     return [_token(queue, group, entry.get("ReceiptHandle"), is_batch=is_batch) for entry in entries]
 
 
-def _token(queue: Queue, group: bytes, handle: object, *, is_batch: bool) -> bytes | Refusal:
+def _token(queue: Queue, group: bytes, handle: object, *, is_batch: bool) -> bytes | SqsError:
     if not handle:
         return missing("ReceiptHandle")
     if isinstance(handle, str) and len(handle) <= _HANDLE_MAX:
@@ -192,7 +198,7 @@ def _token(queue: Queue, group: bytes, handle: object, *, is_batch: bool) -> byt
         except (ValueError, InvalidArgument):
             pass
     problem = f'"{shown(handle)}" is not a valid receipt handle' if is_batch else "is invalid"
-    return Refusal("ReceiptHandleIsInvalid", f"The input receipt handle {problem}.")
+    return SqsError("ReceiptHandleIsInvalid", f"The input receipt handle {problem}.")
 
 
 def _failures(response: Any) -> dict[int, RaftmqError]:
@@ -202,73 +208,79 @@ def _failures(response: Any) -> dict[int, RaftmqError]:
 # -- deleting ----------------------------------------------------------------------------------------------------------
 
 
-async def delete_message(call: Call, ask: Json) -> Json:
-    return fields.only(await _delete(call, await call.queue(ask), [ask], is_batch=False))
+async def delete_message(session: Session, params: Json) -> Json:
+    return fields.only(await _delete(session, await session.queue(params), [params], is_batch=False))
 
 
-async def delete_message_batch(call: Call, ask: Json) -> Json:
-    queue = await call.queue(ask)
-    entries = fields.entries(ask, "DeleteMessageBatch")
-    return fields.results(entries, await _delete(call, queue, entries, is_batch=True))
+async def delete_message_batch(session: Session, params: Json) -> Json:
+    queue = await session.queue(params)
+    entries = fields.entries(params, "DeleteMessageBatch")
+    return fields.results(entries, await _delete(session, queue, entries, is_batch=True))
 
 
-async def _delete(call: Call, queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[Json | Refusal]:
-    """A handle is too old once another one was given out for its message, and that is still hidden. As in SQS, only a
-    FIFO queue says so: in the other kind the request succeeds, and the message stays."""
+async def _delete(session: Session, queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[Json | SqsError]:
+    """Delete messages.
+
+    A handle is stale once its message has been delivered again and is still in flight. As in SQS, only a FIFO queue
+    reports that. In a standard queue the request succeeds, and the message remains.
+    """
     tokens = _tokens(queue, entries, is_batch=is_batch)
-    outcomes: list[Json | Refusal] = [token if isinstance(token, Refusal) else {} for token in tokens]
+    outcomes: list[Json | SqsError] = [token if isinstance(token, SqsError) else {} for token in tokens]
     good = {position: token for position, token in enumerate(tokens) if isinstance(token, bytes)}
     if not good:
         return outcomes
     request = queue_pb2.AckRequest(topic=queue.name, group=GROUP, tokens=good.values())
-    failures, positions = _failures(await call.ask("Queue.Ack", request, only_group(queue))), list(good)
-    call.parts.messages["deleted"] += len(good) - len(failures)
+    failures, positions = (
+        _failures(await session.call(rpc.ACK, request, group=only_group(queue), retry=True)),
+        list(good),
+    )
+    session.context.messages["deleted"] += len(good) - len(failures)
     for number, error in failures.items():
         position = positions[number]
         if not isinstance(error, LeaseExpired):
-            outcomes[position] = refusal_of(error)
+            outcomes[position] = to_sqs_error(error)
             continue
-        call.parts.messages["deleted_too_late"] += 1
+        session.context.messages["deleted_too_late"] += 1
         if queue.is_fifo:
             handle = entries[position]["ReceiptHandle"]
             outcomes[position] = invalid("ReceiptHandle", handle, "The receipt handle has expired.")
     return outcomes
 
 
-# -- hiding ------------------------------------------------------------------------------------------------------------
+# -- visibility --------------------------------------------------------------------------------------------------------
 
 
-async def change_message_visibility(call: Call, ask: Json) -> Json:
-    return fields.only(await _change(call, await call.queue(ask), [ask], is_batch=False))
+async def change_message_visibility(session: Session, params: Json) -> Json:
+    return fields.only(await _change(session, await session.queue(params), [params], is_batch=False))
 
 
-async def change_message_visibility_batch(call: Call, ask: Json) -> Json:
-    queue = await call.queue(ask)
-    entries = fields.entries(ask, "ChangeMessageVisibilityBatch")
-    return fields.results(entries, await _change(call, queue, entries, is_batch=True))
+async def change_message_visibility_batch(session: Session, params: Json) -> Json:
+    queue = await session.queue(params)
+    entries = fields.entries(params, "ChangeMessageVisibilityBatch")
+    return fields.results(entries, await _change(session, queue, entries, is_batch=True))
 
 
-async def _change(call: Call, queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[Json | Refusal]:
-    """One call for the entries of each time."""
-    outcomes: list[Json | Refusal] = [{} for _ in entries]
+async def _change(session: Session, queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[Json | SqsError]:
+    """Change visibility timeouts, with one broker call for each distinct timeout."""
+    outcomes: list[Json | SqsError] = [{} for _ in entries]
     by_time: dict[int, dict[int, bytes]] = {}
     for position, token in enumerate(_tokens(queue, entries, is_batch=is_batch)):
         try:
             if (seconds := fields.number(entries[position], "VisibilityTimeout", 0, VISIBILITY_S_MAX, None)) is None:
                 raise missing("VisibilityTimeout")
-            if isinstance(token, Refusal):
+            if isinstance(token, SqsError):
                 raise token
             by_time.setdefault(seconds, {})[position] = token
-        except Refusal as refusal:
-            outcomes[position] = refusal
+        except SqsError as sqs_error:
+            outcomes[position] = sqs_error
     for seconds, tokens in by_time.items():
         positions = list(tokens)
-        for number, error in (await _hide(call, queue, list(tokens.values()), seconds)).items():
-            outcomes[positions[number]] = refusal_of(error)
+        for number, error in (await _hide(session, queue, list(tokens.values()), seconds)).items():
+            outcomes[positions[number]] = to_sqs_error(error)
     return outcomes
 
 
-async def _hide(call: Call, queue: Queue, tokens: Sequence[bytes], seconds: int) -> dict[int, RaftmqError]:
+async def _hide(session: Session, queue: Queue, tokens: Sequence[bytes], seconds: int) -> dict[int, RaftmqError]:
     request = queue_pb2.ExtendRequest(topic=queue.name, group=GROUP, tokens=tokens, alone=True)
     request.lease.FromSeconds(seconds)
-    return _failures(await call.ask("Queue.Extend", request, only_group(queue)))
+    return _failures(await session.call(rpc.EXTEND, request, group=only_group(queue), retry=True))

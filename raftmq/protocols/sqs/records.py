@@ -1,11 +1,11 @@
-"""Messages as records of a topic, and records as messages. Pure.
+"""The mapping between SQS messages and the records of a topic. This does no IO.
 
     value               the body
     key                 MessageGroupId
-    headers "sqs:..."   what SQS knows of a message besides. No attribute can have such a name
-    other headers       the attributes, each under its name with its bare value: as other protocols' readers expect them
+    headers "sqs:..."   SQS's system attributes; no message attribute can have such a name
+    other headers       the message attributes, as plain names and values for readers of other protocols
 
-Anybody who may write to a topic may write any header, so whatever a record holds makes a message.
+Any producer can write any header, so every record must convert to a valid message.
 """
 
 from __future__ import annotations
@@ -20,49 +20,49 @@ from hashlib import blake2b, md5
 from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX
 from raftmq.node.broker.queues.letter_copies import PREFIX
 from raftmq.protocols.sqs import fields
-from raftmq.protocols.sqs.errors import Refusal, missing, shown
+from raftmq.protocols.sqs.errors import SqsError, missing, shown
 from raftmq.protocols.sqs.fields import FORBIDDEN, Json
 from raftmq.v1 import types_pb2
 
 ID, ORIGIN = "sqs:id", "sqs:origin"
-"""A record has its MessageId, or else the name of the log from which that follows: see ``message_id``."""
+"""A record carries its MessageId, or the identity of the topic from which the id is derived. See ``message_id``."""
 TYPES = "sqs:types"
-"""JSON: the DataType of the attributes that are no plain texts in a single header."""
+"""This header holds JSON with the DataType of each attribute that is not a plain string in a single header."""
 SENDER, DEDUPLICATION_ID, TRACE = "sqs:sender", "sqs:deduplication-id", "sqs:trace"
 SOURCE = PREFIX + "topic"
 ENCODING = "raftmq-body-encoding"
-"""The attribute of a message whose record's value is no text that SQS could carry: its body is that in base64."""
+"""This attribute marks a body that is base64-encoded, because the record's value is not text that SQS can carry."""
 ATTRIBUTES_MAX = 10
 TRACE_MAX = 4_096
 
 Attributes = dict[str, tuple[str, bytes]]
-"""By name: DataType and value."""
+"""The DataType and value of each attribute, by name."""
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,256}")
 _RESERVED = re.compile(rf"(?i:aws\.|amazon\.)|{PREFIX}|\.|.*\.\.|.*\.$")
 _TYPE = re.compile(r"(String|Number|Binary)(\.[\x20-\x7e]{1,249})?")
 _NUMBER = re.compile(r"[+-]?([0-9]{1,200}(\.[0-9]{0,200})?|\.[0-9]{1,200})([eE][+-]?[0-9]{1,3})?")
 _OF_AMQP = "amqp"
-"""The header in which the AMQP port keeps what other headers say again."""
+"""The header in which the AMQP front end stores its envelope, which repeats other headers."""
 _PLACE = (PREFIX + "partition", PREFIX + "offset")
 
 
-# -- what is sent ------------------------------------------------------------------------------------------------------
+# -- sending -----------------------------------------------------------------------------------------------------------
 
 
-def body_of(ask: Json) -> bytes:
-    """Raises Refusal."""
-    body = ask.get("MessageBody")
+def body_of(params: Json) -> bytes:
+    """Return the message body. Raise SqsError if it is missing or has forbidden characters."""
+    body = params.get("MessageBody")
     if not body or not isinstance(body, str):
         raise missing("MessageBody")
     if FORBIDDEN.search(body):
-        raise Refusal("InvalidMessageContents", "The message contains characters outside the allowed set.")
+        raise SqsError("InvalidMessageContents", "The message contains characters outside the allowed set.")
     return body.encode()
 
 
-def attributes_of(ask: Json) -> Attributes:
-    """Raises Refusal."""
-    given = fields.mapping(ask, "MessageAttributes")
+def attributes_of(params: Json) -> Attributes:
+    """Return the message attributes. Raise SqsError if they are invalid."""
+    given = fields.mapping(params, "MessageAttributes")
     if len(given) > ATTRIBUTES_MAX:
         raise _bad(f"Number of message attributes [{len(given)}] exceeds the allowed maximum [{ATTRIBUTES_MAX}].")
     for name in given:
@@ -76,9 +76,9 @@ def attributes_of(ask: Json) -> Attributes:
     return {name: _attribute(name, fields.mapping(given, name)) for name in given}
 
 
-def trace_of(ask: Json) -> Attributes:
-    """The system attributes, of which there is one. Raises Refusal."""
-    given = fields.mapping(ask, "MessageSystemAttributes")
+def trace_of(params: Json) -> Attributes:
+    """Return the system attributes, of which AWSTraceHeader is the only one. Raise SqsError if they are invalid."""
+    given = fields.mapping(params, "MessageSystemAttributes")
     found = {name: _attribute(name, fields.mapping(given, name)) for name in given}
     if any(
         name != "AWSTraceHeader" or kind != "String" or len(value) > TRACE_MAX for name, (kind, value) in found.items()
@@ -109,17 +109,20 @@ def _attribute(name: str, given: Json) -> tuple[str, bytes]:
     return kind, value
 
 
-def _bad(problem: str) -> Refusal:
-    return Refusal("InvalidParameterValue", problem)
+def _bad(problem: str) -> SqsError:
+    return SqsError("InvalidParameterValue", problem)
 
 
 def size_of(attributes: Attributes) -> int:
-    """What they add to the size of a message."""
+    """Return how many bytes the attributes add to the size of a message."""
     return sum(len(name) + len(kind) + len(value) for name, (kind, value) in attributes.items())
 
 
 def add_attributes(record: types_pb2.Record, attributes: Attributes) -> None:
-    """A value that is longer than a header may be takes several of one name."""
+    """Add the attributes as headers.
+
+    A value that is too long for one header is split over several with the same name.
+    """
     types = {}
     for name, (kind, value) in attributes.items():
         if kind != "String" or len(value) > HEADER_VALUE_BYTES_MAX or name == _OF_AMQP:
@@ -130,7 +133,7 @@ def add_attributes(record: types_pb2.Record, attributes: Attributes) -> None:
         record.headers.add(name=TYPES, value=json.dumps(types, separators=(",", ":")).encode())
 
 
-# -- what both sides compute -------------------------------------------------------------------------------------------
+# -- digests and ids ---------------------------------------------------------------------------------------------------
 
 
 def digest(data: bytes) -> str:
@@ -138,7 +141,7 @@ def digest(data: bytes) -> str:
 
 
 def attributes_digest(attributes: Attributes) -> str:
-    """As SDKs compute it to compare: in the order of the names, each part behind its length."""
+    """Return the MD5 digest that SDKs verify, over the attributes in name order with each part length-prefixed."""
     parts = []
     for name, (kind, value) in sorted(attributes.items()):
         parts += [_sized(name.encode()), _sized(kind.encode()), b"\2" if kind[0] == "B" else b"\1", _sized(value)]
@@ -150,23 +153,26 @@ def _sized(data: bytes) -> bytes:
 
 
 def as_uuid(digits: str) -> str:
-    """32 hexadecimal digits that look random, as a UUID of version 4."""
+    """Format 32 random-looking hexadecimal digits as a version 4 UUID."""
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-a{digits[17:20]}-{digits[20:32]}"
 
 
 def new_id() -> str:
-    """Of a message, a request or a task. The one thing here that is random."""
+    """Return a random id for a message, a request or a task. This is the module's only use of randomness."""
     return as_uuid(os.urandom(16).hex())
 
 
 def origin_of(cluster_id: str, topic_id: int) -> bytes:
-    """Names a topic among all that there ever are."""
+    """Return an identity for a topic that is unique across clusters and over time."""
     return blake2b(f"{cluster_id}/{topic_id}".encode(), digest_size=8).hexdigest().encode()
 
 
 def id_at(origin: bytes, partition: int, offset: int) -> str:
-    """The MessageId of a record that has none. A FIFO queue's are so: a sender who repeats a message is told the id of
-    the first one, of which only the place is remembered."""
+    """Derive the MessageId of a record that carries none.
+
+    FIFO queues use this: the sender of a duplicate must get the id of the original, of which only the offset is
+    remembered.
+    """
     return _id_at(origin, b"%d" % partition, b"%d" % offset)
 
 
@@ -174,11 +180,11 @@ def _id_at(*place: bytes) -> str:
     return as_uuid(blake2b(b"/".join(place), digest_size=16).hexdigest())
 
 
-# -- what is received --------------------------------------------------------------------------------------------------
+# -- receiving ---------------------------------------------------------------------------------------------------------
 
 
 def text_of(value: bytes | None) -> str | None:
-    """None: `value` is no text that SQS could carry."""
+    """Decode `value`, or return None if it is not text that SQS can carry."""
     try:
         text = None if value is None else value.decode()
     except UnicodeDecodeError:
@@ -189,7 +195,7 @@ def text_of(value: bytes | None) -> str | None:
 def message_id(
     record: types_pb2.Record, headers: Mapping[str, bytes], origin: bytes, partition: int, offset: int
 ) -> str:
-    """Of the record at this place of the topic `origin`. A dead letter keeps the one that it had in its first queue."""
+    """Return the MessageId of the record at this offset of the topic `origin`. A dead letter keeps its original id."""
     if known := text_of(headers.get(ID)):
         return known
     first = headers.get(ORIGIN, origin)
@@ -200,7 +206,10 @@ def message_id(
 
 
 def attributes_in(record: types_pb2.Record, headers: Mapping[str, bytes]) -> Attributes:
-    """Headers of other protocols' writers are Strings, or Binary. Those that could be no attribute are left out."""
+    """Return a record's headers as attributes.
+
+    Headers from other protocols become String or Binary, and those that cannot be attributes are omitted.
+    """
     types = (fields.json_object(headers[TYPES]) or {}) if TYPES in headers else {}
     found: Attributes = {}
     for name, value in headers.items():
@@ -218,12 +227,12 @@ def attributes_in(record: types_pb2.Record, headers: Mapping[str, bytes]) -> Att
 
 
 class Selection:
-    """Of attributes, by the MessageAttributeNames of a request: "All", names, and beginnings with ".*" behind them."""
+    """Selects attributes by a request's MessageAttributeNames: "All", exact names, or prefixes that end with ".*"."""
 
-    def __init__(self, asked: Sequence[str]) -> None:
-        self._names = frozenset(asked)
+    def __init__(self, names: Sequence[str]) -> None:
+        self._names = frozenset(names)
         self._beginnings = tuple(
-            "" if name == "All" else name[:-1].removesuffix(".") for name in asked if name == "All" or name[-1:] == "*"
+            "" if name == "All" else name[:-1].removesuffix(".") for name in names if name == "All" or name[-1:] == "*"
         )
 
     def __bool__(self) -> bool:
@@ -235,7 +244,7 @@ class Selection:
         }
 
 
-def attributes_told(attributes: Attributes) -> Json:
+def attributes_as_json(attributes: Attributes) -> Json:
     return {
         name: {"DataType": kind, "BinaryValue": base64.b64encode(value).decode()}
         if kind[0] == "B"
@@ -244,8 +253,8 @@ def attributes_told(attributes: Attributes) -> Json:
     }
 
 
-def moved(record: types_pb2.Record, known_by: str) -> types_pb2.Record:
-    """A dead letter as a new message again, with the MessageId `known_by`."""
+def moved(record: types_pb2.Record, message_id: str) -> types_pb2.Record:
+    """Return a dead letter as a new message with the given MessageId."""
     copy = types_pb2.Record(
         key=record.key if record.HasField("key") else None,
         value=record.value if record.HasField("value") else None,
@@ -253,10 +262,10 @@ def moved(record: types_pb2.Record, known_by: str) -> types_pb2.Record:
         timestamp_ms=record.timestamp_ms,
         priority=record.priority,
     )
-    copy.headers.add(name=ID, value=known_by.encode())
+    copy.headers.add(name=ID, value=message_id.encode())
     return copy
 
 
 def sequence_number(offset: int) -> str:
-    """Of one length, so that they can be compared as texts, too."""
+    """Format an offset as a SequenceNumber of fixed length, which also sorts correctly as a string."""
     return f"{offset:020}"

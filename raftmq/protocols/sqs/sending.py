@@ -1,8 +1,9 @@
-"""SendMessage and SendMessageBatch. The messages of a request are one Produce, and answered when all replicas in sync
-have them on their disks.
+"""SendMessage and SendMessageBatch.
 
-A Produce whose fate is not known is repeated. In a standard queue that may double a message, as SQS may; both have the
-same MessageId. In a FIFO queue the deduplication ids are those of the records, so the partition takes each once.
+The messages of a request form one Produce, and are acknowledged when all in-sync replicas have them on disk. A Produce
+with an unknown outcome is retried. In a standard queue that can duplicate a message, as SQS itself can, and both copies
+have the same MessageId. In a FIFO queue the deduplication ids are the record ids, so the partition stores each message
+once.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from raftmq.core.records.batch import partition_for_key, seal_batch
+from raftmq.node.broker import rpc
 from raftmq.protocols.sqs import fields, records
 from raftmq.protocols.sqs.attributes import Queue
-from raftmq.protocols.sqs.call import Call
-from raftmq.protocols.sqs.errors import Refusal, invalid, missing
+from raftmq.protocols.sqs.errors import SqsError, invalid, missing
 from raftmq.protocols.sqs.fields import Json
 from raftmq.protocols.sqs.label import DELAY_S_MAX, MESSAGE_BYTES_MAX
+from raftmq.protocols.sqs.session import Session
 from raftmq.v1 import broker_pb2, types_pb2
 
 _TOKEN = re.compile(r"[\x21-\x7e]{1,128}")
@@ -26,148 +28,157 @@ _NOT_FOR_THIS_TYPE = "The request include parameter that is not valid for this q
 
 
 @dataclass(slots=True)
-class Outgoing:
-    """A message that is checked."""
+class OutgoingMessage:
+    """A validated message that is ready to be appended."""
 
     record: types_pb2.Record
     size: int
-    """As SQS counts it."""
-    answer: Json
-    """What its sender is told; complete once it is stored."""
-    once: str = ""
-    """The id by which a FIFO queue takes it once."""
+    """The size as SQS counts it."""
+    result: Json
+    """The result for the sender, which is complete once the message is stored."""
+    deduplication_id: str = ""
+    """The id by which a FIFO queue deduplicates it."""
 
 
-async def send_message(call: Call, ask: Json) -> Json:
-    queue = await call.queue(ask)
-    message = outgoing(call, queue, ask)
+async def send_message(session: Session, params: Json) -> Json:
+    queue = await session.queue(params)
+    message = outgoing(session, queue, params)
     _check_size(queue, message)
-    await append(call, queue, [message])
-    return message.answer
+    await append(session, queue, [message])
+    return message.result
 
 
-async def send_message_batch(call: Call, ask: Json) -> Json:
-    queue = await call.queue(ask)
-    entries = fields.entries(ask, "SendMessageBatch")
-    outcomes: list[Json | Refusal] = []
+async def send_message_batch(session: Session, params: Json) -> Json:
+    queue = await session.queue(params)
+    entries = fields.entries(params, "SendMessageBatch")
+    outcomes: list[Json | SqsError] = []
     messages, size = [], 0
     for entry in entries:
         if queue.is_fifo:
-            _expect_order(queue, entry)  # as in SQS, this fails the whole batch
+            _require_fifo_fields(queue, entry)  # as in SQS, this fails the whole batch
         try:
-            message = outgoing(call, queue, entry)
+            message = outgoing(session, queue, entry)
             size += message.size
             _check_size(queue, message)
-        except Refusal as refusal:
-            outcomes.append(refusal)
+        except SqsError as sqs_error:
+            outcomes.append(sqs_error)
         else:
             messages.append(message)
-            outcomes.append(message.answer)
+            outcomes.append(message.result)
     if size > MESSAGE_BYTES_MAX:
         problem = f"Batch requests cannot be longer than {MESSAGE_BYTES_MAX} bytes. You have sent {size} bytes."
-        raise Refusal("BatchRequestTooLong", problem)
+        raise SqsError("BatchRequestTooLong", problem)
     if messages:
-        await append(call, queue, messages)
+        await append(session, queue, messages)
     return fields.results(entries, outcomes)
 
 
-def _check_size(queue: Queue, message: Outgoing) -> None:
+def _check_size(queue: Queue, message: OutgoingMessage) -> None:
     if message.size > (most := queue.label.message_bytes):
         problem = f"One or more parameters are invalid. Reason: Message must be shorter than {most} bytes."
-        raise Refusal("InvalidParameterValue", problem)
+        raise SqsError("InvalidParameterValue", problem)
 
 
-def _expect_order(queue: Queue, ask: Json) -> None:
-    """Raises Refusal unless a message has what a FIFO queue needs."""
-    if not ask.get("MessageGroupId"):
+def _require_fifo_fields(queue: Queue, params: Json) -> None:
+    """Raise SqsError unless the message has the group id and deduplication id that a FIFO queue needs."""
+    if not params.get("MessageGroupId"):
         raise missing("MessageGroupId")
-    if not ask.get("MessageDeduplicationId") and "ContentBasedDeduplication" not in queue.label.texts:
-        raise Refusal(
+    if not params.get("MessageDeduplicationId") and "ContentBasedDeduplication" not in queue.label.texts:
+        raise SqsError(
             "InvalidParameterValue",
             "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId provided "
             "explicitly",
         )
 
 
-def _token(ask: Json, name: str) -> str:
-    if (value := fields.text(ask, name)) and not _TOKEN.fullmatch(value):
+def _token(params: Json, name: str) -> str:
+    if (value := fields.text(params, name)) and not _TOKEN.fullmatch(value):
         raise invalid(name, value, "It can only include alphanumeric and punctuation characters. 1 to 128 in length.")
     return value
 
 
-def outgoing(call: Call, queue: Queue, ask: Json) -> Outgoing:
-    """The message in the parameters of SendMessage, or in an entry of a batch. Raises Refusal."""
-    body = records.body_of(ask)
+def outgoing(session: Session, queue: Queue, params: Json) -> OutgoingMessage:
+    """Validate the message of SendMessage or of a batch entry, and raise SqsError if it is invalid."""
+    body = records.body_of(params)
     record = types_pb2.Record(value=body)
-    message = Outgoing(record, len(body), {"MD5OfMessageBody": records.digest(body)})
-    if "MessageAttributes" in ask and (attributes := records.attributes_of(ask)):
+    message = OutgoingMessage(record, len(body), {"MD5OfMessageBody": records.digest(body)})
+    if "MessageAttributes" in params and (attributes := records.attributes_of(params)):
         message.size += records.size_of(attributes)
-        message.answer["MD5OfMessageAttributes"] = records.attributes_digest(attributes)
+        message.result["MD5OfMessageAttributes"] = records.attributes_digest(attributes)
         records.add_attributes(record, attributes)
-    if "MessageSystemAttributes" in ask and (trace := records.trace_of(ask)):
-        message.answer["MD5OfMessageSystemAttributes"] = records.attributes_digest(trace)
+    if "MessageSystemAttributes" in params and (trace := records.trace_of(params)):
+        message.result["MD5OfMessageSystemAttributes"] = records.attributes_digest(trace)
         record.headers.add(name=records.TRACE, value=trace["AWSTraceHeader"][1])
-    if call.caller.name:
-        record.headers.add(name=records.SENDER, value=call.caller.name.encode())
-    if group := _token(ask, "MessageGroupId"):
+    if session.caller.name:
+        record.headers.add(name=records.SENDER, value=session.caller.name.encode())
+    if group := _token(params, "MessageGroupId"):
         record.key = group.encode()
-    delay_s, once = fields.number(ask, "DelaySeconds", 0, DELAY_S_MAX, None), _token(ask, "MessageDeduplicationId")
+    delay_s, deduplication_id = (
+        fields.number(params, "DelaySeconds", 0, DELAY_S_MAX, None),
+        _token(params, "MessageDeduplicationId"),
+    )
     if queue.is_fifo:
         if delay_s:
             raise invalid("DelaySeconds", delay_s, _NOT_FOR_THIS_TYPE)
-        _expect_order(queue, ask)
-        delay_s, once = None, once or sha256(body).hexdigest()
-        record.headers.add(name=records.DEDUPLICATION_ID, value=once.encode())
+        _require_fifo_fields(queue, params)
+        delay_s, deduplication_id = None, deduplication_id or sha256(body).hexdigest()
+        record.headers.add(name=records.DEDUPLICATION_ID, value=deduplication_id.encode())
         record.headers.add(
-            name=records.ORIGIN, value=records.origin_of(call.parts.cluster.cluster_id, queue.topic.topic_id)
+            name=records.ORIGIN, value=records.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id)
         )
         is_by_group = "DeduplicationScope" in queue.label.texts
-        message.once = sha256(f"{group} {once}".encode()).hexdigest() if is_by_group else once
-    elif once:
-        raise invalid("MessageDeduplicationId", once, _NOT_FOR_THIS_TYPE)
+        message.deduplication_id = (
+            sha256(f"{group} {deduplication_id}".encode()).hexdigest() if is_by_group else deduplication_id
+        )
+    elif deduplication_id:
+        raise invalid("MessageDeduplicationId", deduplication_id, _NOT_FOR_THIS_TYPE)
     else:
-        message.answer["MessageId"] = known_by = records.new_id()
-        record.headers.add(name=records.ID, value=known_by.encode())
+        message.result["MessageId"] = message_id = records.new_id()
+        record.headers.add(name=records.ID, value=message_id.encode())
     if delay_s := queue.label.delay_s if delay_s is None else delay_s:
-        record.deliver_at_ms = call.parts.view.local_partitions.wall_ms() + delay_s * 1000
+        record.deliver_at_ms = session.context.view.local_partitions.wall_ms() + delay_s * 1000
     return message
 
 
-async def append(call: Call, queue: Queue, messages: Sequence[Outgoing]) -> None:
-    """Store `messages`, and complete their answers. Raises RaftmqError."""
-    together = [messages[0].answer.get("MessageId", "")] * len(messages)
+async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMessage]) -> None:
+    """Store `messages`, and complete their results. This can raise RaftmqError."""
+    together = [messages[0].result.get("MessageId", "")] * len(messages)
     for partition, positions in by_partition(queue, [message.record for message in messages], together).items():
         some = [messages[position] for position in positions]
         request = broker_pb2.ProduceRequest(topic=queue.name, partition=partition)
         listed = [message.record for message in some]
-        if some[0].once:
+        if some[0].deduplication_id:
             request.records.extend(listed)
-            request.record_ids.extend(message.once for message in some)
+            request.record_ids.extend(message.deduplication_id for message in some)
         else:
             raw = types_pb2.RecordSet(records=listed).SerializeToString()
             request.batch.CopyFrom(seal_batch(types_pb2.BatchHeader(count=len(listed)), raw))
-        receipt = (await call.ask("Broker.Produce", request, queue.topic.partitions[partition].group)).receipt
+        receipt = (
+            await session.call(rpc.PRODUCE, request, group=queue.topic.partitions[partition].group, retry=True)
+        ).receipt
         duplicates = 0
-        if some[0].once:
-            origin = records.origin_of(call.parts.cluster.cluster_id, queue.topic.topic_id)
+        if some[0].deduplication_id:
+            origin = records.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id)
             for message, place in zip(some, receipt.places, strict=True):
-                message.answer["MessageId"] = records.id_at(origin, partition, place.offset)
-                message.answer["SequenceNumber"] = records.sequence_number(place.offset)
+                message.result["MessageId"] = records.id_at(origin, partition, place.offset)
+                message.result["SequenceNumber"] = records.sequence_number(place.offset)
                 duplicates += place.duplicate
-        call.parts.messages["sent"] += len(some) - duplicates
-        call.parts.messages["duplicate"] += duplicates
+        session.context.messages["sent"] += len(some) - duplicates
+        session.context.messages["duplicate"] += duplicates
 
 
 def by_partition(queue: Queue, listed: Sequence[types_pb2.Record], ids: Sequence[str]) -> Mapping[int, Sequence[int]]:
-    """The positions of the records for each partition. A queue has one, unless it was a topic before or has got more.
-    Then a key goes where all producers put it, and a record without one by its id, so that it always meets the same.
+    """Return the positions of the records for each partition.
 
-    A FIFO queue stays with its first partition: ids are remembered and groups are ordered in one alone."""
+    A queue has one partition, unless it was a topic before or was given more. A keyed record then goes where all
+    producers put that key, and any other by its id, so a retry reaches the same partition. A FIFO queue uses only its
+    first partition, because deduplication and ordering work within one partition.
+    """
     count = len(queue.topic.partitions)
     if count == 1 or queue.is_fifo:
         return {0: range(len(listed))}
     found: dict[int, list[int]] = {}
-    for position, (record, known_by) in enumerate(zip(listed, ids, strict=True)):
-        key = record.key if record.HasField("key") else known_by.encode()
+    for position, (record, message_id) in enumerate(zip(listed, ids, strict=True)):
+        key = record.key if record.HasField("key") else message_id.encode()
         found.setdefault(partition_for_key(key, count), []).append(position)
     return found

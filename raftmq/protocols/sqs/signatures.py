@@ -1,11 +1,10 @@
-"""Signature version 4, in the header Authorization or in a presigned address: what a request claims, and whether a
-secret has signed it. Pure.
+"""AWS Signature Version 4, in the Authorization header or in a presigned URL. This does no IO.
 
-    signature = HMAC(key of the secret for a day, region and service; time, scope and SHA-256 of the canonical request)
+    signature = HMAC(key derived from secret, day, region and service; time, scope and SHA-256 of the canonical request)
 
-The canonical request has method, path, parameters, the headers that the client names, and the hash of the body. That
-hash is always computed here, whatever a header says of it. The host, and the header that names the operation, must be
-among those named. So nothing that decides what a request does can be changed by who lacks the secret.
+The canonical request contains the method, path, parameters, signed headers and the hash of the body. That hash is
+always computed here, whatever a header claims. The host and the header that names the operation must be signed. Without
+the secret, nobody can therefore change anything that determines what a request does.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from hashlib import sha256
 from urllib.parse import quote
 
 from raftmq.common.frozen import frozen
-from raftmq.protocols.sqs.errors import Refusal
+from raftmq.protocols.sqs.errors import SqsError
 from raftmq.protocols.sqs.query import pairs
 
 ALGORITHM = "AWS4-HMAC-SHA256"
@@ -38,14 +37,14 @@ _IN_ADDRESS = b"X-Amz-Signature"
 
 @frozen
 class Head:
-    """A request without its body."""
+    """An HTTP request without its body."""
 
     method: str
     path: bytes
-    """As it was sent, and so is `query`."""
+    """The raw path. `query` is raw too."""
     query: bytes
     headers: Mapping[str, Sequence[str]]
-    """By their names in lower case."""
+    """The headers, by lower-case name."""
 
     def header(self, name: str) -> str:
         return ",".join(" ".join(value.split()) for value in self.headers.get(name, ()))
@@ -53,11 +52,11 @@ class Head:
 
 @frozen
 class Claim:
-    """What a request says of its signature."""
+    """The unverified signature of a request, with its parameters."""
 
     key_id: str
     scope: str
-    """Day, region and service."""
+    """The day, region and service."""
     time: str
     signed_headers: str
     signature: str
@@ -65,7 +64,10 @@ class Claim:
 
 
 def claim_of(head: Head, now_s: float) -> Claim | None:
-    """None: the request is not signed. `now_s`: seconds since 1970. Raises Refusal."""
+    """Parse a request's signature, or return None if it has none.
+
+    Raise SqsError if it is malformed or expired at `now_s`, in seconds since 1970.
+    """
     given = {name.decode(errors="replace"): value.decode(errors="replace") for name, value in pairs(head.query)}
     if authorization := head.header("authorization"):
         algorithm, _, rest = authorization.partition(" ")
@@ -110,15 +112,15 @@ def _check_time(time: str, valid_s: int, now_s: float) -> None:
         raise _incomplete("A signed request has an X-Amz-Date such as 20260131T235959Z.")
     if not signed_s - SKEW_S <= now_s <= signed_s + valid_s:
         now = f"{datetime.fromtimestamp(now_s, UTC):%Y%m%dT%H%M%SZ}"
-        raise Refusal("RequestExpired", f"A signature of {time} does not hold at {now}: look at both clocks.")
+        raise SqsError("RequestExpired", f"A signature of {time} does not hold at {now}: look at both clocks.")
 
 
-def _incomplete(problem: str) -> Refusal:
-    return Refusal("IncompleteSignature", problem)
+def _incomplete(problem: str) -> SqsError:
+    return SqsError("IncompleteSignature", problem)
 
 
-def mismatch(problem: str) -> Refusal:
-    return Refusal("SignatureDoesNotMatch", problem, 403)
+def mismatch(problem: str) -> SqsError:
+    return SqsError("SignatureDoesNotMatch", problem, 403)
 
 
 def string_to_sign(head: Head, claim: Claim, body: bytes) -> bytes:
@@ -141,14 +143,16 @@ def string_to_sign(head: Head, claim: Claim, body: bytes) -> bytes:
 
 
 class SigningKeys:
-    """Remembers the keys that have signed something lately: to derive one takes four times what using it does."""
+    """Verifies signatures, and caches recently used signing keys.
+
+    Deriving a key costs four times as much as using it.
+    """
 
     def __init__(self) -> None:
         self.kept: OrderedDict[tuple[str, str], bytes] = OrderedDict()
 
     def has_signed(self, secret: str, claim: Claim, text: bytes) -> bool:
-        """Whether the signature of `claim` is that of `text` by `secret`. The time that it takes does not tell how much
-        of it was right."""
+        """Return whether `claim` holds the signature of `text` with `secret`. The comparison takes constant time."""
         key = self.kept.get((secret, claim.scope))
         if key is None:
             key = f"AWS4{secret}".encode()

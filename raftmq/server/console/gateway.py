@@ -1,4 +1,4 @@
-"""Methods of ``raftmq.v1`` over HTTP: ``POST /api/SERVICE/METHOD`` with the request as JSON, as protobuf maps it."""
+"""The HTTP gateway to ``raftmq.v1``: ``POST /api/SERVICE/METHOD``, with the request in protobuf's JSON mapping."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from aiohttp import web
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
+from raftmq.common.auth.callers import Caller
 from raftmq.errors import InvalidArgument, MessageTooLarge, NotReady, PermissionDenied, RaftmqError, Unimplemented
 from raftmq.node.broker import CallDispatcher
-from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.rpc import Rpc
 from raftmq.node.broker.security.authorizer import full_name
-from raftmq.node.broker.security.quotas import client_at
 from raftmq.node.replica.resources import Share
+from raftmq.protocols.context import ClientContext
 from raftmq.server.observe.http import BODY_BYTES_MAX, read_body
 from raftmq.server.observe.observed import NodeParts
 from raftmq.server.observe.pages import ASK_TO_SIGN_IN, NO_STORE
@@ -28,40 +29,47 @@ from raftmq.server.observe.visitors import caller_of
 CALL_MS = 30_000
 DEPTH_MAX = 32
 ITEMS_MAX = 200_000
-"""Commas in a request: a record has about four, and so 4 MiB of records of 64 bytes are below this."""
+"""The maximum number of commas in a request. A record has about four, so 4 MiB of 64-byte records stay below it."""
 SHORT_BYTES = 16 * 1024
-"""Protobuf reads JSON in Python, a megabyte in seconds. What is longer is read in a thread of its own."""
+"""Longer requests are parsed in a thread, because protobuf parses JSON in Python and takes seconds per megabyte."""
 JSON = "application/json"
 BRIEF = "return=minimal"
-"""What a client prefers that takes a missing field for 0, false, or an empty text or list (RFC 7240)."""
+"""The ``Prefer`` header (RFC 7240) of a client that reads a missing field as 0, false or empty."""
 STATUS = {
     "INVALID_ARGUMENT": 400, "FAILED_PRECONDITION": 400, "OUT_OF_RANGE": 400, "UNAUTHENTICATED": 401,
     "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "ALREADY_EXISTS": 409, "ABORTED": 409, "RESOURCE_EXHAUSTED": 429,
     "CANCELLED": 499, "UNIMPLEMENTED": 501, "UNAVAILABLE": 503, "DEADLINE_EXCEEDED": 504,
 }  # fmt: skip
-"""HTTP status by gRPC code, as Google's APIs map them; of others: 500."""
+"""The HTTP status for each gRPC code, as in Google's APIs. All other codes give 500."""
 
 
 Respond = Callable[[web.Request], Awaitable[web.Response]]
 
 
 class Gateway:
+    """Calls the broker's unary methods for HTTP clients, and protects them against cross-site requests."""
+
     def __init__(self, observed: NodeParts) -> None:
         self._observed = observed
-        # One thread: long requests wait for each other, and not the node's work for them.
+        # With one thread, long requests delay only each other and not the node's other work.
         self._reader = ThreadPoolExecutor(1, thread_name_prefix="raftmq-json")
         config = observed.config
         self._names = {"localhost", socket.gethostname().lower(), config.client_address.host.lower()}
         self._names |= {node.host.lower() for node in config.cluster.nodes}
 
     def calls(self) -> CallDispatcher:
-        """Raises NotReady while the node starts."""
+        """Return the node's dispatcher, or raise NotReady while the node is starting."""
         if self._observed.node_core is None or not self._observed.is_serving:
             raise NotReady("this node is still starting: try again in a moment")
         return self._observed.node_core.dispatcher
 
+    def client(self, request: web.Request, caller: Caller) -> ClientContext:
+        """Return the context in which `caller`, who sent `request`, calls the broker."""
+        return ClientContext(self.calls(), self._observed.counts, request.remote or "", caller)
+
     def checked(self, page: Respond) -> Respond:
-        """`page`, for what no other site has sent. An error is JSON, too: code, reason, message, field."""
+        """Wrap `page` to reject cross-site requests, and to return errors as JSON with code, reason, message and
+        field."""
 
         async def answer(request: web.Request) -> web.Response:
             try:
@@ -70,7 +78,7 @@ class Gateway:
             except RaftmqError as error:
                 answered = error_response(error)
                 if answered.status == HTTPStatus.UNAUTHORIZED and "Sec-Fetch-Site" not in request.headers:
-                    # A program waits to be asked for its password. A browser would ask its user, beside the page.
+                    # Programs send their password only when challenged. A browser would show its own login dialog.
                     answered.headers["WWW-Authenticate"] = ASK_TO_SIGN_IN
                 return answered
 
@@ -83,16 +91,14 @@ class Gateway:
         if method is None:
             kind = "has streams: use gRPC" if full in calls.streams else "does not exist"
             raise Unimplemented(f"{name[:100]} {kind}")
-        caller = await caller_of(request, self._observed)
-        if not calls.admits(caller):
-            calls.check(full, None, caller)
-        quota_principal = caller.name or client_at(request.remote or "")
+        client = self.client(request, await caller_of(request, self._observed))
+        if not client.is_admitted:
+            calls.check(full, None, client.caller)
         with Share(calls.budget, request.content_length or 0) as share:
             body = await read_body(request, BODY_BYTES_MAX, share.take)
             message = await self._parsed(body, method.request_class())
-            context = CallContext.starting(CALL_MS, caller)
-            response = await calls.call_for_client(self._observed.counts, full, message, context, quota_principal)
-        # Programs find each field there. The console's own pages ask often, and know what a missing one means.
+            response = await client.call(Rpc[Message, Message](full), message, CALL_MS)
+        # Programs get every field. The console polls often, and knows the default of a missing field.
         is_whole = request.headers.get("Prefer") != BRIEF
         text = json_format.MessageToJson(
             response, indent=None, ensure_ascii=False, always_print_fields_with_no_presence=is_whole
@@ -100,7 +106,7 @@ class Gateway:
         return web.Response(text=text, content_type=JSON, headers=NO_STORE)
 
     async def _parsed(self, body: bytes, message: Message) -> Message:
-        """`message`, filled with what the JSON in `body` says. Raises InvalidArgument."""
+        """Parse the JSON in `body` into `message`. Raise InvalidArgument if it does not fit."""
         if body.count(b",") > ITEMS_MAX:
             raise InvalidArgument(f"the body has more than {ITEMS_MAX} items: send fewer at a time, or use gRPC")
         if len(body) <= SHORT_BYTES:
@@ -108,15 +114,15 @@ class Gateway:
         return await asyncio.get_running_loop().run_in_executor(self._reader, _parse, body, message)
 
     def _check_origin(self, request: web.Request) -> None:
-        """Raise PermissionDenied for what another site has a browser send.
+        """Raise PermissionDenied for a request that another site has made a browser send.
 
-        A page of another site may send a request here, with the user's session or from the user's own machine. It
-        cannot make one of this content type without asking first, which is never answered; and its browser names the
-        site. Where no login protects the cluster, a site could also give its own name this machine's address: so the
-        name has to be one of this node's.
+        A page of another site can send a request here, with the user's session or from the user's machine. It cannot
+        use this content type without a CORS preflight, which is never granted, and the browser names the page's site.
+        In a cluster without authentication, a site could also point its own name at this machine (DNS rebinding), so
+        the host name must be one of this node's.
 
-        Behind a proxy, the page has the proxy's name. By https a browser calls nobody by that name who has no
-        certificate for it: so who passes this on is the site itself, and no site that only gave its name our address.
+        Behind a proxy, the page has the proxy's name. Over HTTPS, a browser talks only to a server with a certificate
+        for that name, so a same-origin HTTPS request cannot come from DNS rebinding.
         """
         if request.method == "POST" and request.content_type != JSON:
             raise InvalidArgument(f"send {JSON}", field="Content-Type")

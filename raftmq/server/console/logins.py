@@ -9,8 +9,7 @@ from aiohttp import web
 from raftmq.common.auth.callers import Caller, CallerKind
 from raftmq.common.auth.sessions import COOKIE_LIFETIME_S
 from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated
-from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.security.authorizer import full_name
+from raftmq.node.broker import rpc
 from raftmq.server.console.gateway import CALL_MS, Gateway, error_response
 from raftmq.server.observe.http import read_body
 from raftmq.server.observe.observed import NodeParts
@@ -19,7 +18,6 @@ from raftmq.server.observe.visitors import by_connection, caller_of, session_coo
 from raftmq.v1 import access_pb2
 
 LOGIN_BYTES_MAX = 8 * 1024
-LOGOUT = full_name("Access.Logout")
 
 
 class Logins:
@@ -83,8 +81,7 @@ class Logins:
         token, response = request.cookies.get(name, ""), web.json_response({}, headers=NO_STORE)
         try:
             caller = Caller.user(calls.authenticator.session(token).name)
-            context, message = CallContext.starting(CALL_MS, caller), access_pb2.LogoutRequest(token=token)
-            await calls.call_for_client(self._observed.counts, LOGOUT, message, context, caller.name)
+            await self._gateway.client(request, caller).call(rpc.LOGOUT, access_pb2.LogoutRequest(token=token), CALL_MS)
         except Unauthenticated:
             pass  # there is none, or it has ended
         except RaftmqError as error:

@@ -26,8 +26,8 @@ from raftmq.server.observe.observed import NodeParts
 from raftmq.version import __version__
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp.vhost import VirtualHost
-    from raftmq.protocols.sqs.context import Parts as SqsParts
+    from raftmq.protocols.amqp.front_end import AmqpFrontEnd
+    from raftmq.protocols.sqs.front_end import SqsFrontEnd
 
 
 def collect(observed: NodeParts) -> Readings:
@@ -82,24 +82,24 @@ def _node(readings: Readings, observed: NodeParts) -> None:
         readings.put(metrics.NODE_DISK_SUSPECT, identity.suspect)
 
 
-def _amqp(readings: Readings, host: VirtualHost) -> None:
-    channels = [channel for connection in host.connections for channel in connection.channels.values()]
-    readings.put(metrics.AMQP_CONNECTIONS, len(host.connections))
-    readings.put(metrics.AMQP_CONNECTIONS_BLOCKED, sum(not connection.is_reading for connection in host.connections))
+def _amqp(readings: Readings, amqp: AmqpFrontEnd) -> None:
+    channels = [channel for connection in amqp.connections for channel in connection.channels.values()]
+    readings.put(metrics.AMQP_CONNECTIONS, len(amqp.connections))
+    readings.put(metrics.AMQP_CONNECTIONS_BLOCKED, sum(not connection.is_reading for connection in amqp.connections))
     readings.put(metrics.AMQP_CHANNELS, len(channels))
-    readings.put(metrics.AMQP_CONSUMERS, sum(len(channel.consuming.consumers) for channel in channels))
-    readings.put(metrics.AMQP_TEMPORARY_QUEUES, len(host.queues.in_memory))
-    readings.put(metrics.AMQP_TEMPORARY_QUEUE_BYTES, host.parts.bytes_in_memory)
-    for event, messages in host.parts.messages.items():
+    readings.put(metrics.AMQP_CONSUMERS, sum(len(channel.subscriber.consumers) for channel in channels))
+    readings.put(metrics.AMQP_TEMPORARY_QUEUES, len(amqp.vhost.queues.in_memory))
+    readings.put(metrics.AMQP_TEMPORARY_QUEUE_BYTES, amqp.vhost.context.bytes_in_memory)
+    for event, messages in amqp.vhost.context.messages.items():
         readings.put(metrics.AMQP_MESSAGES, messages, event)
 
 
-def _sqs(readings: Readings, parts: SqsParts) -> None:
-    readings.put(metrics.SQS_CONNECTIONS, parts.connections)
-    readings.put(metrics.SQS_POLLS, len(parts.polls))
-    for (operation, outcome), requests in parts.requests.items():
+def _sqs(readings: Readings, sqs: SqsFrontEnd) -> None:
+    readings.put(metrics.SQS_CONNECTIONS, len(sqs.connections))
+    readings.put(metrics.SQS_POLLS, len(sqs.context.polls))
+    for (operation, outcome), requests in sqs.context.requests.items():
         readings.put(metrics.SQS_REQUESTS, requests, operation, outcome)
-    for event, messages in parts.messages.items():
+    for event, messages in sqs.context.messages.items():
         readings.put(metrics.SQS_MESSAGES, messages, event)
 
 

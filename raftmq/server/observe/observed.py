@@ -22,8 +22,8 @@ from raftmq.server.observe.health import NodeState, ready
 from raftmq.server.observe.lasting import MonotonicCounters
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp.vhost import VirtualHost
-    from raftmq.protocols.sqs.context import Parts as SqsParts
+    from raftmq.protocols.amqp.front_end import AmqpFrontEnd
+    from raftmq.protocols.sqs.front_end import SqsFrontEnd
 
 
 @dataclass(slots=True)
@@ -44,8 +44,8 @@ class NodeParts:
     space: SpaceWatch | None = None
     transport: GrpcTransport | None = None
     peers: PeerServer | None = None
-    amqp: VirtualHost | None = None
-    sqs: SqsParts | None = None
+    amqp: AmqpFrontEnd | None = None
+    sqs: SqsFrontEnd | None = None
     is_serving: bool = False
     is_stopping: bool = False
     failure: str = ""

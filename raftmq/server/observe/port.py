@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftmq.node.net.lazy_listener import LazyDoor
+from raftmq.node.net.lazy_listener import LazyPort
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.server.observe.observed import NodeParts
 
@@ -29,10 +29,10 @@ class HttpPort:
         plain_text: PlainTextClients | None = None,
     ) -> None:
         """Strangers get no more than load balancers need. `further`: loads other pages, on a thread, and returns what
-        adds their routes. `plain_text`: see `Door`."""
+        adds their routes. `plain_text`: see `ClientPort`."""
         self._observed = observed
         self._further = further
-        self._door = LazyDoor(
+        self._port = LazyPort(
             lambda: asyncio.to_thread(self._load), observed.security, 2 * CONNECTIONS_MAX, plain_text,
             for_strangers=True,
         )  # fmt: skip
@@ -40,13 +40,13 @@ class HttpPort:
     async def start(self) -> int:
         """Listen, and return the port. Raises OSError."""
         address = self._observed.config.http_bind
-        return await self._door.open(address.host, address.port)
+        return await self._port.open(address.host, address.port)
 
     async def renew(self) -> None:
-        await self._door.renew()
+        await self._port.renew()
 
     async def close(self) -> None:
-        if (pages := await self._door.close()) is not None:
+        if (pages := await self._port.close()) is not None:
             pages.close()
 
     def _load(self) -> Pages:

@@ -13,7 +13,7 @@ from raftmq.common import grpc_status
 from raftmq.common.auth.scram import ClientExchange, make_verifiers
 from raftmq.common.protobuf import to_fields
 from raftmq.core.metadata.features import CLUSTER_VERSION
-from raftmq.errors import Outcome, RaftmqError
+from raftmq.errors import Outcome, PreconditionFailed, RaftmqError
 from raftmq.node.broker.dispatch.methods import full_name, services
 from raftmq.v1 import access_pb2, queue_pb2
 
@@ -236,7 +236,7 @@ async def _cluster(call: Caller, topic: str, down: int) -> None:
     assert not (await call("Cluster.Recover")).plan_id, "nothing has lost its majority"
     first, second = sorted({1, 2, 3} - {down})
     for node in (first, second):
-        await call("Cluster.TransferLeader", topic=topic, partition=0, to_node_id=node)
+        await _transfer_leader(call, topic, node)
     single = (await call("Admin.CreateTopic", name="moving", partitions=1, replication_factor=1)).topic
     (source,) = single.partitions[0].replicas
     move = {"topic": "moving", "from_node_id": source, "to_node_id": first + second - source}
@@ -251,6 +251,17 @@ async def _cluster(call: Caller, topic: str, down: int) -> None:
     await call.rejected("ALREADY_EXISTS", "Cluster.AddNode", node_id=first)
     for method in ("DrainNode", "RemoveNode", "RepairNode"):
         await call.rejected("PRECONDITION_FAILED", f"Cluster.{method}", node_id=first)
+
+
+@tenacity.retry(
+    retry=tenacity.retry_if_exception_type(PreconditionFailed),
+    stop=tenacity.stop_after_delay(TIMEOUT_S),
+    wait=tenacity.wait_fixed(0.05),
+    reraise=True,
+)
+async def _transfer_leader(call: Caller, topic: str, node: int) -> None:
+    """Right after an election, the new leader does not know yet that `node` is in sync."""
+    await call("Cluster.TransferLeader", topic=topic, partition=0, to_node_id=node)
 
 
 async def _backup(call: Caller) -> None:

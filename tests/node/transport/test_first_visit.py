@@ -11,15 +11,15 @@ import uvloop
 from structlog.testing import capture_logs
 
 from raftmq.node.net import lazy_listener
-from raftmq.node.net.lazy_listener import Accepting, OnFirstVisit
-from raftmq.node.net.tcp import StreamListener
+from raftmq.node.net.lazy_listener import LazyListener
+from raftmq.node.net.tcp import PortListener
 
 HOST = "127.0.0.1"
 
 
-class Greeter(StreamListener, Accepting):
+class Greeter(PortListener):
     def __init__(self) -> None:
-        super().__init__(self._greet, None, 1)
+        super().__init__(lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._greet), None, 1)
 
     async def _greet(self, _reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"hello")
@@ -44,10 +44,10 @@ def test_the_port_is_taken_at_once_and_all_who_wait_get_the_one_server(
         return made[-1]
 
     async def run() -> None:
-        door = OnFirstVisit(make)
+        door = LazyListener(make)
         port = await door.start(HOST, 0)
         with pytest.raises(OSError, match="in use"):
-            await OnFirstVisit(make).start(HOST, port)
+            await LazyListener(make).start(HOST, port)
         await door.renew()
         assert made == []
         assert await asyncio.gather(*(visit(port) for _ in range(5))) == [b"hello"] * 5
@@ -71,7 +71,7 @@ async def test_a_server_that_cannot_be_made_turns_its_visitor_away_and_is_tried_
             raise failures.pop()
         return Greeter()
 
-    door = OnFirstVisit(make)
+    door = LazyListener(make)
     port = await door.start(HOST, 0)
     with capture_logs() as logs:
         assert [await visit(port), await visit(port)] == [b"", b"hello"]
@@ -86,7 +86,7 @@ async def test_closing_does_not_wait_for_a_server_that_is_being_made() -> None:
         asked.set()
         return await asyncio.Future()
 
-    door = OnFirstVisit(make)
+    door = LazyListener(make)
     port = await door.start(HOST, 0)
     visitor = asyncio.create_task(visit(port))
     await asked.wait()

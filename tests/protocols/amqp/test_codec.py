@@ -14,9 +14,9 @@ from pamqp import commands, encode, frame, header
 
 from raftmq.core.records.batch import check_records
 from raftmq.protocols.amqp import fields, methods
-from raftmq.protocols.amqp.dead_letters import closes_circle, dead
+from raftmq.protocols.amqp.dead_letters import closes_circle, dead_letter_envelope
 from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
-from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.records import ENVELOPE, PROPERTIES_BYTES_MAX, envelope_of, written_record
 from raftmq.v1 import types_pb2
 
@@ -77,7 +77,7 @@ def test_tables_in_each_other_end_before_the_stack_does() -> None:
     table = b""
     for _ in range(5_000):
         table = b"\0F" + fields.long(table)
-    with pytest.raises(Refusal, match="more than 64 deep"):
+    with pytest.raises(AmqpError, match="more than 64 deep"):
         fields.table_of(table)
 
 
@@ -105,7 +105,7 @@ def damaged(draw: st.DrawFn, whole: st.SearchStrategy[bytes]) -> bytes:
     )
 )
 def test_a_damaged_method_is_read_or_refused(payload: bytes) -> None:
-    with suppress(Refusal):
+    with suppress(AmqpError):
         name, _ = methods.decode(payload)
         assert methods.METHODS[name].code == payload[:4]
 
@@ -125,12 +125,12 @@ def with_headers(table: dict) -> bytes:
 def test_properties_that_are_taken_can_be_stored_delivered_and_dead_lettered(properties: bytes) -> None:
     try:
         envelope = Envelope(route_of("shop", b"\xff"), properties)
-    except Refusal:
+    except AmqpError:
         return
     record = record_of(envelope, b"body")
     check_records([record])
     assert (envelope_of(record, "q").whole, record.value) == (envelope.whole, b"body")
-    letter, _ = dead(envelope, "q", "expired", "graves", None)
+    letter, _ = dead_letter_envelope(envelope, "q", "expired", "graves", None)
     assert closes_circle(letter, "q")
 
 

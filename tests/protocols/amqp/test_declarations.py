@@ -12,9 +12,9 @@ from raftmq.core.metadata.checks import check_name
 from raftmq.core.metadata.exchanges import ExchangeKind
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.protocols.amqp import declarations
-from raftmq.protocols.amqp.dead_letters import closes_circle, dead
+from raftmq.protocols.amqp.dead_letters import closes_circle, dead_letter_envelope
 from raftmq.protocols.amqp.declarations import (
-    Declared,
+    Declaration,
     binding_of,
     declared_queue,
     from_label,
@@ -22,10 +22,10 @@ from raftmq.protocols.amqp.declarations import (
     own_name,
 )
 from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
-from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.errors import AmqpError
 
 
-def lasting(**arguments: object) -> Declared:
+def lasting(**arguments: object) -> Declaration:
     return declared_queue("q", True, False, False, {name.replace("_", "-"): one for name, one in arguments.items()})
 
 
@@ -54,7 +54,7 @@ def test_a_topic_whose_name_begins_with_two_underscores_is_the_queue_of_that_nam
     ],
 )  # fmt: skip
 def test_what_cannot_be_followed_is_refused_by_its_name(arguments: dict) -> None:
-    with pytest.raises(Refusal, match=f"invalid arg '{next(iter(arguments)).replace('_', '-')}'"):
+    with pytest.raises(AmqpError, match=f"invalid arg '{next(iter(arguments)).replace('_', '-')}'"):
         lasting(**arguments)
 
 
@@ -84,7 +84,7 @@ def test_a_label_that_somebody_else_has_written_is_none(label: str) -> None:
 
 def test_a_declaration_has_to_agree_but_for_what_makes_no_difference() -> None:
     declarations.expect_same(lasting(x_queue_type="quorum", x_queue_mode="lazy", mine=1), lasting())
-    with pytest.raises(Refusal, match=r"inequivalent arg 'x-message-ttl' .* received '6' but current is '5'"):
+    with pytest.raises(AmqpError, match=r"inequivalent arg 'x-message-ttl' .* received '6' but current is '5'"):
         declarations.expect_same(lasting(x_message_ttl=5), lasting(x_message_ttl=6))
 
 
@@ -104,8 +104,8 @@ def test_bindings_differ_in_what_their_exchange_does_not_look_at() -> None:
 def test_a_dead_letter_counts_its_deaths_and_loses_its_expiration() -> None:
     letter = Envelope(route_of("shop", "k"), write_properties({"expiration": b"50"}))
     for _ in range(2):
-        letter, _ = dead(letter, "work", "rejected", "retry", None)
-        letter, _ = dead(letter, "wait", "expired", "shop", "again")
+        letter, _ = dead_letter_envelope(letter, "work", "rejected", "retry", None)
+        letter, _ = dead_letter_envelope(letter, "wait", "expired", "shop", "again")
     told = [(one["queue"], one["reason"], one["count"]) for one in letter.headers["x-death"]]
     assert told == [("wait", "expired", 2), ("work", "rejected", 2)]
     assert letter.headers["x-death"][1]["original-expiration"] == "50"

@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
-from raftmq.protocols.amqp.declarations import Declared
+from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.transient.directory import Directory, Home, binding_text, place_of
 
 HERE, THERE = NodeId(1), NodeId(2)
@@ -25,7 +25,7 @@ def change(directory: Directory, rng: Random) -> None:
     queue = rng.choice(QUEUES)
     match rng.randrange(3):
         case 0:
-            directory.set_queue(queue, rng.choice([None, Home(THERE, rng.randrange(1, 99), Declared(queue))]))
+            directory.set_queue(queue, rng.choice([None, Home(THERE, rng.randrange(1, 99), Declaration(queue))]))
         case 1:
             text = binding_text("events", Binding(routing_key=rng.choice(["#", "task.*", "worker.#"])))
             directory.set_binding(queue, text, is_bound=rng.random() < 0.5)
@@ -48,23 +48,23 @@ def test_a_copy_is_always_the_original_of_some_moment_and_never_goes_back(seed: 
         calls.append((since, original.version, [(key, original.own.get(key, "")) for key in keys]))
         since, changed[:] = original.version, []
         call = rng.choice(calls[-3:])
-        if not copy.hear(THERE, 7, *call):
+        if not copy.merge(THERE, 7, *call):
             since = None
             continue
         newest = max(newest, call[1])
         expected = Directory(HERE)
-        expected.hear(THERE, 7, None, newest, moments[newest].items())
+        expected.merge(THERE, 7, None, newest, moments[newest].items())
         assert view(copy) == view(expected)
     assert newest > 100
 
 
 def test_a_new_process_begins_anew_and_a_node_that_is_gone_leaves_nothing() -> None:
     original, copy, told = Directory(THERE), Directory(HERE), []
-    original.set_queue("a", Home(THERE, 5, Declared("a")))
+    original.set_queue("a", Home(THERE, 5, Declaration("a")))
     original.set_binding("a", binding_text("events", Binding(routing_key="#")), is_bound=True)
     copy.on_others = told.append
-    copy.hear(THERE, 7, None, original.version, original.own.items())
+    copy.merge(THERE, 7, None, original.version, original.own.items())
     assert view(copy) != view(Directory(HERE))
-    assert not copy.hear(THERE, 8, 0, 1, []), "changes of another process"
+    assert not copy.merge(THERE, 8, 0, 1, []), "changes of another process"
     copy.forget(THERE)
     assert (view(copy), told, copy.has_bindings("events")) == (view(Directory(HERE)), ["a", "a"], False)

@@ -11,6 +11,7 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig, parse
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, UnknownTopic
+from raftmq.node.broker import rpc
 from raftmq.protocols.kafka.admin import BROKER, DELETE, SET, TOPIC, AdminHandlers
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2
@@ -28,14 +29,14 @@ class FakeSession:
         self._answers = answers
         self.calls: list[Any] = []
 
-    async def call(self, method: str, request: Any, within_ms: int = 0) -> Any:
+    async def call(self, method: rpc.Rpc[Any, Any], request: Any, within_ms: int = 0) -> Any:
         self.calls.append(request)
-        answer = self._answers[method.partition(".")[2]]
+        answer = self._answers[method.name.rpartition("/")[2]]
         if isinstance(answer, RaftmqError):
             raise answer
         return answer
 
-    def expect_allowed(self, method: str, request: Any) -> None:
+    def authorize(self, method: rpc.Rpc[Any, Any], request: Any) -> None:
         self.calls.append(request)
 
 

@@ -64,7 +64,7 @@ async def test_who_is_silent_or_does_not_join_again_is_left_out():
     group.advance(now)
     assert (group.members.keys(), group.state) == ({"a", "b"}, State.JOINING)
     first = join(group, member("a", now), now)
-    group.members["b"].heard_at = now + REBALANCE_S
+    group.members["b"].last_seen_at = now + REBALANCE_S
     group.advance(now + REBALANCE_S)
     assert ((await first).members, group.members.keys()) == ((("a", None, b"orders"),), {"a"})
 

@@ -11,7 +11,8 @@ import pytest
 
 from raftmq.core.records.batch import make_batch
 from raftmq.core.records.kafka import split_batches
-from raftmq.protocols.kafka.fetches import LOOKS, WAIT_MAX_MS, FetchHandler
+from raftmq.node.broker import rpc
+from raftmq.protocols.kafka.fetches import POLLS, WAIT_MAX_MS, FetchHandler
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.clock import LoopClock
 from tests.node.broker.fakes import image_of
@@ -24,7 +25,9 @@ class Log:
         self.records = records
         self._batch = make_batch([types_pb2.Record(value=b"an order")])
 
-    async def call(self, _method: str, request: broker_pb2.FetchRequest, _within_ms: int) -> broker_pb2.FetchResponse:
+    async def call(
+        self, _method: rpc.Rpc[Any, Any], request: broker_pb2.FetchRequest, _within_ms: int
+    ) -> broker_pb2.FetchResponse:
         self.records += 1
         end = min(self.records, request.offset + request.max_bytes // 100)
         found = broker_pb2.FetchResponse(high_watermark=self.records, next_offset=end)
@@ -55,7 +58,7 @@ def request(min_bytes: int, max_bytes: int, *partitions: int, isolation: int = 0
         (request(700, 1 << 20, 0), 0, range(8, 12)),  # a record takes 61 to 100 bytes
         (request(700, 1 << 20, 0), 20, range(1, 2)),
         (request(700, 1 << 20, 0, 1), 0, range(5, 10)),
-        (request(1 << 20, 1 << 20, 0), 0, range(LOOKS, LOOKS + 3)),  # the time is over
+        (request(1 << 20, 1 << 20, 0), 0, range(POLLS, POLLS + 3)),  # the time is over
         (request(1 << 20, 1_000, 0), 20, range(1, 2)),  # there is more, and no room for it
     ],
 )
@@ -79,7 +82,9 @@ class InTransactions:
     def __init__(self) -> None:
         self.asked: list[broker_pb2.FetchRequest] = []
 
-    async def call(self, _method: str, request: broker_pb2.FetchRequest, _within_ms: int) -> broker_pb2.FetchResponse:
+    async def call(
+        self, _method: rpc.Rpc[Any, Any], request: broker_pb2.FetchRequest, _within_ms: int
+    ) -> broker_pb2.FetchResponse:
         self.asked.append(broker_pb2.FetchRequest.FromString(request.SerializeToString()))
         decided = request.isolation == types_pb2.ISOLATION_LEVEL_READ_COMMITTED
         end = min(8 if decided else 10, request.offset + 3)

@@ -16,18 +16,20 @@ import pytest
 import structlog
 
 from raftmq.common.auth.permissions import Permissions
+from raftmq.common.tls.node import PLAIN_TEXT
 from raftmq.node.broker.security.admission import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.resources import MemoryBudget
 from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.connection import KafkaServer
 from raftmq.protocols.kafka.encoding import ITEMS_MAX, Malformed
 from raftmq.protocols.kafka.frames import CHUNK_BYTES
-from raftmq.protocols.kafka.listener import STRANGER_BYTES, KafkaListener
 from raftmq.protocols.kafka.messages import APIS
 from raftmq.protocols.kafka.request_handler import Handler
-from raftmq.protocols.kafka.sasl import LoginHandlers
+from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.listener import UNAUTHENTICATED_BYTES, Listener
 from tests.node.broker.cluster import Node, running
 
 MIB = 2**20
@@ -46,10 +48,16 @@ async def listening(
     node: Node, handlers: Mapping[ApiKey, Handler], budget: MemoryBudget | None = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """A connection to a listener of `node`."""
-    listener = KafkaListener(
-        node.calls, handlers, max_request_bytes=16 * MIB, connections_max=1, budget=budget or MemoryBudget(0),
-        counts=CallCounts(), tls=None, check=AsyncMock(),
-    )  # fmt: skip
+    server = KafkaServer(
+        node.calls,
+        handlers,
+        max_request_bytes=16 * MIB,
+        connections_max=1,
+        budget=budget or MemoryBudget(0),
+        counts=CallCounts(),
+        check=AsyncMock(),
+    )
+    listener = Listener(server, PLAIN_TEXT)
     reader, writer = await asyncio.open_connection("127.0.0.1", await listener.start("127.0.0.1", 0))
     try:
         yield reader, writer
@@ -130,7 +138,7 @@ async def test_a_stranger_is_asked_to_sign_in_before_a_request_is_read(key: ApiK
 
 async def test_a_stranger_has_small_requests() -> None:
     async with closed() as (node, _), listening(node, {}) as (reader, writer):
-        writer.write(struct.pack(">i", STRANGER_BYTES + 1))
+        writer.write(struct.pack(">i", UNAUTHENTICATED_BYTES + 1))
         assert await reader.read() == b""
 
 
@@ -152,10 +160,16 @@ async def test_what_is_announced_takes_no_memory_before_it_is_there() -> None:
 
 async def test_a_node_that_stops_takes_no_open_connection_for_an_error(caplog: pytest.LogCaptureFixture) -> None:
     async with running(1) as (node,):
-        listener = KafkaListener(
-            node.calls, {}, max_request_bytes=MIB, connections_max=1, budget=MemoryBudget(0), counts=CallCounts(),
-            tls=None, check=AsyncMock(),
-        )  # fmt: skip
+        server = KafkaServer(
+            node.calls,
+            {},
+            max_request_bytes=MIB,
+            connections_max=1,
+            budget=MemoryBudget(0),
+            counts=CallCounts(),
+            check=AsyncMock(),
+        )
+        listener = Listener(server, PLAIN_TEXT)
         reader, writer = await asyncio.open_connection("127.0.0.1", await listener.start("127.0.0.1", 0))
         writer.write(request(1, b"x"))
         await frame(reader)
@@ -168,7 +182,7 @@ async def test_a_node_that_stops_takes_no_open_connection_for_an_error(caplog: p
 async def test_clients_sign_in_after_a_handshake_of_version_0() -> None:
     """They send what SASL says as it is. None of it is logged, whatever it is taken for."""
     async with closed() as (node, _):
-        logins = LoginHandlers(AsyncMock(), node.calls.authenticator)
+        logins = SaslHandlers(AsyncMock(), node.calls.authenticator)
         said: list[bytes] = []
 
         async def authenticate(request: SimpleNamespace, version: int, session: Session) -> Mapping[str, Any]:

@@ -13,7 +13,7 @@ import pytest
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.encoding import Field, Malformed, reader, writer
 from raftmq.protocols.kafka.messages import APIS
-from raftmq.protocols.kafka.request_handler import Answering
+from raftmq.protocols.kafka.request_handler import RequestHandler
 
 pytest.importorskip("kio", reason="it has no packages for this version of Python")
 from kio.index import load_payload_module
@@ -100,8 +100,8 @@ def test_bytes_are_those_of_kafka(key, version):
 
 
 async def test_producers_are_told_to_speak_the_newer_protocol_of_transactions():
-    answering, session = Answering(None, {}, None), SimpleNamespace(speaks_sasl=False, client_id="")
-    frame = await answering.answer(struct.pack(">hhih3x", ApiKey.API_VERSIONS, 3, 1, 0) + b"\0", session)
+    handler, session = RequestHandler({}, None), SimpleNamespace(speaks_sasl=False, client_id="")
+    frame = await handler.handle(struct.pack(">hhih3x", ApiKey.API_VERSIONS, 3, 1, 0) + b"\0", session)
     read = entity_reader(load_payload_module(ApiKey.API_VERSIONS, 3, EntityType.response).ApiVersionsResponse)
     answer, size = read(frame, 8)
     assert size == len(frame) - 8

@@ -13,16 +13,17 @@ import pytest
 from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Permissions
 from raftmq.config import parse
+from raftmq.node.broker import rpc
 from raftmq.node.broker.security.admission import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.encoding import Field
+from raftmq.protocols.kafka.front_end import KafkaHandlers
 from raftmq.protocols.kafka.messages import APIS
-from raftmq.protocols.kafka.port import KafkaHandlers
 from raftmq.protocols.kafka.request_handler import SIGNING_IN
-from raftmq.protocols.kafka.sasl import LoginHandlers
+from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import groups_pb2
 from tests.clock import LoopClock
@@ -61,7 +62,7 @@ async def asked(tmp_path: Path) -> Any:
         handlers = _handlers(node, tmp_path)
         admin, outsider = (_session(node, user) for user in ("admin", "stranger"))
         await node.cluster.ensure_groups_topic(1_000)
-        await admin.call("Groups.Heartbeat", groups_pb2.HeartbeatRequest(group=THERE, member_id="m", topics=[THERE]))
+        await admin.call(rpc.HEARTBEAT, groups_pb2.HeartbeatRequest(group=THERE, member_id="m", topics=[THERE]))
         join = _request(APIS[ApiKey.JOIN_GROUP].fields[0], CLASSIC) | {"member_id": "", "group_instance_id": None}
         with LoopClock().hurried():  # a new group waits for more members
             joined = await handlers.table[ApiKey.JOIN_GROUP](SimpleNamespace(**join), 1, admin)
@@ -81,7 +82,7 @@ def _handlers(node: Node, data: Path) -> KafkaHandlers:
     node.cluster.image = image_of(topic_record("orders", [1, 2, 3]), topic_record(THERE, [4], topic_id=2))
     node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
     view = MetadataView(node.host, node.cluster, FakeQueues())
-    logins = cast(LoginHandlers, SimpleNamespace(sasl_handshake=None, sasl_authenticate=None))
+    logins = cast(SaslHandlers, SimpleNamespace(sasl_handshake=None, sasl_authenticate=None))
     config = parse(CLUSTER.replace("DATA", str(data))).node(1)
     return KafkaHandlers(config, view, node.coordinator, lambda number: ("host", number), logins)
 

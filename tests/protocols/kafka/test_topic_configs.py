@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftmq.errors import ClusterTooOld, InvalidArgument
+from raftmq.node.broker import rpc
 from raftmq.protocols.kafka.topic_configs import describe, has_time_of_append, read, write
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import admin_pb2, broker_pb2
@@ -96,7 +97,9 @@ class Old:
     def __init__(self, version: int) -> None:
         self._version = version
 
-    async def call(self, _method: str, request: admin_pb2.CreateTopicRequest, _within_ms: int) -> dict[str, Any]:
+    async def call(
+        self, _method: rpc.Rpc[Any, Any], request: admin_pb2.CreateTopicRequest, _within_ms: int
+    ) -> dict[str, Any]:
         given: dict[str, Any] = TOPIC_SETTINGS.given(request)
         if TOPIC_SETTINGS.since(TopicSettings(**given)) > self._version:
             raise ClusterTooOld("not yet")

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq.errors import AlreadyExists, InvalidArgument, NoLeader, PreconditionFailed
+from raftmq.node.broker import rpc
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.topics import TopicHandlers
 from raftmq.v1 import admin_pb2, broker_pb2
@@ -19,7 +20,7 @@ class Controller:
     def __init__(self, bare: Exception) -> None:
         self._bare = bare
 
-    async def call(self, _method: str, request: admin_pb2.CreateTopicRequest, _within_ms: int = 0) -> Any:
+    async def call(self, _method: rpc.Rpc[Any, Any], request: admin_pb2.CreateTopicRequest, _within_ms: int = 0) -> Any:
         is_bare = request == admin_pb2.CreateTopicRequest(name=request.name, validate_only=True)
         raise self._bare if is_bare else InvalidArgument("too many", field="partitions")
 
@@ -43,7 +44,7 @@ async def test_a_topic_that_exists_is_called_that_whatever_else_is_wrong(value: 
 
 async def test_who_creates_a_topic_while_nobody_is_the_controller_is_to_ask_again() -> None:
     class Nobody:
-        async def call(self, _method: str, _request: Any, _within_ms: int = 0) -> Any:
+        async def call(self, _method: rpc.Rpc[Any, Any], _request: Any, _within_ms: int = 0) -> Any:
             raise NoLeader("an election takes a second or two")
 
     topic = SimpleNamespace(name="orders", num_partitions=1, replication_factor=3, assignments=[], configs=[])
@@ -55,12 +56,12 @@ async def test_who_creates_a_topic_while_nobody_is_the_controller_is_to_ask_agai
 
 async def test_a_client_is_never_told_that_there_are_no_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would ask again only after minutes."""
-    monkeypatch.setattr("raftmq.protocols.kafka.topics.LOOK_S", 0)
+    monkeypatch.setattr("raftmq.protocols.kafka.topics.POLL_S", 0)
     fenced, served = (broker_pb2.NodeInfo(node_id=1, fenced=is_fenced) for is_fenced in (True, False))
     answers = [broker_pb2.GetMetadataResponse(nodes=nodes) for nodes in ([], [fenced], [fenced], [served])]
 
     class Starting:
-        async def call(self, _method: str, _request: Any) -> Any:
+        async def call(self, _method: rpc.Rpc[Any, Any], _request: Any) -> Any:
             return answers.pop(0)
 
     handlers = TopicHandlers(lambda _: ("127.0.0.1", 9092), 3, creates=True)

@@ -20,6 +20,7 @@ from raftmq.errors import (
     TransactionAborted,
     UnknownTransaction,
 )
+from raftmq.node.broker import rpc
 from raftmq.node.broker.view import MetadataView
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode
@@ -39,16 +40,19 @@ class FakeSession:
         self._answers = answers
         self.calls: list[Any] = []
 
-    async def call(self, method: str, request: Any, within_ms: int = 0) -> Any:
+    async def call(self, method: rpc.Rpc[Any, Any], request: Any, within_ms: int = 0) -> Any:
         self.calls.append(type(request).FromString(request.SerializeToString()))
-        answer = self._answers[method.partition(".")[2]]
+        answer = self._answers[method.name.rpartition("/")[2]]
         answer = answer(request) if callable(answer) else answer
         if isinstance(answer, RaftmqError):
             raise answer
         return answer
 
-    def expect_allowed(self, method: str, request: Any) -> None:
-        if method == "Broker.Produce" and request.topic in self._forbidden:
+    def audited(self, _method: rpc.Rpc[Any, Any], _request: Any, operation: Any) -> Any:
+        return operation
+
+    def authorize(self, method: rpc.Rpc[Any, Any], request: Any) -> None:
+        if method is rpc.PRODUCE and request.topic in self._forbidden:
             raise PermissionDenied("no")
 
 

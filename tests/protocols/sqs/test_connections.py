@@ -10,17 +10,18 @@ from typing import Any
 from aiohttp import web
 
 from raftmq.node.net.fairness import Turnstile
-from raftmq.protocols.sqs.connections import Connection, Connections
+from raftmq.protocols.listener import ConnectionRegistry
+from raftmq.protocols.sqs.connections import Connection, HttpServer
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 async def test_silent_connections_give_way_to_new_ones_and_busy_ones_do_not() -> None:
-    parts: Any = SimpleNamespace(connections=0, is_closing=False, turnstile=Turnstile(1))
+    context: Any = SimpleNamespace(is_closing=False, turnstile=Turnstile(1))
     asked, may_answer, writers = asyncio.Semaphore(0), asyncio.Event(), []
 
     async def answer(_request: web.BaseRequest, connection: Connection) -> web.Response:
-        connections.is_busy(connection)
+        http.mark_busy(connection)
         asked.release()
         await may_answer.wait()
         return web.Response()
@@ -33,14 +34,14 @@ async def test_silent_connections_give_way_to_new_ones_and_busy_ones_do_not() ->
             await asked.acquire()
         return reader
 
-    connections = Connections(parts, answer, 2)
-    async with await asyncio.get_running_loop().create_server(lambda: Connection(connections), "127.0.0.1") as server:
+    http = HttpServer(context, answer, ConnectionRegistry("sqs", 2))
+    async with await asyncio.get_running_loop().create_server(http.accept, "127.0.0.1") as server:
         first, silent, second = await dial(REQUEST), await dial(b""), await dial(REQUEST)
         assert (await silent.read(), await (await dial(b"")).read()) == (b"", b"")
         may_answer.set()
-        await connections.close(60)
+        await http.close(60)
         assert [(await busy.read()).split()[1] for busy in (first, second)] == [b"200", b"200"]
-        assert parts.connections == 0
+        assert len(http.connections) == 0
         for writer in writers:
             writer.close()
             await writer.wait_closed()

@@ -14,7 +14,7 @@ from raftmq import errors
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.core.records.batch import check_records
 from raftmq.protocols.sqs import attributes, fields, records
-from raftmq.protocols.sqs.errors import Refusal, refusal_of
+from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.label import Label, label_of
 from raftmq.v1 import types_pb2
 from tests.protocols.sqs.speaker import arn, redrive
@@ -33,7 +33,7 @@ ANY_JSON = st.recursive(
 def with_attributes(given: dict[str, str], *, is_fifo: bool = False) -> dict[str, str]:
     settings, label = attributes.changed(attributes.first_settings(is_fifo=is_fifo, is_own=True), Label(), given)
     check_settings(settings)
-    return attributes.told(settings, label_of(label.text), arn)
+    return attributes.describe(settings, label_of(label.text), arn)
 
 
 def test_attributes_are_told_as_they_were_set() -> None:
@@ -65,7 +65,7 @@ def test_attributes_are_told_as_they_were_set() -> None:
     ],
 )
 def test_what_would_not_be_done_is_refused_by_name(name: str, value: str, error: str) -> None:
-    with pytest.raises(Refusal, match=name) as rejection:
+    with pytest.raises(SqsError, match=name) as rejection:
         with_attributes({name: value})
     assert rejection.value.name == error
 
@@ -74,7 +74,7 @@ def test_what_would_not_be_done_is_refused_by_name(name: str, value: str, error:
 def test_what_a_queue_tells_can_be_set_again(name: str, value: str, is_fifo: bool) -> None:
     try:
         told = with_attributes({name: value}, is_fifo=is_fifo)
-    except Refusal:
+    except SqsError:
         return
     assert with_attributes(told, is_fifo=is_fifo) == told
 
@@ -106,7 +106,7 @@ def test_attributes_come_back_also_long_ones() -> None:
     record = types_pb2.Record()
     records.add_attributes(record, records.attributes_of({"MessageAttributes": sent}))
     check_records([record])
-    assert records.attributes_told(attributes_in(record)) == sent
+    assert records.attributes_as_json(attributes_in(record)) == sent
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_attributes_come_back_also_long_ones() -> None:
     ],
 )  # fmt: skip
 def test_attributes_that_sqs_refuses(name: str, kind: str, value: str) -> None:
-    with pytest.raises(Refusal):
+    with pytest.raises(SqsError):
         records.attributes_of(
             {"MessageAttributes": {name: {"DataType": kind, "StringValue": value, "BinaryValue": value}}}
         )
@@ -130,7 +130,7 @@ HEADER_NAMES = st.sampled_from(["a", "", "ä", records.TYPES, records.ID, record
 @given(st.lists(st.tuples(HEADER_NAMES, st.binary(max_size=4) | ANY_JSON.map(lambda one: json.dumps(one).encode()))))
 def test_any_headers_make_a_message_that_keeps_its_id_when_it_is_moved(headers: list[tuple[str, bytes]]) -> None:
     record = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
-    told = records.attributes_told(found := attributes_in(record))
+    told = records.attributes_as_json(found := attributes_in(record))
     assert records.attributes_of({"MessageAttributes": told}) == found
     known_by = records.message_id(record, dict(headers), b"here", 0, 7)
     copy = records.moved(record, known_by)
@@ -145,5 +145,5 @@ def test_attributes_are_chosen_by_name_or_beginning() -> None:
 
 @pytest.mark.parametrize("kind", [errors.NoLeader, errors.DeadlineExceeded, errors.QueueFull, errors.MemoryPressure])
 def test_what_may_pass_is_told_so_that_sdks_repeat_it(kind: type[errors.RaftmqError]) -> None:
-    error = refusal_of(kind("now"))
+    error = to_sqs_error(kind("now"))
     assert (error.status >= 500 or error.code == "RequestThrottled", error.is_senders_fault) == (True, False)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.protocols.sqs import query
-from raftmq.protocols.sqs.errors import Refusal, no_such_queue
+from raftmq.protocols.sqs.errors import SqsError, no_such_queue
 from raftmq.protocols.sqs.fields import FORBIDDEN
 
 COLOUR = {"colour": {"DataType": "String", "StringValue": "red"}}
@@ -55,7 +55,7 @@ def test_a_form_gets_the_shape_of_json(form: str, ask: Any) -> None:
     ids=range(8),
 )  # fmt: skip
 def test_a_form_that_could_mean_two_things_or_none_is_refused(form: bytes) -> None:
-    with pytest.raises(Refusal, match="cannot be read"):
+    with pytest.raises(SqsError, match="cannot be read"):
         query.read(form)
 
 
@@ -69,7 +69,7 @@ FORMS = st.lists(st.tuples(st.lists(PARTS, max_size=12).map(".".join), st.text(m
 def test_any_form_is_read_or_refused(form: bytes) -> None:
     try:
         assert isinstance(query.read(form), dict)
-    except Refusal as error:
+    except SqsError as error:
         assert error.name == "MalformedQueryString"  # noqa: PT017
 
 
@@ -92,7 +92,7 @@ def test_a_text_stays_that_text(text: str) -> None:
     assert [of_sqs.findtext(f"ReceiveResult/Message/{way}") for way in ("Body", "Attribute/Name")] == [kept] * 2
     of_sns = parsed(query.answer(query.SNS, "Get", result, "1"))
     assert of_sns.findtext("GetResult/Messages/member/Attributes/entry/key") == kept
-    assert parsed(query.error(query.SNS, Refusal("NotFound", text), "1")).findtext("Error/Message") == kept
+    assert parsed(query.error(query.SNS, SqsError("NotFound", text), "1")).findtext("Error/Message") == kept
 
 
 def test_batches_and_errors_have_the_names_that_older_sdks_know() -> None:

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.protocols.sqs import signatures
-from raftmq.protocols.sqs.errors import Refusal
+from raftmq.protocols.sqs.errors import SqsError
 from raftmq.protocols.sqs.signatures import SKEW_S, Head, SigningKeys, claim_of, string_to_sign
 
 KEY, SECRET, HOST = "RMQKAAAAAAAAAAAAAAAA", "secret", "127.0.0.1:9901"
@@ -37,7 +37,7 @@ def signed(
 def verdict(head: Head, body: bytes = b"{}", secret: str = SECRET, after_s: int = 0) -> str:
     try:
         claim = claim_of(head, time.time() + after_s)
-    except Refusal as error:
+    except SqsError as error:
         return error.name
     if claim is None:
         return "unsigned"

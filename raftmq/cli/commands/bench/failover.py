@@ -82,13 +82,13 @@ async def measure(
         setting=f"{kills} times SIGKILL to the {victim.value} of the one partition, {size:,} B, batches of {batch}, "
         f"{1 / PAUSE_SECONDS:.0f} a second at most, acks=all, three nodes",
         figures=(
-            Figure("failover time, median", at_kill.p50 * 1000, "ms"),
-            Figure("failover time, 95th percentile", at_kill.p95 * 1000, "ms"),
+            Figure("produce stood still, median", at_kill.p50 * 1000, "ms"),
+            Figure("produce stood still, 95th percentile", at_kill.p95 * 1000, "ms"),
             Figure("restarted node in sync again, median", recovery.p50, "s"),
         ),
         latencies=(
-            Latency("unavailable after the kill", at_kill),
-            Latency("unavailable after the restart", at_return),
+            Latency("stood still at the kill", at_kill),
+            Latency("stood still at the return", at_return),
             Latency("acknowledgement, kills and all", statistics.latencies(produced.samples)),
         ),
         checks=(*checks, Check("each kill was survived", len(events) == kills, f"{len(events)} kills")),

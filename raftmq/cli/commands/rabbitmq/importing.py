@@ -25,12 +25,12 @@ from raftmq.errors import Outcome, RaftmqError
 from raftmq.protocols.amqp.declarations import (
     GROUP,
     MESSAGE_BYTES_MAX,
-    Declared,
+    Declaration,
     expect_same,
     from_label,
     group_settings,
 )
-from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.settings import QueueSettings
 
 AT_ONCE = 64
@@ -80,10 +80,10 @@ class _Import:
                 if isinstance(result, BaseException):
                     raise result
 
-    def _agrees(self, kind: str, key: str, present: Declared, wanted: Declared) -> bool:
+    def _agrees(self, kind: str, key: str, present: Declaration, wanted: Declaration) -> bool:
         try:
             expect_same(present, wanted)
-        except Refusal as error:
+        except AmqpError as error:
             self._outcome.conflicts.add(kind, str(error).partition(" - ")[2], wanted.name)
             self._different.add((kind, key))
             return False
@@ -98,7 +98,7 @@ class _Import:
         for key, queue in self._plan.queues.items():
             if (topic := topics.get(key)) is None:
                 new.append(_new_topic(key, queue))
-            elif self._agrees("queues", key, from_label(topic.amqp_settings) or Declared(key), queue.declared):
+            elif self._agrees("queues", key, from_label(topic.amqp_settings) or Declaration(key), queue.declared):
                 lacking = self._policies(topic, groups.get(key), queue)
                 (outcome.altered if lacking else outcome.present)["queues"] += 1
                 changes += lacking

@@ -18,9 +18,9 @@ from raftmq.client.producer import Producer
 from raftmq.client.types import RecordReceipt
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import RaftmqError
-from raftmq.protocols.amqp.declarations import AT_ONCE_MS, Declared
+from raftmq.protocols.amqp.declarations import AT_ONCE_MS, Declaration
 from raftmq.protocols.amqp.envelopes import Envelope
-from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.records import written_record
 from raftmq.v1 import types_pb2
 
@@ -31,10 +31,10 @@ TRICKLE_S = 2.0
 """How long a stop waits for a pause in a queue that is empty but keeps receiving messages."""
 
 
-def record_of(delivery: Delivery, queue: Declared | None, now_ms: int) -> NewRecord:
+def record_of(delivery: Delivery, queue: Declaration | None, now_ms: int) -> NewRecord:
     """Convert a delivery to a record. `queue` is None if the topic was not declared as an AMQP queue.
 
-    The message's TTL restarts, because AMQP does not report how much of it is left. Raises Refusal.
+    The message's TTL restarts, because AMQP does not report how much of it is left. Raises AmqpError.
     """
     envelope = Envelope(delivery.route, delivery.properties)
     (record,) = types_pb2.RecordSet.FromString(written_record(envelope, b"")).records
@@ -53,7 +53,7 @@ class Move:
 
     source: Source
     producer: Producer
-    queue: Declared | None
+    queue: Declaration | None
     now_ms: Callable[[], int]
     progress: Callable[[int], None]
     moved: int = 0
@@ -124,7 +124,7 @@ class Move:
                     priority=record.priority,
                 )
                 receipts.append(receipt)
-        except (RaftmqError, Refusal) as error:
+        except (RaftmqError, AmqpError) as error:
             failures.append(error)
         await self.producer.flush()
         stored = [one.tag for one, receipt in zip(deliveries, receipts, strict=False) if not receipt.exception()]

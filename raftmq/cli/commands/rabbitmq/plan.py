@@ -17,8 +17,8 @@ from raftmq.common.frozen import frozen
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import declarations
-from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declared, group_settings, own_name
-from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, group_settings, own_name
+from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.fields import SHORT_BYTES_MAX
 
 P = TypeVar("P", bound=VhostObject)
@@ -45,8 +45,8 @@ class Remarks(dict[tuple[str, str], dict[str, None]]):
 class Queue:
     """A queue to import, with and without the effects of its policies."""
 
-    declared: Declared
-    governed: Declared
+    declared: Declaration
+    governed: Declaration
     """With what policies add."""
 
     @property
@@ -64,7 +64,7 @@ class Queue:
 class Exchange:
     """An exchange to import."""
 
-    declared: Declared
+    declared: Declaration
     alternate: str = ""
     """Stands before it in the plan."""
 
@@ -96,7 +96,7 @@ class _Planner:
             Policies(self._here(policies), self._unreadable)
             for policies in (definitions.policies, definitions.operator_policies)
         ]
-        self._exchanges = {name: Declared(name, type=kind) for name, kind in BUILT_IN.items()}
+        self._exchanges = {name: Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
         """All that may be needed."""
 
     def _here(self, things: Iterable[P]) -> list[P]:
@@ -168,7 +168,7 @@ class _Planner:
                     governed = with_policy(governed, self._given(policy), kind)
             self._plan.queues[own_name(queue.name)] = Queue(declared, self._declared(queue.name, governed))
 
-    def _declared(self, name: str, arguments: Mapping[str, Any]) -> Declared:
+    def _declared(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
         usable = {key: value for key, value in arguments.items() if key != _DEAD_KEY or _DEAD_EXCHANGE in arguments}
         if len(usable) < len(arguments):
             self._leave_out("arguments", "there is no exchange for it", f"{_DEAD_KEY} of {name}")
@@ -185,7 +185,7 @@ class _Planner:
                 value = "reject-publish"
             try:
                 taken = declarations.declared_queue(of, True, False, False, {_DEAD_EXCHANGE: "", name: value})
-            except Refusal:
+            except AmqpError:
                 self._leave_out(what, NO_EQUAL if is_policy else UNKNOWN, shown)
                 continue
             if name in taken.arguments:
@@ -218,7 +218,7 @@ class _Planner:
                 self._exchanges[own_name(exchange.name)] = declarations.declared_exchange(
                     exchange.name, exchange.type, True, exchange.auto_delete, exchange.internal, arguments
                 )
-            except Refusal as error:
+            except AmqpError as error:
                 self._leave_out("exchanges", str(error).partition(" - ")[2], exchange.name)
                 return
             for name, value in exchange.arguments.items():
@@ -226,7 +226,7 @@ class _Planner:
                     why = UNKNOWN if name.startswith("x-") else NO_EQUAL
                     self._leave_out("arguments", why, f"{name}={value!r} of {exchange.name}")
 
-    def _alternate(self, exchange: Declared) -> str:
+    def _alternate(self, exchange: Declaration) -> str:
         """As its argument or its policy says."""
         policy = self._policies[0].of(exchange.name, EXCHANGE)
         given = {} if policy is None else policy.definition
@@ -267,7 +267,7 @@ class _Planner:
         try:
             binding = declarations.binding_of(kind, bound.routing_key, arguments, topic=topic, exchange=exchange)
             check_binding(ExchangeRecord(source, kind), binding)
-        except (Refusal, InvalidArgument, OverflowError) as error:
+        except (AmqpError, InvalidArgument, OverflowError) as error:
             self._leave_out("bindings", str(error), str(bound))
             return
         if arguments != bound.arguments:
@@ -282,5 +282,5 @@ def _is_of_exchanges(name: str, value: Any) -> bool:
     """Whether an argument means something to the port."""
     try:
         return bool(declarations.declared_exchange("", "direct", True, False, False, {name: value}).arguments)
-    except Refusal:
+    except AmqpError:
         return False

@@ -20,7 +20,7 @@ from urllib.parse import unquote, urlsplit
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.protocols.amqp import methods
 from raftmq.protocols.amqp.envelopes import route_of
-from raftmq.protocols.amqp.errors import Code, Refusal
+from raftmq.protocols.amqp.errors import AmqpError, Code
 from raftmq.protocols.amqp.methods import BODY, FRAME_END, FRAME_HEAD, HEADER, HEARTBEAT, METHOD
 
 FORM = "amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://"
@@ -215,12 +215,12 @@ class Source:
                 kind, _, size = FRAME_HEAD.unpack_from(data, at)
                 end = at + FRAME_HEAD.size + size
                 if kind not in (METHOD, HEADER, BODY, HEARTBEAT) or data[end : end + 1] not in (b"", b"%c" % FRAME_END):
-                    raise Refusal(Code.FRAME_ERROR, f"it sent {data[at : at + 20]!r}")
+                    raise AmqpError(Code.FRAME_ERROR, f"it sent {data[at : at + 20]!r}")
                 if end >= len(data):
                     break
                 self._on_frame(kind, data[at + FRAME_HEAD.size : end])
                 at = end + 1
-        except Refusal as error:
+        except AmqpError as error:
             hint = "AMQP is mostly at port 5672, and with TLS (amqps://) at 5671"
             said = f"{self._address} does not speak AMQP 0-9-1: {error}"
             raise CommandError(said, hint=hint, code=ExitCode.UNAVAILABLE) from None

@@ -55,7 +55,6 @@ from raftmq.node.broker.security.quotas import Allowance, Quotas
 from raftmq.node.broker.security.redaction import retelling
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused import Readers
-from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import no_leader
 from raftmq.node.replica.resources import MemoryBudget
@@ -373,32 +372,6 @@ class CallDispatcher:
         method = self.methods[name]
         answer = await _in_time(method, context, self._call(method, request, None, context))
         return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
-
-    async def call_for_client(
-        self, counts: CallCounts, name: str, request: Message, context: CallContext, quota_principal: str | None
-    ) -> Any:
-        """As ``call``, for a client that speaks another protocol than gRPC: Kafka's, AMQP, or HTTP with JSON. The call
-        is counted, and is in the audit log if it is administrative.
-
-        `quota_principal`: whose quota the call uses. A client that is beyond it waits here: an error would be taken for
-        a loss, where a late answer slows it down. None: several clients share the call, and have paid.
-        """
-        quota_principal = quota_principal if self.quotas.active else None
-        if quota_principal is not None:
-            await self.quotas.until_admitted(quota_principal, name, request.ByteSize())
-        call = self.call(name, request, context)
-        if self.authorizer is not None and name in self.authorizer.administrative:
-            call = self.authorizer.noted(name, request, context.caller, call)
-        try:
-            response = await call
-        except RaftmqError as error:
-            counts.add(name, error.reason)
-            raise
-        counts.add(name, "OK")
-        if quota_principal is not None:
-            self.quotas.answered(quota_principal, name, response.ByteSize())
-            await self.quotas.wait_for_quota(quota_principal, name)
-        return response
 
     async def answer(self, name: str, request: Message, responders: Responders, context: CallContext) -> Any:
         """As ``call``, where ``find`` or ``target`` has said who answers."""

@@ -1,4 +1,4 @@
-"""What a plan consists of, and what its makers have in common."""
+"""The draft of a plan, and the helpers that all plan makers share."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from raftmq.common.schema import Schema, Value
 from raftmq.errors import InvalidArgument, PlanOutdated, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.security.authorizer import full_name
+from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
 from raftmq.node.broker.view import MetadataView
 
 
-class Asking:
-    """The node's calls, for one caller and within the time of one call."""
+class PlanContext:
+    """The broker calls that one caller makes while a plan is drafted or applied, all within one deadline."""
 
     def __init__(self, view: MetadataView, calls: CallDispatcher, context: CallContext) -> None:
         self.view = view
@@ -31,44 +31,51 @@ class Asking:
     def sees(self) -> Sees:
         return self._calls.sees(self._context.caller)
 
-    def may(self, method: str, request: Message) -> bool:
+    def may(self, method: Rpc[RequestT, Any], request: RequestT) -> bool:
+        """Return whether the caller is allowed to make this call."""
         try:
-            self._calls.check(full_name(method), request, self._context.caller)
+            self._calls.check(method.name, request, self._context.caller)
         except RaftmqError:
             return False
         return True
 
-    async def allowed(self, method: str, request: Message) -> None:
-        """Raise what `request` would be refused with for want of rights. Before anything is looked up for a plan."""
+    async def authorize(self, method: Rpc[RequestT, Any], request: RequestT) -> None:
+        """Raise and audit the error with which this call would be denied. Do this before looking anything up."""
         try:
-            self._calls.check(full_name(method), request, self._context.caller)
+            self._calls.check(method.name, request, self._context.caller)
         except RaftmqError as error:
-            await self._noted(method, request, _raising(error))
+            await self._audited(method.name, request, _raising(error))
 
-    async def look(self, method: str, request: Message) -> Any:
-        """A call of the caller's that changes nothing."""
-        await self.allowed(method, request)
-        return await self._calls.call(full_name(method), request, self._context)
+    async def read(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Make a call that changes nothing, as the caller."""
+        await self.authorize(method, request)
+        response: ResponseT = await self._calls.call(method.name, request, self._context)
+        return response
 
-    async def look_as_node(self, method: str, request: Message) -> Any:
-        """For numbers that belong to a change which the caller is `allowed`."""
-        return await self._calls.call(full_name(method), request, CallContext(self._context.deadline, NODE))
+    async def read_as_node(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Read with the node's rights. Use this only for figures about a change that ``authorize`` has allowed."""
+        response: ResponseT = await self._calls.call(method.name, request, CallContext(self._context.deadline, NODE))
+        return response
 
-    async def tried(self, method: str, request: Any) -> Any:
-        """The answer to `request` with ``validate_only``; `request` is without it afterwards."""
-        request.validate_only = True
-        answer = await self.look(method, request)
-        request.validate_only = False
-        return answer
+    async def validate(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Make the call with ``validate_only`` set, and clear that field again."""
+        flagged: Any = request
+        flagged.validate_only = True
+        response = await self.read(method, request)
+        flagged.validate_only = False
+        return response
 
-    async def change(self, method: str, request: Message) -> Any:
-        return await self._noted(method, request, self._calls.call(full_name(method), request, self._context))
+    async def change(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Make the call as the caller, and audit it."""
+        call = self._calls.call(method.name, request, self._context)
+        response: ResponseT = await self._audited(method.name, request, call)
+        return response
 
-    async def _noted(self, method: str, request: Message, answer: Awaitable[Any]) -> Any:
-        authorizer, name = self._calls.authorizer, full_name(method)
+    async def _audited(self, name: str, request: Message, operation: Awaitable[Any]) -> Any:
+        authorizer = self._calls.authorizer
         if authorizer is None or name not in authorizer.administrative:
-            return await answer
-        return await authorizer.noted(name, request, self._context.caller, answer)
+            return await operation
+        return await authorizer.noted(name, request, self._context.caller, operation)
 
 
 async def _raising(error: RaftmqError) -> None:
@@ -77,19 +84,19 @@ async def _raising(error: RaftmqError) -> None:
 
 @dataclass(slots=True)
 class Draft:
-    """A plan without its id. See ``Plan`` of the API for its words."""
+    """A plan that has no id yet. ``Plan`` in the API describes its texts."""
 
     summary: str
-    method: str
+    method: Rpc[Any, Any]
     requests: Sequence[Message]
-    """Carried out one after the other."""
+    """The requests, which are made in order."""
     outcome: str | Callable[[Sequence[Any]], str]
-    """Or what makes it of the answers, and may raise an error that they tell of."""
+    """The text of the outcome, or a function that derives it from the responses and may raise an error in them."""
     command: str
     details: Sequence[str] = ()
     loses_data: bool = False
-    guard: Callable[[Asking], Awaitable[None]] | None = None
-    """Raises PlanOutdated where the words do not hold any more."""
+    guard: Callable[[PlanContext], Awaitable[None]] | None = None
+    """A check that raises PlanOutdated if the plan's description is no longer true."""
 
 
 def outdated(why: str) -> PlanOutdated:
@@ -97,19 +104,19 @@ def outdated(why: str) -> PlanOutdated:
 
 
 def unless_changed(
-    look: Callable[[Asking], Awaitable[object]], seen: object, why: str
-) -> Callable[[Asking], Awaitable[None]]:
-    """A guard: `look` has to find what it has `seen` when the plan was made."""
+    look: Callable[[PlanContext], Awaitable[object]], seen: object, why: str
+) -> Callable[[PlanContext], Awaitable[None]]:
+    """Return a guard that fails unless `look` still returns `seen`, its result when the plan was made."""
 
-    async def guard(asking: Asking) -> None:
-        if await look(asking) != seen:
+    async def guard(planning: PlanContext) -> None:
+        if await look(planning) != seen:
             raise outdated(why)
 
     return guard
 
 
 def command(verb: str, *arguments: object, **options: object) -> str:
-    """A line for a shell. Options that are None, False or empty are left out; a list is an option for each item."""
+    """Return a shell command line. Options that are None, False or empty are omitted, and a list repeats its option."""
     words: list[str] = []
     for name, given in options.items():
         flag = f"--{name.rstrip('_').replace('_', '-')}"
@@ -125,7 +132,7 @@ def command(verb: str, *arguments: object, **options: object) -> str:
 
 
 def parsed(schema: Schema[Any], words: Sequence[str]) -> dict[str, Value]:
-    """Settings as the command line takes them. Raises InvalidArgument."""
+    """Parse settings in command-line syntax. Raise InvalidArgument if one is invalid."""
     try:
         return schema.parse(words)
     except ValueError as error:
@@ -133,7 +140,7 @@ def parsed(schema: Schema[Any], words: Sequence[str]) -> dict[str, Value]:
 
 
 def setting_lines(schema: Schema[Any], values: dict[str, Value], before: object | None = None) -> list[str]:
-    """A line for each of `values`. `before`: the settings that they change."""
+    """Return one line for each of `values`, with the old value if `before` is given."""
 
     def text(name: str, value: Value) -> str:
         return schema[name].text(value) or "none"
@@ -144,5 +151,5 @@ def setting_lines(schema: Schema[Any], values: dict[str, Value], before: object 
 
 
 def are(number: int, noun: str) -> str:
-    """As in "1 message is", "2 messages are"."""
+    """Return a count with its verb, such as "1 message is" or "2 messages are"."""
     return f"1 {noun} is" if number == 1 else f"{number:,} {noun}s are"

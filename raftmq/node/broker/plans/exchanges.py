@@ -4,37 +4,36 @@ from __future__ import annotations
 
 from raftmq.common.health.health import count
 from raftmq.errors import UnknownExchange
-from raftmq.node.broker.plans.draft import Asking, Draft, command, unless_changed
+from raftmq.node.broker import rpc
+from raftmq.node.broker.plans.draft import Draft, PlanContext, command, unless_changed
 from raftmq.v1 import exchanges_pb2
 
 
-async def declare_exchange(asking: Asking, request: exchanges_pb2.DeclareExchangeRequest) -> Draft:
-    await asking.tried("Exchanges.DeclareExchange", request)
+async def declare_exchange(planning: PlanContext, request: exchanges_pb2.DeclareExchangeRequest) -> Draft:
+    await planning.validate(rpc.DECLARE_EXCHANGE, request)
     kind = exchanges_pb2.ExchangeKind.Name(request.kind).removeprefix("EXCHANGE_KIND_").lower()
     return Draft(
-        f"The {kind} exchange {request.name} is declared.", "Exchanges.DeclareExchange", [request],
+        f"The {kind} exchange {request.name} is declared.", rpc.DECLARE_EXCHANGE, [request],
         f"Exchange {request.name} is declared.",
         command("exchange declare", request.name, kind=kind, alternate=request.alternate_exchange),
         [f"What no binding fits goes to {request.alternate_exchange or 'nobody'}."],
     )  # fmt: skip
 
 
-async def delete_exchange(asking: Asking, request: exchanges_pb2.DeleteExchangeRequest) -> Draft:
-    await asking.allowed("Exchanges.DeleteExchange", request)
+async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteExchangeRequest) -> Draft:
+    await planning.authorize(rpc.DELETE_EXCHANGE, request)
 
-    async def look(asking: Asking) -> exchanges_pb2.ExchangeInfo:
+    async def look(planning: PlanContext) -> exchanges_pb2.ExchangeInfo:
         asked = exchanges_pb2.ListExchangesRequest(names=[request.name])
-        found: list[exchanges_pb2.ExchangeInfo] = (
-            await asking.look_as_node("Exchanges.ListExchanges", asked)
-        ).exchanges
+        found: list[exchanges_pb2.ExchangeInfo] = (await planning.read_as_node(rpc.LIST_EXCHANGES, asked)).exchanges
         if not found:
             raise UnknownExchange(f"there is no exchange {request.name[:100]!r}", field="name")
         return found[0]
 
-    exchange = await look(asking)
+    exchange = await look(planning)
     return Draft(
         f"Exchange {request.name} is deleted, with {count(len(exchange.bindings), 'binding')}.",
-        "Exchanges.DeleteExchange", [request], f"Exchange {request.name} is deleted.",
+        rpc.DELETE_EXCHANGE, [request], f"Exchange {request.name} is deleted.",
         command("exchange delete", request.name, force=request.force),
         ["Topics and their records stay. Whoever publishes to it gets an error.",
          *["Bindings of other exchanges that lead to it end, too."] * request.force],
@@ -42,18 +41,18 @@ async def delete_exchange(asking: Asking, request: exchanges_pb2.DeleteExchangeR
     )  # fmt: skip
 
 
-async def bind(asking: Asking, request: exchanges_pb2.BindRequest) -> Draft:
-    await asking.tried("Exchanges.Bind", request)
+async def bind(planning: PlanContext, request: exchanges_pb2.BindRequest) -> Draft:
+    await planning.validate(rpc.BIND, request)
     return Draft(
-        f"{_records(request)} go to {_destination(request.binding)} from then on.", "Exchanges.Bind", [request],
+        f"{_records(request)} go to {_destination(request.binding)} from then on.", rpc.BIND, [request],
         "The binding is added.", _command("bind", request),
     )  # fmt: skip
 
 
-async def unbind(asking: Asking, request: exchanges_pb2.UnbindRequest) -> Draft:
-    await asking.allowed("Exchanges.Unbind", request)
+async def unbind(planning: PlanContext, request: exchanges_pb2.UnbindRequest) -> Draft:
+    await planning.authorize(rpc.UNBIND, request)
     return Draft(
-        f"{_records(request)} no longer go to {_destination(request.binding)} by this binding.", "Exchanges.Unbind",
+        f"{_records(request)} no longer go to {_destination(request.binding)} by this binding.", rpc.UNBIND,
         [request], "The binding is removed.", _command("unbind", request),
     )  # fmt: skip
 

@@ -9,29 +9,30 @@ from typing import Any
 
 from raftmq.common.health.health import count, duration
 from raftmq.errors import GroupNotEmpty, PreconditionFailed
-from raftmq.node.broker.plans.draft import Asking, Draft, are, command, unless_changed
+from raftmq.node.broker import rpc
+from raftmq.node.broker.plans.draft import Draft, PlanContext, are, command, unless_changed
 from raftmq.v1 import groups_pb2, transactions_pb2
 
 PARTITIONS_SHOWN = 8
 
 
-async def reset_offsets(asking: Asking, request: groups_pb2.ResetOffsetsRequest) -> Draft:
+async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsRequest) -> Draft:
     request.dry_run = False
     tried, to = deepcopy(request), request.WhichOneof("to")
     tried.dry_run = True
 
-    async def moves(asking: Asking) -> Sequence[groups_pb2.ResetOffset]:
-        offsets: Sequence[groups_pb2.ResetOffset] = (await asking.look("Groups.ResetOffsets", tried)).offsets
+    async def moves(planning: PlanContext) -> Sequence[groups_pb2.ResetOffset]:
+        offsets: Sequence[groups_pb2.ResetOffset] = (await planning.read(rpc.RESET_OFFSETS, tried)).offsets
         return offsets
 
     def facts(offsets: Sequence[groups_pb2.ResetOffset]) -> list[object]:
         """The end moves on, and is pinned instead."""
         return [(one.partition, one.HasField("before"), one.before, to == "latest" or one.after) for one in offsets]
 
-    async def look(asking: Asking) -> list[object]:
-        return facts(await moves(asking))
+    async def look(planning: PlanContext) -> list[object]:
+        return facts(await moves(planning))
 
-    offsets = await moves(asking)
+    offsets = await moves(planning)
     known = [one for one in offsets if one.HasField("before")]
     again = sum(max(0, one.before - one.after) for one in known)
     skipped = sum(max(0, one.after - one.before) for one in known)
@@ -47,7 +48,7 @@ async def reset_offsets(asking: Asking, request: groups_pb2.ResetOffsetsRequest)
     return Draft(
         f"The offsets of {request.group} in {request.topic.topic} are reset"
         + (f": {', '.join(effects)}." if effects else "."),
-        "Groups.ResetOffsets", _pinned(request, offsets) if to == "latest" else [request], "The offsets are reset.",
+        rpc.RESET_OFFSETS, _pinned(request, offsets) if to == "latest" else [request], "The offsets are reset.",
         _reset_command(request), lines, skipped > 0,
         unless_changed(look, facts(offsets), "the group has committed, or the records there are others"),
     )  # fmt: skip
@@ -86,41 +87,41 @@ def _reset_command(request: groups_pb2.ResetOffsetsRequest) -> str:
     )  # fmt: skip
 
 
-async def delete_consumer_group(asking: Asking, request: groups_pb2.DeleteConsumerGroupRequest) -> Draft:
-    await asking.allowed("Groups.DeleteConsumerGroup", request)
+async def delete_consumer_group(planning: PlanContext, request: groups_pb2.DeleteConsumerGroupRequest) -> Draft:
+    await planning.authorize(rpc.DELETE_CONSUMER_GROUP, request)
     asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group, without_lag=True)
 
-    async def look(asking: Asking) -> list[tuple[str, int, int]]:
-        group = await asking.look_as_node("Groups.DescribeConsumerGroup", asked)
+    async def look(planning: PlanContext) -> list[tuple[str, int, int]]:
+        group = await planning.read_as_node(rpc.DESCRIBE_CONSUMER_GROUP, asked)
         if group.members:
             raise GroupNotEmpty(f"group {request.group} has members: stop them first", field="group")
         return [(part.topic, part.partition, part.committed_offset) for part in group.partitions]
 
     return Draft(
-        f"Group {request.group} is deleted, with its committed offsets.", "Groups.DeleteConsumerGroup", [request],
+        f"Group {request.group} is deleted, with its committed offsets.", rpc.DELETE_CONSUMER_GROUP, [request],
         f"Group {request.group} is deleted.", command("group delete", request.group),
         ["Records stay. Whoever reads in it again begins anew."], loses_data=True,
-        guard=unless_changed(look, await look(asking), "the group has committed"),
+        guard=unless_changed(look, await look(planning), "the group has committed"),
     )  # fmt: skip
 
 
-async def abort_transaction(asking: Asking, request: transactions_pb2.AbortTransactionRequest) -> Draft:
-    await asking.allowed("Transactions.AbortTransaction", request)
+async def abort_transaction(planning: PlanContext, request: transactions_pb2.AbortTransactionRequest) -> Draft:
+    await planning.authorize(rpc.ABORT_TRANSACTION, request)
     asked = transactions_pb2.DescribeTransactionRequest(id=request.id)
 
     def which(answer: transactions_pb2.DescribeTransactionResponse) -> tuple[int, ...]:
         one = answer.transaction
         return one.producer_id, one.producer_epoch, one.state, answer.started_at.ToMilliseconds()
 
-    async def look(asking: Asking) -> tuple[int, ...]:
-        return which(await asking.look_as_node("Transactions.DescribeTransaction", asked))
+    async def look(planning: PlanContext) -> tuple[int, ...]:
+        return which(await planning.read_as_node(rpc.DESCRIBE_TRANSACTION, asked))
 
-    described = await asking.look_as_node("Transactions.DescribeTransaction", asked)
+    described = await planning.read_as_node(rpc.DESCRIBE_TRANSACTION, asked)
     if described.transaction.state != transactions_pb2.TRANSACTION_STATE_OPEN:
         raise PreconditionFailed(f"transaction {request.id} is not open", field="id")
     return Draft(
         f"Transaction {request.id}, open for {duration(described.transaction.open_for.ToMilliseconds())}, is aborted.",
-        "Transactions.AbortTransaction", [request],
+        rpc.ABORT_TRANSACTION, [request],
         lambda answers: "It is aborted." if answers[0].was_open else "It had ended already.",
         command("transaction abort", request.id),
         ["Nothing of it counts, readers go on, and its program gets an error."], loses_data=True,

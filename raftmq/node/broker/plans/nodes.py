@@ -8,23 +8,25 @@ from typing import Any
 
 from raftmq.common.health.health import count, duration
 from raftmq.errors import PreconditionFailed
-from raftmq.node.broker.plans.draft import Asking, Draft, are, command, unless_changed
+from raftmq.node.broker import rpc
+from raftmq.node.broker.plans.draft import Draft, PlanContext, are, command, unless_changed
+from raftmq.node.broker.rpc import RequestT, Rpc
 from raftmq.v1 import cluster_pb2
 
 
-async def drain_node(asking: Asking, request: cluster_pb2.DrainNodeRequest) -> Draft:
+async def drain_node(planning: PlanContext, request: cluster_pb2.DrainNodeRequest) -> Draft:
     summary = f"Node {request.node_id} is drained, and gets nothing new until it is taken back."
-    return await _operation(asking, "Cluster.DrainNode", request, summary, command("cluster drain", request.node_id))
+    return await _operation(planning, rpc.DRAIN_NODE, request, summary, command("cluster drain", request.node_id))
 
 
-async def add_node(asking: Asking, request: cluster_pb2.AddNodeRequest) -> Draft:
+async def add_node(planning: PlanContext, request: cluster_pb2.AddNodeRequest) -> Draft:
     peer = f"{request.peer_host}:{request.peer_port}" if request.peer_host else ""
     summary = f"Node {request.node_id} may hold replicas and lead partitions."
     line = command("cluster add-node", request.node_id, peer=peer)
-    return await _operation(asking, "Cluster.AddNode", request, summary, line)
+    return await _operation(planning, rpc.ADD_NODE, request, summary, line)
 
 
-async def move_replica(asking: Asking, request: cluster_pb2.MoveReplicaRequest) -> Draft:
+async def move_replica(planning: PlanContext, request: cluster_pb2.MoveReplicaRequest) -> Draft:
     summary = (
         f"Node {request.to_node_id} takes the place of node {request.from_node_id} in "
         f"{request.topic}/{request.partition}. Records stay available meanwhile."
@@ -32,23 +34,25 @@ async def move_replica(asking: Asking, request: cluster_pb2.MoveReplicaRequest) 
     line = command(
         "cluster move-replica", request.topic, request.partition, from_=request.from_node_id, to=request.to_node_id
     )
-    return await _operation(asking, "Cluster.MoveReplica", request, summary, line)
+    return await _operation(planning, rpc.MOVE_REPLICA, request, summary, line)
 
 
-async def balance(asking: Asking, request: cluster_pb2.BalanceRequest) -> Draft:
+async def balance(planning: PlanContext, request: cluster_pb2.BalanceRequest) -> Draft:
     summary = "Replicas and leaderships move until every node has its share."
-    return await _operation(asking, "Cluster.Balance", request, summary, command("cluster balance"))
+    return await _operation(planning, rpc.BALANCE, request, summary, command("cluster balance"))
 
 
-async def _operation(asking: Asking, method: str, request: Any, summary: str, line: str) -> Draft:
+async def _operation(
+    planning: PlanContext, method: Rpc[RequestT, Any], request: RequestT, summary: str, line: str
+) -> Draft:
     def moved(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:
         """Where each goes is decided when its turn comes."""
         return sorted((move.topic, move.partition, move.from_node_id) for move in plan.moves)
 
-    async def look(asking: Asking) -> list[tuple[str, int, int]]:
-        return moved((await asking.tried(method, deepcopy(request))).operation.plan)
+    async def look(planning: PlanContext) -> list[tuple[str, int, int]]:
+        return moved((await planning.validate(method, deepcopy(request))).operation.plan)
 
-    plan = (await asking.tried(method, request)).operation.plan
+    plan = (await planning.validate(method, request)).operation.plan
     size, time_ms = sum(move.bytes for move in plan.moves), plan.duration.ToMilliseconds()
     lines = [f"{are(len(plan.moves), 'replica')} moved: {size / 1e6:,.1f} MB, in about {duration(max(1000, time_ms))}."]
     lines = lines if plan.moves else ["No replica moves."]
@@ -67,32 +71,32 @@ def _begun(answers: Sequence[Any]) -> str:
     return f"Operation {number} has begun." if number else "There was nothing to do."
 
 
-async def transfer_leader(asking: Asking, request: cluster_pb2.TransferLeaderRequest) -> Draft:
-    await asking.allowed("Cluster.TransferLeader", request)
+async def transfer_leader(planning: PlanContext, request: cluster_pb2.TransferLeaderRequest) -> Draft:
+    await planning.authorize(rpc.TRANSFER_LEADER, request)
     what = f"{request.topic}/{request.partition}" if request.topic else "the controller"
     who = f"Node {request.to_node_id}" if request.to_node_id else "Another node"
     return Draft(
-        f"{who} leads {what} from then on.", "Cluster.TransferLeader", [request], "Leadership is being handed over.",
+        f"{who} leads {what} from then on.", rpc.TRANSFER_LEADER, [request], "Leadership is being handed over.",
         command("cluster transfer-leader", *filter(None, [request.topic]),
                 partition=request.partition if request.topic else None, to=request.to_node_id or None),
         ["Clients wait for a moment. A partition goes back to its first replica when that is well."],
     )  # fmt: skip
 
 
-async def cancel_operation(asking: Asking, request: cluster_pb2.CancelOperationRequest) -> Draft:
-    await asking.allowed("Cluster.CancelOperation", request)
+async def cancel_operation(planning: PlanContext, request: cluster_pb2.CancelOperationRequest) -> Draft:
+    await planning.authorize(rpc.CANCEL_OPERATION, request)
     number = request.operation_id
     asked = cluster_pb2.GetOperationRequest(operation_id=number)
 
-    async def runs(asking: Asking) -> bool:
-        answer = await asking.look_as_node("Cluster.GetOperation", asked)
+    async def runs(planning: PlanContext) -> bool:
+        answer = await planning.read_as_node(rpc.GET_OPERATION, asked)
         return bool(answer.operation.state == cluster_pb2.OPERATION_STATE_RUNNING)
 
-    if not await runs(asking):
+    if not await runs(planning):
         raise PreconditionFailed(f"operation {number} does not run", field="operation_id")
     return Draft(
         f"Operation {number} begins no further step, and takes back those under way where that is possible.",
-        "Cluster.CancelOperation", [request], f"Operation {number} is being cancelled.",
+        rpc.CANCEL_OPERATION, [request], f"Operation {number} is being cancelled.",
         command("cluster operations cancel", number), ["What has moved stays where it is."],
         guard=unless_changed(runs, True, "the operation is over, or is being cancelled"),
     )  # fmt: skip

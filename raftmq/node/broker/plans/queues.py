@@ -11,10 +11,11 @@ from raftmq.common import grpc_status
 from raftmq.common.health.health import count, numbers
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, Unavailable
+from raftmq.node.broker import rpc
 from raftmq.node.broker.monitoring.dead_letters import CHOSEN_MAX
 from raftmq.node.broker.plans.draft import (
-    Asking,
     Draft,
+    PlanContext,
     are,
     command,
     outdated,
@@ -32,35 +33,35 @@ CAUSES_SHOWN = 3
 # -- groups ------------------------------------------------------------------------------------------------------------
 
 
-async def create_queue_group(asking: Asking, change: plans_pb2.QueueGroupChange) -> Draft:
+async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupChange) -> Draft:
     values: dict[str, Any] = parsed(QUEUE_GROUP_SETTINGS, change.settings)
     settings = QueueSettings(**values)
     request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group, settings=settings_to_proto(settings))
-    await asking.tried("Queue.SetGroup", request)
+    await planning.validate(rpc.SET_GROUP, request)
     look = partial(_identity, change.topic, change.group)
-    if await look(asking) is not None:
+    if await look(planning) is not None:
         raise AlreadyExists(f"topic {change.topic} has a queue group {change.group} already", field="group")
     begin = "with the first record" if settings.start == "earliest" else "with the records that come from now on"
     losses = _losses(QueueSettings(), settings)
     return Draft(
-        f"Topic {change.topic} gets the queue group {change.group}, which begins {begin}.", "Queue.SetGroup",
+        f"Topic {change.topic} gets the queue group {change.group}, which begins {begin}.", rpc.SET_GROUP,
         [request], f"Queue group {change.group} is created.", _set_command(change, values),
         [*setting_lines(QUEUE_GROUP_SETTINGS, values), *losses], bool(losses),
         unless_changed(look, None, "somebody else has created the group"),
     )  # fmt: skip
 
 
-async def alter_queue_group(asking: Asking, change: plans_pb2.QueueGroupChange) -> Draft:
+async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupChange) -> Draft:
     values: dict[str, Any] = parsed(QUEUE_GROUP_SETTINGS, change.settings)
     request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group)
-    await asking.allowed("Queue.SetGroup", request)
+    await planning.authorize(rpc.SET_GROUP, request)
     if not values:
         raise InvalidArgument("nothing would change: name a setting", field="settings")
-    group = _group(asking, change.topic, change.group)
+    group = _group(planning, change.topic, change.group)
     after = replace(group.settings, **values)
     request.settings.CopyFrom(settings_to_proto(after))
     request.expected_version = group.version
-    await asking.tried("Queue.SetGroup", request)
+    await planning.validate(rpc.SET_GROUP, request)
     summary, outcome = f"Queue group {group.name} is altered while it is in use.", "The settings hold."
     if values == {"paused": True}:
         summary = f"Workers of {group.name} get no further messages. They may finish what they have."
@@ -69,7 +70,7 @@ async def alter_queue_group(asking: Asking, change: plans_pb2.QueueGroupChange) 
         summary, outcome = f"Workers of {group.name} get messages again.", f"{group.name} is resumed."
     losses = _losses(group.settings, after)
     return Draft(
-        summary, "Queue.SetGroup", [request], outcome, _set_command(change, values),
+        summary, rpc.SET_GROUP, [request], outcome, _set_command(change, values),
         [*setting_lines(QUEUE_GROUP_SETTINGS, values, group.settings), *losses], bool(losses),
         _the_same(change.topic, group),
     )  # fmt: skip
@@ -93,22 +94,22 @@ def _set_command(change: plans_pb2.QueueGroupChange, values: dict[str, Any]) -> 
     return command("queue set", change.topic, change.group, *QUEUE_GROUP_SETTINGS.words(values))
 
 
-async def delete_queue_group(asking: Asking, queue: monitoring_pb2.QueueSubject) -> Draft:
+async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueSubject) -> Draft:
     request = queue_pb2.DeleteGroupRequest(topic=queue.topic, group=queue.group)
-    await asking.allowed("Queue.DeleteGroup", request)
-    group = _group(asking, queue.topic, queue.group)
+    await planning.authorize(rpc.DELETE_GROUP, request)
+    group = _group(planning, queue.topic, queue.group)
     return Draft(
         f"Queue group {group.name} is deleted: what it has done, and its dead letters, are forgotten.",
-        "Queue.DeleteGroup", [request], f"Queue group {group.name} is deleted.",
+        rpc.DELETE_GROUP, [request], f"Queue group {group.name} is deleted.",
         command("queue delete", queue.topic, queue.group),
         ["The records stay in the topic. Workers that go on make the group anew, with the default settings."],
         loses_data=True, guard=_the_same(queue.topic, group),
     )  # fmt: skip
 
 
-async def close_breaker(asking: Asking, request: queue_pb2.ResumeGroupRequest) -> Draft:
-    await asking.allowed("Queue.ResumeGroup", request)
-    group = _group(asking, request.topic, request.group)
+async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupRequest) -> Draft:
+    await planning.authorize(rpc.RESUME_GROUP, request)
+    group = _group(planning, request.topic, request.group)
 
     def outcome(answers: Sequence[queue_pb2.ResumeGroupResponse]) -> str:
         for failure in answers[0].failures:
@@ -117,32 +118,32 @@ async def close_breaker(asking: Asking, request: queue_pb2.ResumeGroupRequest) -
 
     return Draft(
         f"Workers of {group.name} get messages again at once, before the breaker's pause is over.",
-        "Queue.ResumeGroup", [request], outcome,
+        rpc.RESUME_GROUP, [request], outcome,
         command("queue resume", request.topic, request.group, partition=list(request.partitions)),
     )  # fmt: skip
 
 
-async def purge(asking: Asking, request: queue_pb2.PurgeRequest) -> Draft:
-    await asking.allowed("Queue.Purge", request)
-    group = _group(asking, request.topic, request.group)
+async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft:
+    await planning.authorize(rpc.PURGE, request)
+    group = _group(planning, request.topic, request.group)
     asked = queue_pb2.DescribeGroupRequest(topic=request.topic, group=request.group, partitions=request.partitions)
-    parts = (await asking.look_as_node("Queue.DescribeGroup", asked)).partitions
+    parts = (await planning.read_as_node(rpc.DESCRIBE_GROUP, asked)).partitions
     waiting = sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
     return Draft(
         f"All messages that wait for {group.name} are purged: {waiting:,} now, and those that come until then.",
-        "Queue.Purge", [request], lambda answers: f"{are(answers[0].purged, 'message')} purged.",
+        rpc.PURGE, [request], lambda answers: f"{are(answers[0].purged, 'message')} purged.",
         command("queue purge", request.topic, request.group, partition=list(request.partitions)),
         ["Dead letters stay, and what workers have. Other groups notice nothing."], loses_data=True,
         guard=_the_same(request.topic, group),
     )  # fmt: skip
 
 
-def _group(asking: Asking, topic: str, name: str) -> QueueGroupRecord:
-    return QueueGroupMethods(asking.view).group(topic, name)
+def _group(planning: PlanContext, topic: str, name: str) -> QueueGroupRecord:
+    return QueueGroupMethods(planning.view).group(topic, name)
 
 
-async def _identity(topic: str, name: str, asking: Asking) -> tuple[int, int] | None:
-    group = asking.view.controller.queue_groups.known(topic, name)
+async def _identity(topic: str, name: str, planning: PlanContext) -> tuple[int, int] | None:
+    group = planning.view.controller.queue_groups.known(topic, name)
     return None if group is None else (group.id, group.version)
 
 
@@ -154,48 +155,48 @@ def _the_same(topic: str, group: QueueGroupRecord) -> Any:
 # -- dead letters ------------------------------------------------------------------------------------------------------
 
 
-async def redrive(asking: Asking, change: plans_pb2.LettersChange) -> Draft:
-    await asking.allowed("Queue.Redrive", queue_pb2.RedriveRequest(topic=change.topic, group=change.group))
-    counted = await _counted(asking, change, redrivable=True)
+async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
+    await planning.authorize(rpc.REDRIVE, queue_pb2.RedriveRequest(topic=change.topic, group=change.group))
+    counted = await _counted(planning, change, redrivable=True)
     requests = _pinned(queue_pb2.RedriveRequest, change, counted)
     number = sum(request.max_messages for request in requests)
     details = _details(counted, counted.total - counted.looping - number)
     if counted.looping:
         details.append(f"{are(counted.looping, 'other')} left: delivered again as often as redrives_max allows.")
     return Draft(
-        f"{are(number, 'dead letter')} delivered again to {change.group}, with new attempts.", "Queue.Redrive",
+        f"{are(number, 'dead letter')} delivered again to {change.group}, with new attempts.", rpc.REDRIVE,
         requests, partial(_outcome, "redriven", "delivered again", number), _command("redrive", change, counted),
         details, guard=partial(_still_parked, requests),
     )  # fmt: skip
 
 
-async def drop(asking: Asking, change: plans_pb2.LettersChange) -> Draft:
-    await asking.allowed("Queue.DropParked", queue_pb2.DropParkedRequest(topic=change.topic, group=change.group))
-    counted = await _counted(asking, change, redrivable=False)
+async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
+    await planning.authorize(rpc.DROP_PARKED, queue_pb2.DropParkedRequest(topic=change.topic, group=change.group))
+    counted = await _counted(planning, change, redrivable=False)
     requests = _pinned(queue_pb2.DropParkedRequest, change, counted)
     number = sum(request.max_messages for request in requests)
     return Draft(
         f"{are(number, 'dead letter')} dropped from {change.group}, for good. Other groups notice nothing.",
-        "Queue.DropParked", requests, partial(_outcome, "dropped", "dropped", number),
+        rpc.DROP_PARKED, requests, partial(_outcome, "dropped", "dropped", number),
         _command("drop", change, counted), _details(counted, counted.total - number), loses_data=True,
         guard=partial(_still_parked, requests),
     )  # fmt: skip
 
 
 async def _counted(
-    asking: Asking, change: plans_pb2.LettersChange, *, redrivable: bool
+    planning: PlanContext, change: plans_pb2.LettersChange, *, redrivable: bool
 ) -> monitoring_pb2.CountDeadLettersResponse:
     request = monitoring_pb2.CountDeadLettersRequest(
         topic=change.topic, group=change.group, partition=_partition(change),
         filter=change.filter, max_chosen=min(change.max_messages or CHOSEN_MAX, CHOSEN_MAX), redrivable=redrivable,
     )  # fmt: skip
-    counted: monitoring_pb2.CountDeadLettersResponse = await asking.look_as_node("Monitoring.CountDeadLetters", request)
+    counted: monitoring_pb2.CountDeadLettersResponse = await planning.read_as_node(rpc.COUNT_DEAD_LETTERS, request)
     if counted.silent_partitions:
         raise Unavailable(f"partitions {numbers(counted.silent_partitions, ', ')} do not answer: choose one that does")
     if not counted.chosen:
         looping = f": {are(counted.looping, 'dead letter')} at the group's redrives_max" * (counted.looping > 0)
         raise PreconditionFailed(f"there is no dead letter to do that with{looping}", field="filter")
-    if not asking.may("Monitoring.CountDeadLetters", request):
+    if not planning.may(rpc.COUNT_DEAD_LETTERS, request):
         del counted.causes[:]  # errors may quote records
     return counted
 
@@ -221,14 +222,14 @@ def _pinned(
     return requests
 
 
-async def _still_parked(requests: Sequence[Any], asking: Asking) -> None:
+async def _still_parked(requests: Sequence[Any], planning: PlanContext) -> None:
     gone = 0
     for request in requests:
         pinned = monitoring_pb2.LetterFilter(offsets=request.filter.offsets, parked_before=request.filter.parked_before)
         asked = monitoring_pb2.CountDeadLettersRequest(
             topic=request.topic, group=request.group, partition=request.partition, filter=pinned
         )
-        gone += request.max_messages - (await asking.look_as_node("Monitoring.CountDeadLetters", asked)).total
+        gone += request.max_messages - (await planning.read_as_node(rpc.COUNT_DEAD_LETTERS, asked)).total
     if gone:
         raise outdated(f"somebody has delivered again, or dropped, {count(gone, 'dead letter')} of it")
 

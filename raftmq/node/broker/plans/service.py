@@ -25,7 +25,7 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fields import milliseconds
 from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
 from raftmq.node.broker.plans import exchanges, groups, nodes, queues, topics
-from raftmq.node.broker.plans.draft import Asking, Draft, outdated
+from raftmq.node.broker.plans.draft import Draft, PlanContext, outdated
 from raftmq.node.broker.view import MetadataView
 from raftmq.v1 import plans_pb2
 
@@ -37,7 +37,7 @@ APPLY_MS = 120_000
 """A plan that has begun goes on, whether its caller waits or not."""
 _ID = re.compile(r"([0-9]{1,9})-[0-9a-f]{12}")
 
-MAKERS: Mapping[str, Callable[[Asking, Any], Awaitable[Draft]]] = {
+MAKERS: Mapping[str, Callable[[PlanContext, Any], Awaitable[Draft]]] = {
     maker.__name__: maker
     for maker in (
         topics.create_topic, topics.alter_topic, topics.delete_topic,
@@ -85,7 +85,7 @@ class PlanService:
         if request.ByteSize() > REQUEST_BYTES_MAX:
             raise InvalidArgument(f"has more than {REQUEST_BYTES_MAX} bytes", field="change")
         try:
-            draft = await MAKERS[kind](Asking(self._view, self._dispatcher, context), getattr(request, kind))
+            draft = await MAKERS[kind](PlanContext(self._view, self._dispatcher, context), getattr(request, kind))
         except RaftmqError as error:
             error.outcome = Outcome.NOT_APPLIED
             raise
@@ -123,11 +123,11 @@ class PlanService:
             )
         response = plans_pb2.ApplyPlanResponse(header=self._view.controller_header())
         if request.validate_only:
-            await _check(kept.draft, Asking(self._view, self._dispatcher, context))
+            await _check(kept.draft, PlanContext(self._view, self._dispatcher, context))
             return response
         if kept.applied is None:
-            asking = Asking(self._view, self._dispatcher, CallContext.starting(APPLY_MS, context.caller))
-            kept.applied = asyncio.create_task(_carry_out(kept.draft, asking), name="plan")
+            planning = PlanContext(self._view, self._dispatcher, CallContext.starting(APPLY_MS, context.caller))
+            kept.applied = asyncio.create_task(_carry_out(kept.draft, planning), name="plan")
         outcome = await asyncio.shield(kept.applied)
         if isinstance(outcome, RaftmqError):
             if outcome.outcome is Outcome.NOT_APPLIED:
@@ -137,22 +137,22 @@ class PlanService:
         return response
 
 
-async def _check(draft: Draft, asking: Asking) -> None:
+async def _check(draft: Draft, planning: PlanContext) -> None:
     for request in draft.requests:
-        await asking.allowed(draft.method, request)
+        await planning.authorize(draft.method, request)
     if draft.guard is not None:
         try:
-            await draft.guard(asking)
+            await draft.guard(planning)
         except (NotFound, UnexpectedVersion) as error:
             raise outdated(error.message) from None
 
 
-async def _carry_out(draft: Draft, asking: Asking) -> str | RaftmqError:
+async def _carry_out(draft: Draft, planning: PlanContext) -> str | RaftmqError:
     answers: list[Any] = []
     try:
-        await _check(draft, asking)
+        await _check(draft, planning)
         for request in draft.requests:
-            answers.append(await asking.change(draft.method, request))  # noqa: PERF401  they count after an error
+            answers.append(await planning.change(draft.method, request))  # noqa: PERF401  they count after an error
         return draft.outcome if isinstance(draft.outcome, str) else draft.outcome(answers)
     except UnexpectedVersion as error:
         return outdated(error.message)

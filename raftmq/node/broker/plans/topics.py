@@ -9,40 +9,41 @@ from typing import Any
 from raftmq.common.auth.rules import Resource
 from raftmq.common.health.health import count
 from raftmq.errors import InvalidArgument
-from raftmq.node.broker.plans.draft import Asking, Draft, command, parsed, setting_lines, unless_changed
+from raftmq.node.broker import rpc
+from raftmq.node.broker.plans.draft import Draft, PlanContext, command, parsed, setting_lines, unless_changed
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import admin_pb2, broker_pb2, plans_pb2
 
 
-async def create_topic(asking: Asking, change: plans_pb2.TopicChange) -> Draft:
+async def create_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> Draft:
     values = parsed(TOPIC_SETTINGS, change.settings)
     request = admin_pb2.CreateTopicRequest(
         name=change.name, partitions=change.partitions, replication_factor=change.replication_factor
     )
     TOPIC_SETTINGS.write(values, request)
-    topic = (await asking.tried("Admin.CreateTopic", request)).topic
+    topic = (await planning.validate(rpc.CREATE_TOPIC, request)).topic
     request.partitions = len(topic.partitions)
     return Draft(
         f"Topic {topic.name} gets {count(len(topic.partitions), 'partition')} of "
         f"{count(topic.replication_factor, 'replica')}.",
-        "Admin.CreateTopic", [request], f"Topic {topic.name} is created.",
+        rpc.CREATE_TOPIC, [request], f"Topic {topic.name} is created.",
         command("topic create", change.name, *TOPIC_SETTINGS.words(values),
                 partitions=change.partitions or None, replicas=change.replication_factor or None),
         setting_lines(TOPIC_SETTINGS, values),
     )  # fmt: skip
 
 
-async def alter_topic(asking: Asking, change: plans_pb2.TopicChange) -> Draft:
+async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> Draft:
     values: dict[str, Any] = parsed(TOPIC_SETTINGS, change.settings)
     request = admin_pb2.AlterTopicRequest(name=change.name, partitions=change.partitions or None)
     TOPIC_SETTINGS.write(values, request)
-    await asking.allowed("Admin.AlterTopic", request)
+    await planning.authorize(rpc.ALTER_TOPIC, request)
     if not values and not change.partitions:
         raise InvalidArgument("nothing would change: name a setting, or more partitions", field="settings")
-    topic = await _described(asking, change.name)
+    topic = await _described(planning, change.name)
     before = TopicSettings(**TOPIC_SETTINGS.given(topic, strict=False))  # type: ignore[arg-type]
     request.expected_version = topic.version
-    await asking.tried("Admin.AlterTopic", request)
+    await planning.validate(rpc.ALTER_TOPIC, request)
     losses, lines = list(_losses(before, replace(before, **values))), setting_lines(TOPIC_SETTINGS, values, before)
     if change.partitions > len(topic.partitions):
         lines.append(
@@ -52,7 +53,7 @@ async def alter_topic(asking: Asking, change: plans_pb2.TopicChange) -> Draft:
         if replace(before, **values).compacts:
             lines.append("Tombstones no longer expire, because the values that they hide may be in other partitions.")
     return Draft(
-        f"Topic {topic.name} is altered while it is in use.", "Admin.AlterTopic", [request], "The settings hold.",
+        f"Topic {topic.name} is altered while it is in use.", rpc.ALTER_TOPIC, [request], "The settings hold.",
         command("topic alter", change.name, *TOPIC_SETTINGS.words(values),
                 partitions=change.partitions or None),
         [*lines, *losses], bool(losses), _the_same(topic),
@@ -74,19 +75,19 @@ def _losses(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
         yield "Records beyond the depth are dropped."
 
 
-async def delete_topic(asking: Asking, name: str) -> Draft:
+async def delete_topic(planning: PlanContext, name: str) -> Draft:
     request = admin_pb2.DeleteTopicRequest(name=name)
-    await asking.allowed("Admin.DeleteTopic", request)
-    topic = await _described(asking, name)
+    await planning.authorize(rpc.DELETE_TOPIC, request)
+    topic = await _described(planning, name)
     asked = broker_pb2.ListOffsetsRequest(topic=name, as_far_as_known=True)
-    bounds = (await asking.look_as_node("Broker.ListOffsets", asked)).partitions
+    bounds = (await planning.read_as_node(rpc.LIST_OFFSETS, asked)).partitions
     records = sum(part.high_watermark - part.log_start_offset for part in bounds)
     groups = sorted(
-        group.name for group in asking.view.controller.image.queue_groups.values()
-        if group.topic_id == topic.topic_id and asking.sees(Resource.GROUP, group.name)
+        group.name for group in planning.view.controller.image.queue_groups.values()
+        if group.topic_id == topic.topic_id and planning.sees(Resource.GROUP, group.name)
     )  # fmt: skip
     return Draft(
-        f"Topic {name} is deleted on every node, with all its records.", "Admin.DeleteTopic", [request],
+        f"Topic {name} is deleted on every node, with all its records.", rpc.DELETE_TOPIC, [request],
         f"Topic {name} is deleted.", command("topic delete", name),
         [
             f"It has {count(records, 'record')} now, in {count(len(bounds), 'partition')}"
@@ -97,8 +98,8 @@ async def delete_topic(asking: Asking, name: str) -> Draft:
     )  # fmt: skip
 
 
-async def _described(asking: Asking, name: str) -> broker_pb2.TopicInfo:
-    answer = await asking.look_as_node("Admin.DescribeTopic", admin_pb2.DescribeTopicRequest(name=name))
+async def _described(planning: PlanContext, name: str) -> broker_pb2.TopicInfo:
+    answer = await planning.read_as_node(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
     topic: broker_pb2.TopicInfo = answer.topic
     return topic
 
@@ -106,8 +107,8 @@ async def _described(asking: Asking, name: str) -> broker_pb2.TopicInfo:
 def _the_same(topic: broker_pb2.TopicInfo) -> Any:
     name = topic.name
 
-    async def look(asking: Asking) -> tuple[int, int]:
-        now = await _described(asking, name)
+    async def look(planning: PlanContext) -> tuple[int, int]:
+        now = await _described(planning, name)
         return now.topic_id, now.version
 
     return unless_changed(look, (topic.topic_id, topic.version), f"topic {name} was altered, or made anew")

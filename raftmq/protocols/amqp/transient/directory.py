@@ -1,7 +1,7 @@
-"""What every node knows of the queues in all nodes' memory: where each is, its bindings, and who consumes what. Pure.
+"""The directory of all transient queues in the cluster: their nodes, bindings and consumers. This does no IO.
 
-Each node has facts of its own, which it alone changes, and copies of those of the others (``telling``). Nothing has to
-be agreed on, and nothing is stored: a fact is of no use once its node is gone.
+Each node has its own facts, which only it changes, and copies of the other nodes' facts (see ``gossip``). No consensus
+or storage is needed, because a fact is useless once its node is gone.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId
 from raftmq.core.exchanges.matching import Headers, Matcher
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, Bindings, ExchangeRecord
-from raftmq.protocols.amqp.declarations import Declared, from_label
+from raftmq.protocols.amqp.declarations import Declaration, from_label
 
 
-class Kind(IntEnum):
-    """The numbers are on the wire."""
+class FactKind(IntEnum):
+    """The kind of a directory entry. The numbers are part of the peer protocol."""
 
     QUEUE = 1
     BINDING = 2
@@ -29,18 +29,18 @@ class Kind(IntEnum):
 
 T = TypeVar("T")
 Key = tuple[int, str, str]
-"""Kind, queue, and which binding."""
+"""The kind of a fact, its queue, and the binding if it is one."""
 _EXCLUSIVE = "exclusive"
 
 
 @frozen
 class Home:
-    """Where a queue is."""
+    """The node that holds a transient queue, and the queue's declaration."""
 
     node: NodeId
     born: int
-    """Nanoseconds since 1970, by that node's clock: tells it from another one of its name."""
-    declared: Declared
+    """The creation time in nanoseconds since 1970, by that node's clock. It distinguishes queues of the same name."""
+    declared: Declaration
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class _Copy:
 
 
 def binding_text(exchange: str, binding: Binding) -> str:
-    """All of a binding but its queue."""
+    """Serialize a binding without its queue."""
     headers = [[name, value.hex()] for name, value in binding.headers]
     return json.dumps([exchange, binding.routing_key, headers, binding.any, binding.label])
 
@@ -61,21 +61,21 @@ def exchange_in(text: str) -> str:
 
 
 def place_of(topic: str) -> tuple[NodeId, str] | None:
-    """The node and the queue that `Binding.topic` of a binding in here stands for; None: it is a topic."""
+    """Return the node and queue that `Binding.topic` stands for in the directory, or None if it names a topic."""
     node, colon, queue = topic.partition(":")
     return (NodeId(int(node)), queue) if colon else None
 
 
 class Directory:
-    """Queues go by ``own_name``."""
+    """One node's view of the directory. Queues are keyed by ``own_name``."""
 
     def __init__(self, me: NodeId) -> None:
         self.me = me
         self.own: dict[Key, str] = {}
         self.version = 0
-        """Of `own`."""
+        """The version of `own`."""
         self.routes_version = 0
-        """Changes whenever a message may go elsewhere than before."""
+        """This changes whenever a message could be routed differently than before."""
         self.on_own: Callable[[Key], None] = lambda key: None
         self.on_others: Callable[[str], None] = lambda queue: None
         """Called when another node's facts about a queue have changed."""
@@ -85,17 +85,17 @@ class Directory:
         self._bindings: dict[str, Bindings] = {}
         self._matchers: dict[str, Matcher] = {}
 
-    # -- what is known -----------------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------------------
 
     def home(self, queue: str) -> Home | None:
-        """At another node. Of several, as there are for a moment when nodes claim a name at once, the newest."""
+        """Return the queue's home on another node. While several nodes claim the name, return the newest."""
         found = (home for home in self._homes.get(queue, {}).values() if home.node != self.me)
         return max(found, key=lambda home: (home.born, home.node), default=None)
 
     def consumers(self, queue: str) -> int:
-        """At other nodes."""
-        told = self._consumers.get(queue, {}).items()
-        return sum(1 if value == _EXCLUSIVE else int(value) for node, value in told if node != self.me)
+        """Return the number of consumers on other nodes."""
+        counts = self._consumers.get(queue, {}).items()
+        return sum(1 if value == _EXCLUSIVE else int(value) for node, value in counts if node != self.me)
 
     def has_exclusive_consumer(self, queue: str) -> bool:
         return _EXCLUSIVE in (value for node, value in self._consumers.get(queue, {}).items() if node != self.me)
@@ -125,29 +125,29 @@ class Directory:
     # -- this node's facts -------------------------------------------------------------------------------------------
 
     def set_queue(self, queue: str, home: Home | None) -> None:
-        self._set((Kind.QUEUE, queue, ""), "" if home is None else f"{home.born} {home.declared.label}")
+        self._set((FactKind.QUEUE, queue, ""), "" if home is None else f"{home.born} {home.declared.label}")
 
     def set_binding(self, queue: str, text: str, *, is_bound: bool) -> None:
-        self._set((Kind.BINDING, queue, text), "1" if is_bound else "")
+        self._set((FactKind.BINDING, queue, text), "1" if is_bound else "")
 
     def set_consumers(self, queue: str, count: int, *, is_exclusive: bool) -> None:
-        self._set((Kind.CONSUMERS, queue, ""), "" if not count else _EXCLUSIVE if is_exclusive else str(count))
+        self._set((FactKind.CONSUMERS, queue, ""), "" if not count else _EXCLUSIVE if is_exclusive else str(count))
 
     def _set(self, key: Key, value: str) -> None:
         if self._apply(self.me, self.own, key, value):
             self.version += 1
             self.on_own(key)
 
-    # -- those of others ---------------------------------------------------------------------------------------------
+    # -- other nodes' facts ------------------------------------------------------------------------------------------
 
-    def hear(
+    def merge(
         self, node: NodeId, incarnation: int, since: int | None, version: int, facts: Iterable[tuple[Key, str]]
     ) -> bool:
-        """Take over all facts of `node` (`since` None), or those that have changed after a version. False: changes
-        before them are missing, and nothing was taken over.
+        """Merge all facts of `node` (if `since` is None), or its changes after that version.
 
-        Calls may come twice, and overtake each other. A fact is told with its whole value, so changes that begin
-        before the version which is known here do no harm, and those that end before it are of no use.
+        Return False, and merge nothing, if earlier changes are missing. Updates may be duplicated or reordered. Each
+        fact carries its whole value, so an update that begins before the known version is harmless, and one that ends
+        before it is ignored.
         """
         copy = self._copies.get(node)
         if since is not None and (copy is None or copy.incarnation != incarnation or copy.version < since):
@@ -176,16 +176,19 @@ class Directory:
         else:
             del facts[key]
         kind, queue, detail = key
-        if kind == Kind.CONSUMERS:
+        if kind == FactKind.CONSUMERS:
             _put(self._consumers, queue, node, value or None)
             return True
         self.routes_version += 1
-        if kind == Kind.QUEUE:
+        if kind == FactKind.QUEUE:
             born, _, label = value.partition(" ")
             _put(
-                self._homes, queue, node, Home(node, int(born), from_label(label) or Declared(queue)) if value else None
+                self._homes,
+                queue,
+                node,
+                Home(node, int(born), from_label(label) or Declaration(queue)) if value else None,
             )
-        elif kind == Kind.BINDING:
+        elif kind == FactKind.BINDING:
             self._bind(node, queue, detail, is_bound=bool(value))
         return True
 

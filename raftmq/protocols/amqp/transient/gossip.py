@@ -1,13 +1,13 @@
-"""Keeps the nodes' directories alike: each tells every other one what has changed, many changes to a call.
+"""The gossip that keeps the directories of all nodes equal. Each node sends its changes to every other one, in batches.
 
-    changed ──> the next call to each node ──> answered: whoever waits in ``told`` goes on
-                                         └───> failed: nobody waits for that node until it answers again
+    change ──> next call to each node ──> success: callers of ``sync`` continue
+                                     └──> failure: nobody waits for that node until it responds again
 
-A client hears that its queue is declared or bound when all nodes that answer know it, so that what it has published
-through any of them next is routed by it. The same holds for changes of the cluster's metadata.
+A declaration or binding is confirmed to the client when all reachable nodes know it, so that the client's next publish
+is routed by it through any of them. The same holds for changes of the cluster's metadata.
 
-While a node has facts it speaks every `HEARTBEAT_S`. Those of one that was silent for `SILENCE_S`, or to which there is
-no connection any more, are forgotten; should it come back, it tells them again. Without facts, nothing is sent.
+A node with facts sends a heartbeat every `HEARTBEAT_S`, and one without facts sends nothing. A node's facts are
+forgotten when it has been silent for `SILENCE_S` or its connection is lost. It sends them again when it returns.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from dataclasses import dataclass, field
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError, Unavailable
 from raftmq.internal.v1 import amqp_pb2
-from raftmq.protocols.amqp.context import Parts, Progress
+from raftmq.protocols.amqp.context import AmqpContext, Progress
 from raftmq.protocols.amqp.transient.directory import Directory, Key
 
 TELL = "raftmq.amqp/Tell"
 TELL_MS = 3_000
 METADATA_S = 1.0
-"""How long a node that is told of newer metadata waits for it."""
+"""The longest time that a node waits for a metadata version that a peer has announced."""
 HEARTBEAT_S = 2.0
 SILENCE_S = 10.0
 
@@ -35,9 +35,9 @@ SILENCE_S = 10.0
 @dataclass(slots=True)
 class _Link:
     changed: dict[Key, None] = field(default_factory=dict)
-    """Since `version`."""
+    """The facts that have changed since `version`."""
     version: int | None = None
-    """That the node was told last. None: it is to be told all."""
+    """The version that the peer received last. If it is None, the peer needs all facts."""
     is_failing: bool = False
     progress: Progress = field(default_factory=Progress)
     wanted: asyncio.Event = field(default_factory=asyncio.Event)
@@ -49,18 +49,19 @@ class _Link:
         self.wanted.set()
 
 
-class Telling:
-    def __init__(self, parts: Parts, directory: Directory) -> None:
-        self._parts = parts
+class DirectoryGossip:
+    """Sends this node's directory changes to its peers, and merges theirs."""
+
+    def __init__(self, context: AmqpContext, directory: Directory) -> None:
+        self._context = context
         self._directory = directory
         self._incarnation = secrets.randbits(63)
         self._links: dict[NodeId, _Link] = {}
         self._metadata_version = 0
         self.on_all: Callable[[], None] = lambda: None
-        """Called when a node has told all of its facts: it may have been cut off, and done things that others did, too.
-        """
+        """This is called when a peer has sent all its facts. It may have been cut off, and hold conflicting queues."""
         self.on_metadata: Callable[[], None] = lambda: None
-        """Called before a node is answered that has told of newer metadata."""
+        """This is called before responding to a peer, once the metadata that it announced has arrived or timed out."""
         directory.on_own = self._changed
 
     def set_nodes(self, nodes: Iterable[NodeId]) -> None:
@@ -74,7 +75,7 @@ class Telling:
         for node in others - self._links.keys():
             link = self._links[node] = _Link()
             link.wake()
-            link.task = self._parts.spawn(self._run(node, link))
+            link.task = self._context.spawn(self._run(node, link))
 
     def _changed(self, key: Key) -> None:
         for link in self._links.values():
@@ -83,8 +84,8 @@ class Telling:
             if not link.is_failing:
                 link.wake()
 
-    async def told(self, metadata_version: int = 0) -> None:
-        """Return when all nodes that answer know this node's present facts, and this version of the metadata."""
+    async def sync(self, metadata_version: int = 0) -> None:
+        """Wait until all reachable nodes know this node's current facts and this version of the metadata."""
         self._metadata_version = max(metadata_version, self._metadata_version)
         links = [link for link in self._links.values() if not link.is_failing]
         for link in links if metadata_version else ():
@@ -93,8 +94,8 @@ class Telling:
             if not link.is_failing:
                 await link.progress.caught_up()
 
-    async def look_for(self, node: NodeId) -> None:
-        """Return when `node` has answered, or could not be asked. If it is gone, so are its facts then."""
+    async def probe(self, node: NodeId) -> None:
+        """Contact `node`, and wait for the outcome. If the node is gone, its facts are forgotten by then."""
         if (link := self._links.get(node)) is not None:
             link.wake()
             await link.progress.caught_up()
@@ -104,31 +105,31 @@ class Telling:
             link.wanted.clear()
             begun = link.progress.begun
             try:
-                while not await self._tell(node, link):
+                while not await self._send(node, link):
                     link.version = None
                 link.is_failing = False
             except RaftmqError as error:
                 link.version, link.changed, link.is_failing = None, {}, True
                 begun = link.progress.begun
-                if type(error) is Unavailable and not self._parts.is_connected(node):
+                if type(error) is Unavailable and not self._context.is_connected(node):
                     self._directory.forget(node)
             link.progress.reach(begun)
             with suppress(TimeoutError):
                 async with asyncio.timeout(HEARTBEAT_S if self._directory.own or link.is_failing else None):
                     await link.wanted.wait()
 
-    async def _tell(self, node: NodeId, link: _Link) -> bool:
-        """False: the node wants to be told all."""
+    async def _send(self, node: NodeId, link: _Link) -> bool:
+        """Send one update. Return False if the peer asks for all facts."""
         request = amqp_pb2.TellQueuesRequest(
             facts=self._facts(link.version, link.changed),
             wants_all=not self._directory.knows(node),
             metadata_version=self._metadata_version,
         )
         link.version, link.changed = self._directory.version, {}
-        answer = await self._parts.forward(node, TELL, request.SerializeToString(), TELL_MS)
-        response = amqp_pb2.TellQueuesResponse.FromString(answer)
+        reply = await self._context.forward(node, TELL, request.SerializeToString(), TELL_MS)
+        response = amqp_pb2.TellQueuesResponse.FromString(reply)
         if response.HasField("facts"):
-            self._hear(response.facts)
+            self._merge(response.facts)
         return not response.wants_all
 
     def _facts(self, since: int | None, changed: Iterable[Key]) -> amqp_pb2.QueueFacts:
@@ -141,9 +142,9 @@ class Telling:
         return facts
 
     async def answer(self, data: bytes) -> bytes:
-        """What another node has told. Raises DecodeError."""
-        request, cluster = amqp_pb2.TellQueuesRequest.FromString(data), self._parts.cluster
-        is_heard = self._hear(request.facts)
+        """Merge a peer's update, and return the response. This can raise DecodeError."""
+        request, cluster = amqp_pb2.TellQueuesRequest.FromString(data), self._context.cluster
+        is_merged = self._merge(request.facts)
         link = self._links.get(NodeId(request.facts.node))
         if link is not None and link.is_failing:
             link.is_failing = False
@@ -154,12 +155,12 @@ class Telling:
                     await cluster.change()
         self.on_metadata()
         facts = self._facts(None, ()) if request.wants_all else None
-        return amqp_pb2.TellQueuesResponse(wants_all=not is_heard, facts=facts).SerializeToString()
+        return amqp_pb2.TellQueuesResponse(wants_all=not is_merged, facts=facts).SerializeToString()
 
-    def _hear(self, told: amqp_pb2.QueueFacts) -> bool:
-        node, since = NodeId(told.node), told.since if told.HasField("since") else None
-        facts = (((fact.kind, fact.queue, fact.detail), fact.value) for fact in told.facts)
-        if not self._directory.hear(node, told.incarnation, since, told.version, facts):
+    def _merge(self, received: amqp_pb2.QueueFacts) -> bool:
+        node, since = NodeId(received.node), received.since if received.HasField("since") else None
+        facts = (((fact.kind, fact.queue, fact.detail), fact.value) for fact in received.facts)
+        if not self._directory.merge(node, received.incarnation, since, received.version, facts):
             return False
         if since is None:
             self.on_all()

@@ -1,7 +1,7 @@
-"""A queue that does not last: in the memory of the node where it was declared, and gone with it.
+"""A transient queue, which lives in the memory of the node where it was declared and is lost with that node.
 
-Messages leave by priority, then as they came; one that is put back has its place again. As in RabbitMQ, a message
-expires when it is the next one, and limits on length count messages that are ready.
+Messages are delivered by priority and then in arrival order, and a requeued message regains its position. As in
+RabbitMQ, a message expires when it reaches the head of the queue, and length limits count only ready messages.
 """
 
 from __future__ import annotations
@@ -14,46 +14,55 @@ from math import inf
 from typing import NamedTuple, Protocol
 
 from raftmq.errors import QueueFull
-from raftmq.protocols.amqp.context import Parts
-from raftmq.protocols.amqp.declarations import Declared
+from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.envelopes import Envelope
-from raftmq.protocols.amqp.queue import MESSAGE_BYTES, Message, Queue, Receipt, Verdict
+from raftmq.protocols.amqp.queue import MESSAGE_BYTES, Message, Queue, Receipt, Settlement
 
 
-class Keeper(Protocol):
-    """Whoever has made the queue."""
+class QueueRegistry(Protocol):
+    """The owner of the node's transient queues, which a queue notifies of changes."""
 
     def consumers_changed(self, queue: Queue) -> None: ...
 
     def unused(self, queue: MemoryQueue) -> None:
-        """Nobody has asked for it for as long as ``x-expires`` says; it may have consumers."""
+        """Handle a queue that has not been used for its ``x-expires`` time. It may still have consumers."""
 
 
-Bury = Callable[[Declared, Message, str], None]
-"""Takes a dead letter: of which queue, and why."""
+DeadLetterHandler = Callable[[Declaration, Message, str], None]
+"""A function that takes a queue's declaration, a dead letter and the reason."""
 
 
 class _Place(NamedTuple):
     rank: int
-    """The negative priority."""
+    """The negated priority."""
     number: int
     expires_s: float
 
 
 class MemoryQueue(Queue):
-    def __init__(self, parts: Parts, key: str, declared: Declared, keeper: Keeper, bury: Bury) -> None:
-        super().__init__(key, declared, keeper.consumers_changed)
+    """A transient queue on this node."""
+
+    def __init__(
+        self,
+        context: AmqpContext,
+        key: str,
+        declared: Declaration,
+        registry: QueueRegistry,
+        route_dead_letter: DeadLetterHandler,
+    ) -> None:
+        super().__init__(key, declared, registry.consumers_changed)
         self.born = time.time_ns()
         self.bindings: dict[str, None] = {}
-        """As ``directory.binding_text``."""
-        self.guests = 0
-        """Consumers that stand for those of another node."""
+        """Its bindings, as ``directory.binding_text``."""
+        self.remote_consumers = 0
+        """The number of consumers that represent another node."""
         self.had_consumers = False
         self.claimed = asyncio.Event()
-        """Set when it is sure that no other node has a queue of this name, or that one has."""
-        self._parts = parts
-        self._keeper = keeper
-        self._bury = bury
+        """This is set when the claim to the queue's name has succeeded or failed."""
+        self._context = context
+        self._registry = registry
+        self._route_dead_letter = route_dead_letter
         given = declared.arguments
         self._ttl_ms: float = given.get("x-message-ttl", inf)
         self._length_max: float = given.get("x-max-length", inf)
@@ -62,7 +71,7 @@ class MemoryQueue(Queue):
         self._deliveries_max: float = given.get("x-delivery-limit", -1) + 1 or inf
         self._rejects = given.get("x-overflow") == "reject-publish"
         self._ready: list[tuple[_Place, Message]] = []
-        """A heap. No two have the same place."""
+        """A heap, in which all positions are distinct."""
         self._ready_bytes = 0
         self._numbers = 0
         self._expiry: asyncio.TimerHandle | None = None
@@ -71,29 +80,29 @@ class MemoryQueue(Queue):
         self.touch()
 
     def own_consumers(self) -> int:
-        return len(self.consumers) - self.guests
+        return len(self.consumers) - self.remote_consumers
 
     @property
     def depth(self) -> tuple[int, int]:
-        """Messages that are ready, and the bytes of their bodies."""
+        """The number of ready messages, and the total size of their bodies."""
         return len(self._ready), self._ready_bytes
 
     def touch(self) -> None:
         if self._idle is not None:
             self._idle.cancel()
         if (life_ms := self.declared.arguments.get("x-expires")) and not self.is_gone:
-            self._idle = asyncio.get_running_loop().call_later(life_ms / 1000, self._keeper.unused, self)
+            self._idle = asyncio.get_running_loop().call_later(life_ms / 1000, self._registry.unused, self)
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
         if self.is_gone:
             return
         if self._rejects and (len(self._ready) >= self._length_max or self._ready_bytes + len(body) > self._bytes_max):
             self._expire()
-            if self._ready or not self.consumers.room(1):
+            if self._ready or not self.consumers.credit(1):
                 receipt.error = QueueFull(f"queue {self.declared.name!r} is as long as it may be")
                 return
         message = Message(envelope, body)
-        self._parts.bytes_in_memory += _size(message)
+        self._context.bytes_in_memory += _size(message)
         if delay_ms:
             self._delayed[message] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._arrive, message)
         else:
@@ -106,8 +115,8 @@ class MemoryQueue(Queue):
         ttl_ms = self._ttl_ms if own_ms is None else min(own_ms, self._ttl_ms)
         rank = -min(message.envelope.priority, self._priority_max)
         message.place = _Place(rank, self._numbers, asyncio.get_running_loop().time() + ttl_ms / 1000)
-        if not self._ready and (taker := self.consumers.next()) is not None:
-            taker.take([message])  # also with a time to live of 0, which means "at once or never"
+        if not self._ready and (consumer := self.consumers.next()) is not None:
+            consumer.deliver([message])  # also with a time to live of 0, which means "at once or never"
             return
         self._push(message)
         self.feed()
@@ -122,22 +131,22 @@ class MemoryQueue(Queue):
         return message
 
     def next(self) -> Message | None:
-        """Take the next message that is ready."""
+        """Remove and return the next ready message."""
         self._expire()
         return self._pop() if self._ready else None
 
     def feed(self) -> None:
         self._expire()
-        while self._ready and (taker := self.consumers.next()) is not None:
-            taker.take([self._pop()])
+        while self._ready and (consumer := self.consumers.next()) is not None:
+            consumer.deliver([self._pop()])
             self._expire()
         while not self._rejects and (len(self._ready) > self._length_max or self._ready_bytes > self._bytes_max):
-            self._die(self._pop(), "maxlen")
+            self._dead_letter(self._pop(), "maxlen")
         self._expire_on_time()
 
     def _expire(self) -> None:
         while self._ready and self._ready[0][0].expires_s <= asyncio.get_running_loop().time():
-            self._die(self._pop(), "expired")
+            self._dead_letter(self._pop(), "expired")
 
     def _expire_on_time(self) -> None:
         if not self._ready or (due_s := self._ready[0][0].expires_s) == inf:
@@ -152,24 +161,24 @@ class MemoryQueue(Queue):
         self._expiry = None
         self.feed()
 
-    def settle(self, verdict: Verdict, messages: Sequence[Message]) -> None:
+    def settle(self, settlement: Settlement, messages: Sequence[Message]) -> None:
         for message in messages:
-            if verdict is Verdict.ACK or self.is_gone:
-                self._parts.bytes_in_memory -= _size(message)
-            elif verdict is Verdict.REJECT:
-                self._die(message, "rejected")
+            if settlement is Settlement.ACK or self.is_gone:
+                self._context.bytes_in_memory -= _size(message)
+            elif settlement is Settlement.REJECT:
+                self._dead_letter(message, "rejected")
             else:
-                message.deliveries += verdict is Verdict.REQUEUE
+                message.deliveries += settlement is Settlement.REQUEUE
                 if message.deliveries >= self._deliveries_max:
-                    self._die(message, "delivery_limit")
+                    self._dead_letter(message, "delivery_limit")
                 else:
                     self._push(message)
-        if verdict in (Verdict.REQUEUE, Verdict.UNDELIVERED):
+        if settlement in (Settlement.REQUEUE, Settlement.UNDELIVERED):
             self.feed()
 
-    def _die(self, message: Message, reason: str) -> None:
-        self._parts.bytes_in_memory -= _size(message)
-        self._bury(self.declared, message, reason)
+    def _dead_letter(self, message: Message, reason: str) -> None:
+        self._context.bytes_in_memory -= _size(message)
+        self._route_dead_letter(self.declared, message, reason)
 
     async def get(self) -> tuple[Message | None, int]:
         self.touch()
@@ -188,14 +197,14 @@ class MemoryQueue(Queue):
 
     def _clear(self) -> int:
         ready, self._ready, self._ready_bytes = self._ready, [], 0
-        self._parts.bytes_in_memory -= sum(_size(message) for _, message in ready)
+        self._context.bytes_in_memory -= sum(_size(message) for _, message in ready)
         return len(ready)
 
     def end(self) -> None:
         super().end()
         self.claimed.set()
         self._clear()
-        self._parts.bytes_in_memory -= sum(map(_size, self._delayed))
+        self._context.bytes_in_memory -= sum(map(_size, self._delayed))
         for timer in (self._expiry, self._idle, *self._delayed.values()):
             if timer is not None:
                 timer.cancel()

@@ -1,8 +1,8 @@
-"""Amazon SNS at the port of SQS: a topic is a fanout exchange, and the subscription of a queue a binding.
+"""Amazon SNS, served on the SQS port. A topic is a fanout exchange, and a queue's subscription is a binding.
 
-labels         names of resources, and the attributes that exchanges and bindings keep in their labels
-filters        filter policies
-messages       what is published, and what a queue gets of it
+operations                           the table of operations, and SNS's error names
 topics, subscriptions, publishing    the operations
-operations     all of them by name, and errors in SNS's words
+labels                               ARNs, and the attributes stored in the labels of exchanges and bindings
+filters                              filter policies
+messages                             published messages, and the JSON envelope that queues receive
 """

@@ -1,10 +1,10 @@
-"""Filter policies: which messages a subscription gets, by their attributes or by their body. Pure.
+"""Subscription filter policies, which match a message's attributes or its body. This does no IO.
 
     {"kind": ["sock", {"prefix": "shoe"}], "price": [{"numeric": [">", 0, "<=", 100]}]}
 
-All keys must fit, each by one of its conditions; of a list in the message one element is enough. ``$or`` has policies
-of which one must fit. A policy is checked and compiled once. It has at most `COMBINATIONS_MAX` conditions, none of
-which backtracks, so a message costs at most so many passes over it.
+Every key must match one of its conditions. For a list in the message, one matching element is enough. ``$or`` holds
+policies of which one must match. A policy is validated and compiled once. It has at most `COMBINATIONS_MAX` conditions
+and none of them backtracks, which bounds the number of passes over a message.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from raftmq.common.frozen import frozen
 
 KEYS_MAX = 5
 COMBINATIONS_MAX = 150
-"""The product, over all keys, of their conditions and their depth; the branches of ``$or`` add up."""
+"""The limit for the product, over all keys, of their conditions and their depth. The branches of ``$or`` add up."""
 NUMBER_MAX = 10**9
 DIGITS = 5
-"""Numbers are compared to so many places behind the point."""
+"""Numbers are compared to this many decimal places."""
 STARS_MAX = 3
 PATTERNS_MAX = 10
-"""In one anything-but, which counts as one condition."""
+"""The maximum number of patterns in one anything-but, which counts as one condition."""
 DEPTH_MAX = 32
 OR = "$or"
 
 Test = Callable[[Any], bool]
-"""Of one value: a text, a number, true, false or null."""
+"""A predicate on one value: a string, a number, true, false or null."""
 _COMPARISONS = {"=": operator.eq, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 
 
 class BadPolicy(ValueError):
-    """The text says what is wrong with it."""
+    """A filter policy is invalid. The message says why."""
 
 
 @frozen
@@ -54,14 +54,16 @@ class _Leaf:
 
 @frozen
 class Policy:
+    """A compiled filter policy, or a nested part of one."""
+
     keys: tuple[tuple[str, _Leaf | Policy], ...]
     branches: tuple[Policy, ...]
     combinations: int
     leaves: int
-    """Keys with conditions, on the way through ``$or`` that has most."""
+    """The number of keys with conditions, along the ``$or`` branch that has the most."""
 
     def accepts(self, document: Any) -> bool:
-        """`document`: a body as JSON, or what `of_attributes` gives. It must be an object, and not empty."""
+        """Return whether a parsed body, or the result of `of_attributes`, matches. It must be a non-empty object."""
         return isinstance(document, dict) and bool(document) and self.fits([document])
 
     def fits(self, values: Sequence[Any]) -> bool:
@@ -74,7 +76,7 @@ class Policy:
 
 
 def _flat(value: Any) -> list[Any]:
-    """`value`, or the elements of a list, and of lists in it."""
+    """Flatten nested lists. Any other value becomes a list of one."""
     found, waiting = [], [value]
     while waiting:
         if isinstance(one := waiting.pop(), list):
@@ -85,7 +87,7 @@ def _flat(value: Any) -> list[Any]:
 
 
 def of_attributes(attributes: Mapping[str, Mapping[str, str]]) -> dict[str, Any]:
-    """What filters see of a message's attributes, which have been checked. They do not see binary ones."""
+    """Convert validated message attributes to the document that filters match. Binary attributes are omitted."""
     document: dict[str, Any] = {}
     for name, attribute in attributes.items():
         kind, text = attribute["DataType"], attribute.get("StringValue", "")
@@ -98,7 +100,7 @@ def of_attributes(attributes: Mapping[str, Mapping[str, str]]) -> dict[str, Any]
 
 
 def of_body(text: str) -> Any:
-    """None: it is no JSON."""
+    """Parse a body as JSON, or return None if it is not JSON."""
     try:
         return json.loads(text)
     except (ValueError, RecursionError):
@@ -109,7 +111,10 @@ def of_body(text: str) -> Any:
 
 
 def compiled(text: str, *, may_nest: bool) -> Policy | None:
-    """None: an empty policy, which lets everything through. `may_nest`: it is about bodies. Raises BadPolicy."""
+    """Compile a policy, or raise BadPolicy.
+
+    An empty policy accepts everything, and gives None. `may_nest` is true for policies on the body.
+    """
     document = of_body(text) if text else {}
     if not isinstance(document, dict):
         raise BadPolicy("it is no JSON object")
@@ -121,11 +126,14 @@ def compiled(text: str, *, may_nest: bool) -> Policy | None:
     return policy
 
 
-def _policy(document: Any, level: int, room: int, may_nest: bool) -> Policy:
-    """`level`: of its keys in a message, from 1. `room`: how much deeper the policy may go."""
+def _policy(document: Any, level: int, depth_left: int, may_nest: bool) -> Policy:
+    """Compile one object.
+
+    `level` is the depth of its keys in a message, from 1, and `depth_left` limits further nesting.
+    """
     if not isinstance(document, dict) or not document:
         raise BadPolicy("an object with at least one key is expected")
-    if not room:
+    if not depth_left:
         raise BadPolicy(f"it is nested more than {DEPTH_MAX} deep")
     keys: list[tuple[str, _Leaf | Policy]] = []
     branches: tuple[Policy, ...] = ()
@@ -134,13 +142,13 @@ def _policy(document: Any, level: int, room: int, may_nest: bool) -> Policy:
         if key == OR and isinstance(value, list):
             if len(value) < 2:
                 raise BadPolicy(f"{OR} has at least two objects")
-            branches = tuple(_policy(branch, level, room - 1, may_nest) for branch in value)
+            branches = tuple(_policy(branch, level, depth_left - 1, may_nest) for branch in value)
             combinations *= sum(branch.combinations for branch in branches)
             leaves += max(branch.leaves for branch in branches)
         elif isinstance(value, dict):
             if not may_nest:
                 raise BadPolicy("only a policy whose scope is MessageBody may be nested")
-            keys.append((key, below := _policy(value, level + 1, room - 1, may_nest)))
+            keys.append((key, below := _policy(value, level + 1, depth_left - 1, may_nest)))
             combinations *= below.combinations
             leaves += below.leaves
         else:
@@ -177,7 +185,7 @@ def _operator(condition: Mapping[str, Any], known: Sequence[str]) -> tuple[str, 
 
 
 def _comparable(value: Any) -> tuple[type, Any]:
-    """Equal for values that fit each other: 1 and 1.0, but neither "1" nor true."""
+    """Return a key that is equal for matching values: 1 matches 1.0, but neither "1" nor true."""
     return (float, _rounded(value)) if _is_number(value) else (type(value), value)
 
 

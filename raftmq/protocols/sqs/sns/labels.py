@@ -1,7 +1,7 @@
-"""Topics and subscriptions in raftmq's terms. Pure.
+"""The mapping of SNS topics and subscriptions to exchanges and bindings. This does no IO.
 
-What an exchange or a binding has no field for is JSON in its label, behind `SNS`. A binding without such a label is a
-subscription, too: one with raw delivery and no filter, which anybody's Publish may reach.
+Attributes without a field in an exchange or binding are stored as JSON in its label, after the prefix `SNS`. A binding
+without such a label is a subscription with raw delivery and no filter, which a publish through any protocol can reach.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from raftmq.core.metadata.exchanges import SNS, ExchangeKind, ExchangeRecord
 from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, TAG_KEY_MAX, TAG_VALUE_MAX, TAGS_MAX
-from raftmq.protocols.sqs.errors import Refusal, shown
+from raftmq.protocols.sqs.errors import SqsError, shown
 from raftmq.protocols.sqs.records import as_uuid
 from raftmq.protocols.sqs.sns.filters import BadPolicy, Policy, compiled
 
@@ -32,8 +32,8 @@ class _Stored(BaseModel):
         return SNS + self.model_dump_json(exclude_defaults=True)
 
 
-def bad(problem: str) -> Refusal:
-    return Refusal("InvalidParameter", f"Invalid parameter: {problem}")
+def bad(problem: str) -> SqsError:
+    return SqsError("InvalidParameter", f"Invalid parameter: {problem}")
 
 
 def _flag(name: str, value: str) -> bool:
@@ -42,8 +42,8 @@ def _flag(name: str, value: str) -> bool:
     return value.lower() == "true"
 
 
-def _expect_empty(name: str, value: str) -> None:
-    """Tools set what they do not need to nothing, or a rate to 0."""
+def _require_empty(name: str, value: str) -> None:
+    """Reject an unsupported attribute unless it is empty or 0, as tools set those that they do not use."""
     if value not in ("", "0"):
         hint = ": 'raftmq acl' says who may do what" if name == "Policy" else ""
         raise bad(f"Attributes: {shown(name)} is not offered{hint}")
@@ -53,6 +53,8 @@ def _expect_empty(name: str, value: str) -> None:
 
 
 class TopicLabel(_Stored):
+    """The attributes and tags of an SNS topic."""
+
     is_fifo: bool = False
     deduplicates_by_content: bool = False
     deduplicates_in_group: bool = False
@@ -74,7 +76,7 @@ class TopicLabel(_Stored):
         }
 
     def changed(self, attributes: Mapping[str, str]) -> TopicLabel:
-        """Raises Refusal."""
+        """Return a copy with these attributes. Raise SqsError if one is invalid."""
         changes: dict[str, object] = {}
         for name, value in attributes.items():
             if name == "DisplayName":
@@ -91,16 +93,16 @@ class TopicLabel(_Stored):
                     raise bad("FifoThroughputScope: is Topic or MessageGroup")
                 changes["deduplicates_in_group"] = value != "Topic"
             else:
-                _expect_empty(name, value)
+                _require_empty(name, value)
         label = self.model_copy(update=changes)
         if not label.is_fifo and (label.deduplicates_by_content or label.deduplicates_in_group):
             raise bad("Attributes: only FIFO topics deduplicate")
         return label
 
     def with_tags(self, tags: Mapping[str, str]) -> TopicLabel:
-        """Raises Refusal."""
+        """Return a copy with exactly these tags. Raise SqsError if they exceed the limits."""
         if len(tags) > TAGS_MAX:
-            raise Refusal("TagLimitExceeded", f"A topic has at most {TAGS_MAX} tags.")
+            raise SqsError("TagLimitExceeded", f"A topic has at most {TAGS_MAX} tags.")
         if any(not 1 <= len(key) <= TAG_KEY_MAX or len(value) > TAG_VALUE_MAX for key, value in tags.items()):
             raise bad(f"Tags: a key has 1 to {TAG_KEY_MAX} characters, and a value at most {TAG_VALUE_MAX}")
         return self.model_copy(update={"tags": dict(tags)})
@@ -108,7 +110,7 @@ class TopicLabel(_Stored):
 
 @lru_cache(1_024)
 def topic_label(label: str) -> TopicLabel:
-    """That of a standard topic without attributes, if `label` is none of SNS's."""
+    """Parse an exchange's label. Any label that is not SNS's gives a standard topic without attributes."""
     try:
         return TopicLabel.model_validate_json(label[len(SNS) :] if label.startswith(SNS) else "{}")
     except ValidationError:
@@ -116,7 +118,7 @@ def topic_label(label: str) -> TopicLabel:
 
 
 def check_name(name: str) -> None:
-    """Raises Refusal."""
+    """Raise SqsError unless `name` is a valid topic name."""
     if not _NAME.fullmatch(name):
         raise bad(f"Name: has 1 to 249 letters, digits, '_' and '-', and that of a FIFO topic ends with {FIFO_SUFFIX}")
 
@@ -129,6 +131,8 @@ def is_topic(exchange: ExchangeRecord) -> bool:
 
 
 class SubscriptionLabel(_Stored):
+    """The attributes of an SNS subscription."""
+
     is_raw: bool = False
     policy: str = ""
     scope: Literal["MessageAttributes", "MessageBody"] = "MessageAttributes"
@@ -142,7 +146,7 @@ class SubscriptionLabel(_Stored):
         return {"RawMessageDelivery": str(self.is_raw).lower(), **filtering}
 
     def changed(self, attributes: Mapping[str, str]) -> SubscriptionLabel:
-        """Raises Refusal."""
+        """Return a copy with these attributes. Raise SqsError if one is invalid."""
         is_raw, policy, scope = self.is_raw, self.policy, str(self.scope)
         for name, value in attributes.items():
             if name == "RawMessageDelivery":
@@ -153,7 +157,7 @@ class SubscriptionLabel(_Stored):
                 if (scope := value) not in (ATTRIBUTES, BODY):
                     raise bad(f"FilterPolicyScope: is {ATTRIBUTES} or {BODY}")
             else:
-                _expect_empty(name, value)
+                _require_empty(name, value)
         try:
             policy = "" if compiled(policy, may_nest=scope == BODY) is None else policy
         except BadPolicy as error:
@@ -166,14 +170,19 @@ RAW = SubscriptionLabel.model_construct(is_raw=True)
 
 @lru_cache(4_096)
 def subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
-    """With its filter. Raises Refusal for what somebody has written there by other means: it may be a filter."""
+    """Parse a binding's label, and compile its filter.
+
+    Raise SqsError if it is unreadable, because it may hold a filter.
+    """
     if not label.startswith(SNS):
         return RAW, None
     try:
         found = SubscriptionLabel.model_validate_json(label[len(SNS) :])
         return found, compiled(found.policy, may_nest=found.scope == BODY)
     except ValueError:
-        raise Refusal("InvalidState", "The label of a subscription's binding cannot be read: unsubscribe it.") from None
+        raise SqsError(
+            "InvalidState", "The label of a subscription's binding cannot be read: unsubscribe it."
+        ) from None
 
 
 # -- names of resources ------------------------------------------------------------------------------------------------
@@ -184,13 +193,18 @@ def topic_arn(region: str, topic: str) -> str:
 
 
 def subscription_id(topic: str, queue_id: int) -> str:
-    """It follows from what is subscribed to what, so two who subscribe at once get the same. `queue_id`: that of the
-    queue's topic, which no later queue of its name has."""
+    """Derive a subscription's id from its topic and queue, so that concurrent subscribers get the same one.
+
+    `queue_id` is the id of the queue's topic, which a recreated queue does not share.
+    """
     return as_uuid(blake2b(f"{topic}/{queue_id}".encode(), digest_size=16).hexdigest())
 
 
 def names_in(arn: str, parameter: str, count: int = 1) -> list[str]:
-    """The topic, and with a `count` of 2 the id of a subscription. Raises Refusal."""
+    """Return the topic name in an ARN, and with a `count` of 2 also the subscription id.
+
+    Raise SqsError if it is invalid.
+    """
     parts = arn.split(":", 7)
     if len(parts) != 5 + count or (parts[0], parts[2]) != ("arn", "sns") or not all(parts[5:]):
         raise bad(f"{parameter}: {shown(arn)} is no ARN of a {'topic' if count == 1 else 'subscription'}")

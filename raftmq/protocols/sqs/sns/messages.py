@@ -1,4 +1,4 @@
-"""What is published, and what a queue gets of it: the message itself, or an envelope of JSON around it. Pure."""
+"""Published SNS messages, which a queue receives either raw or in a JSON envelope. This does no IO."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from raftmq.protocols.sqs.sns import filters
 from raftmq.protocols.sqs.sns.labels import TopicLabel, bad
 
 BYTES_MAX = 256 * 1024
-"""Of a message with its attributes, and of all in a batch."""
+"""The size limit of a message with its attributes, and also of a whole batch."""
 SUBJECT_MAX = 100
 _TOKEN = re.compile(r"[\x21-\x7e]{0,128}")
 
 
 @dataclass
 class Message:
-    """One that is checked."""
+    """A validated SNS message."""
 
     id: str
     text: str
     subject: str
     attributes: Json
-    """As SQS's requests have them."""
+    """The attributes, in the shape of an SQS request."""
     group: str
-    once: str
-    """Its deduplication id. Only those of FIFO topics have one, and a `sequence_number`."""
+    deduplication_id: str
+    """Only messages of FIFO topics have a deduplication id and a `sequence_number`."""
     size: int
     time_ns: int
 
@@ -41,12 +41,12 @@ class Message:
         return f"{self.time_ns:020}"
 
     @property
-    def answer(self) -> Json:
-        return {"MessageId": self.id, **({"SequenceNumber": self.sequence_number} if self.once else {})}
+    def result(self) -> Json:
+        return {"MessageId": self.id, **({"SequenceNumber": self.sequence_number} if self.deduplication_id else {})}
 
     @cached_property
     def by_attributes(self) -> Any:
-        """What filters see, as `by_body` is."""
+        """The document that attribute filters match. `by_body` is the one for body filters."""
         return filters.of_attributes(self.attributes)
 
     @cached_property
@@ -54,51 +54,61 @@ class Message:
         return filters.of_body(self.text)
 
     def envelope(self, topic_arn: str, unsubscribe_url: str) -> str:
-        """It is not signed: whoever may write to the queue is known to the cluster."""
+        """Return the JSON envelope.
+
+        It is not signed, because the cluster already controls who may write to the queue.
+        """
         time = datetime.fromtimestamp(self.time_ns / 1e9, UTC).isoformat(timespec="milliseconds")
         attributes = {
             name: {"Type": one["DataType"], "Value": one.get("StringValue", one.get("BinaryValue"))}
             for name, one in self.attributes.items()
         }
-        told = {
-            "Type": "Notification", **self.answer, "TopicArn": topic_arn, "Subject": self.subject, "Message": self.text,
-            "Timestamp": time.replace("+00:00", "Z"), "UnsubscribeURL": unsubscribe_url,
+        notification = {
+            "Type": "Notification",
+            **self.result,
+            "TopicArn": topic_arn,
+            "Subject": self.subject,
+            "Message": self.text,
+            "Timestamp": time.replace("+00:00", "Z"),
+            "UnsubscribeURL": unsubscribe_url,
             "MessageAttributes": attributes,
-        }  # fmt: skip
-        return json.dumps({name: value for name, value in told.items() if value}, ensure_ascii=False)
+        }
+        return json.dumps({name: value for name, value in notification.items() if value}, ensure_ascii=False)
 
 
-def message_of(ask: Json, topic: TopicLabel, known_by: str, time_ns: int) -> Message:
-    """That in the parameters of Publish, or in an entry of a batch. Raises Refusal."""
-    given, subject = fields.text(ask, "Message"), fields.text(ask, "Subject")
+def message_of(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -> Message:
+    """Validate the message of Publish or of a batch entry, and raise SqsError if it is invalid."""
+    given, subject = fields.text(params, "Message"), fields.text(params, "Subject")
     if not given:
         raise bad("Empty message")
     if len(subject) > SUBJECT_MAX or any(character < " " for character in subject):
         raise bad(f"Subject: has at most {SUBJECT_MAX} characters, in one line")
-    attributes = records.attributes_of(ask)
+    attributes = records.attributes_of(params)
     if (size := len(given.encode()) + records.size_of(attributes)) > BYTES_MAX:
         raise bad("Message too long")
-    group, once = (_token(ask, name) for name in ("MessageGroupId", "MessageDeduplicationId"))
-    if not topic.is_fifo and once:
+    group, deduplication_id = (_token(params, name) for name in ("MessageGroupId", "MessageDeduplicationId"))
+    if not topic.is_fifo and deduplication_id:
         raise bad("MessageDeduplicationId: is for FIFO topics only")
     if topic.is_fifo and not group:
         raise bad("The MessageGroupId parameter is required for FIFO topics")
-    if topic.is_fifo and not once:
+    if topic.is_fifo and not deduplication_id:
         if not topic.deduplicates_by_content:
             raise bad("MessageDeduplicationId: is required where a FIFO topic has no ContentBasedDeduplication")
-        once = sha256(given.encode()).hexdigest()
-    text = _for_queues(given, fields.text(ask, "MessageStructure"))
-    return Message(known_by, text, subject, records.attributes_told(attributes), group, once, size, time_ns)
+        deduplication_id = sha256(given.encode()).hexdigest()
+    text = _for_queues(given, fields.text(params, "MessageStructure"))
+    return Message(
+        message_id, text, subject, records.attributes_as_json(attributes), group, deduplication_id, size, time_ns
+    )
 
 
-def _token(ask: Json, name: str) -> str:
-    if not _TOKEN.fullmatch(value := fields.text(ask, name)):
+def _token(params: Json, name: str) -> str:
+    if not _TOKEN.fullmatch(value := fields.text(params, name)):
         raise bad(f"{name}: has 1 to 128 letters, digits and punctuation marks")
     return value
 
 
 def _for_queues(given: str, structure: str) -> str:
-    """With a structure, `given` has a message for each protocol."""
+    """Return the text for queues. With a MessageStructure, `given` holds one message per protocol."""
     if not structure:
         return given
     if structure != "json":

@@ -1,4 +1,4 @@
-"""The operations of SNS, by name, which are called as those of SQS are; and errors as SNS's clients know them."""
+"""The table of SNS operations, which have the same signature as those of SQS, and the mapping to SNS's errors."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from raftmq import errors
 from raftmq.errors import RaftmqError
-from raftmq.protocols.sqs.errors import Refusal, refusal_of, shown
+from raftmq.protocols.sqs.errors import SqsError, shown, to_sqs_error
 from raftmq.protocols.sqs.operations import Operation
 from raftmq.protocols.sqs.sns import publishing, subscriptions, topics
 
@@ -36,23 +36,23 @@ _NAMES = {
     "OverLimit": ("InvalidState", 400),
     "InternalFailure": ("InternalError", 500),
 }
-"""By SQS's names: SNS's, and the status."""
+"""The SNS error name and HTTP status for each SQS error name."""
 
 
-def not_offered(action: str) -> Refusal:
-    return Refusal("InvalidAction", f"{shown(action)} is not offered: SNS has topics here, and queues that subscribe.")
+def not_offered(action: str) -> SqsError:
+    return SqsError("InvalidAction", f"{shown(action)} is not offered: SNS has topics here, and queues that subscribe.")
 
 
-def retold(error: Refusal | RaftmqError, action: str) -> Refusal:
-    """What a client is told of `error`."""
+def to_sns_error(error: SqsError | RaftmqError, action: str) -> SqsError:
+    """Translate an error to the one that an SNS client receives."""
     if isinstance(error, errors.UnknownExchange):
         if action.endswith("Resource"):
-            return Refusal("ResourceNotFound", "Resource does not exist", 404)
-        return Refusal("NotFound", "Topic does not exist", 404)
+            return SqsError("ResourceNotFound", "Resource does not exist", 404)
+        return SqsError("NotFound", "Topic does not exist", 404)
     if isinstance(error, errors.UnknownBinding):
-        return Refusal("NotFound", "Subscription does not exist", 404)
+        return SqsError("NotFound", "Subscription does not exist", 404)
     if isinstance(error, errors.UnknownTopic):
-        return Refusal("InvalidParameter", "Invalid parameter: Endpoint: there is no such queue")
-    refusal = refusal_of(error)
-    name, status = _NAMES.get(refusal.name, (refusal.name, refusal.status))
-    return Refusal(name, refusal.text, status)
+        return SqsError("InvalidParameter", "Invalid parameter: Endpoint: there is no such queue")
+    sqs_error = to_sqs_error(error)
+    name, status = _NAMES.get(sqs_error.name, (sqs_error.name, sqs_error.status))
+    return SqsError(name, sqs_error.text, status)

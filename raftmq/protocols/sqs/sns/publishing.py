@@ -1,8 +1,8 @@
-"""Publish and PublishBatch: the messages of a request go to each queue whose filter takes them, as one Produce a queue.
+"""Publish and PublishBatch. Each queue whose filter matches gets the request's messages in one Produce.
 
-A request is answered when all its copies are safe. If a queue fails, so does the request, and other queues may have
-their copies all the same: the client sends it again, which doubles those unless the topic is a FIFO one. As for any
-exchange, the right to publish is enough: whoever has subscribed a queue was allowed to write to it.
+A request succeeds when all its copies are durable. If one queue fails, the request fails, although other queues may
+have their copies. The client's retry then duplicates those, unless the topic is FIFO. As for any exchange, the
+permission to publish is enough, because the user who subscribed a queue was allowed to write to it.
 """
 
 from __future__ import annotations
@@ -10,23 +10,23 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from hashlib import sha256
 
-from raftmq.common.auth.callers import NODE
 from raftmq.common.frozen import frozen
 from raftmq.core.exchanges import Router
 from raftmq.core.metadata.exchanges import ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTopic
+from raftmq.node.broker import rpc
 from raftmq.node.broker.exchanges import PUBLISH, TOPICS_MAX
+from raftmq.protocols import grants
 from raftmq.protocols.sqs import fields, records, sending
 from raftmq.protocols.sqs.attributes import GROUP, Queue, queue_in
-from raftmq.protocols.sqs.call import Call
-from raftmq.protocols.sqs.errors import Refusal, refusal_of
+from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.fields import Json
 from raftmq.protocols.sqs.label import Label
+from raftmq.protocols.sqs.session import Session
 from raftmq.protocols.sqs.sns.labels import BODY, bad, subscription_label, topic_arn, topic_label
 from raftmq.protocols.sqs.sns.messages import BYTES_MAX, Message, message_of
 from raftmq.protocols.sqs.sns.subscriptions import subscription_arn
@@ -35,80 +35,83 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import exchanges_pb2
 
 BYTES_AT_ONCE = 2 * 1024 * 1024
-"""Of the copies of one request that are under way together."""
+"""The maximum size of one request's copies that are in flight together."""
 FILTERED_AT_ONCE = 64 * 1024
-"""Bytes of messages times bindings, up to which filters run on the event loop; more might hold up the node."""
+"""Filters run on the event loop up to this product of message bytes and bindings, and in a thread beyond it."""
 
 
 Ways = dict[tuple[str, str], str]
-"""By queue and exchange: the label of the first binding from the one to the other."""
+"""The label of the first binding from an exchange to a queue, by queue and exchange."""
 
 
 @frozen
 class Delivery:
-    """Of one message to one queue."""
+    """The delivery of one message to one queue."""
 
     message: Message
     exchange: str
-    """Whose subscription it is."""
+    """The exchange that holds the subscription."""
     is_raw: bool
 
 
-async def publish(call: Call, ask: Json) -> Json:
-    if fields.text(ask, "PhoneNumber"):
+async def publish(session: Session, params: Json) -> Json:
+    if fields.text(params, "PhoneNumber"):
         raise bad("PhoneNumber: SMS is not offered")
-    topic = await _topic(call, name_at(ask, "TargetArn" if "TargetArn" in ask else "TopicArn"))
-    message = _message(topic, ask)
-    await _send(call, topic, [message])
-    return message.answer
+    topic = await _topic(session, name_at(params, "TargetArn" if "TargetArn" in params else "TopicArn"))
+    message = _message(topic, params)
+    await _send(session, topic, [message])
+    return message.result
 
 
-async def publish_batch(call: Call, ask: Json) -> Json:
-    topic, entries = await _topic(call, name_at(ask)), fields.entries(ask, "PublishBatch")
-    outcomes: list[Json | Refusal] = []
+async def publish_batch(session: Session, params: Json) -> Json:
+    topic, entries = await _topic(session, name_at(params)), fields.entries(params, "PublishBatch")
+    outcomes: list[Json | SqsError] = []
     messages = []
     for entry in entries:
         try:
             messages.append(_message(topic, entry))
-            outcomes.append(messages[-1].answer)
-        except Refusal as refusal:
+            outcomes.append(messages[-1].result)
+        except SqsError as sqs_error:
             if topic_label(topic.label).is_fifo:
                 raise  # those behind it would overtake it
-            outcomes.append(Refusal("InvalidParameter", refusal.text))
+            outcomes.append(SqsError("InvalidParameter", sqs_error.text))
     if sum(message.size for message in messages) > BYTES_MAX:
-        raise Refusal("BatchRequestTooLong", f"The messages of a batch have at most {BYTES_MAX} bytes together.")
-    await _send(call, topic, messages)
+        raise SqsError("BatchRequestTooLong", f"The messages of a batch have at most {BYTES_MAX} bytes together.")
+    await _send(session, topic, messages)
     return fields.results(entries, outcomes)
 
 
-async def _topic(call: Call, name: str) -> ExchangeRecord:
-    """Before a message is answered that goes nowhere, the controller is asked: its first subscription may be new."""
-    call.expect("Exchanges.Publish", exchanges_pb2.PublishRequest(exchange=name))
-    topic = await topic_named(call, name, fresh=False)
-    return topic if topic.bindings else await topic_named(call, name)
+async def _topic(session: Session, name: str) -> ExchangeRecord:
+    """Authorize the publish, and return the topic.
+
+    If it has no subscriptions, ask the controller for a new one first.
+    """
+    session.authorize(rpc.PUBLISH, exchanges_pb2.PublishRequest(exchange=name))
+    topic = await topic_named(session, name, fresh=False)
+    return topic if topic.bindings else await topic_named(session, name)
 
 
-def _message(topic: ExchangeRecord, ask: Json) -> Message:
-    return message_of(ask, topic_label(topic.label), records.new_id(), time.time_ns())
+def _message(topic: ExchangeRecord, params: Json) -> Message:
+    return message_of(params, topic_label(topic.label), records.new_id(), time.time_ns())
 
 
-async def _send(call: Call, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
-    parts, size = call.parts, sum(message.size for message in messages)
-    if call.payer is not None and parts.calls.quotas.active:
-        await parts.calls.quotas.until_admitted(call.payer, PUBLISH, size)
-    image = parts.cluster.image
-    if image.exchanges is not parts.router.exchanges:
-        parts.router = Router(image.exchanges, parts.router)
-    ways = [(message, _ways(parts.router, topic.name, message)) for message in messages]
+async def _send(session: Session, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
+    context, size = session.context, sum(message.size for message in messages)
+    if context.calls.quotas.active:
+        await context.calls.quotas.until_admitted(session.quota_principal, PUBLISH, size)
+    image = context.cluster.image
+    if image.exchanges is not context.router.exchanges:
+        context.router = Router(image.exchanges, context.router)
+    ways = [(message, _ways(context.router, topic.name, message)) for message in messages]
     is_light = sum(message.size * len(its) for message, its in ways) <= FILTERED_AT_ONCE
     chosen = deliveries(ways) if is_light else await asyncio.to_thread(deliveries, ways)
     if len(chosen) > TOPICS_MAX:
         raise PreconditionFailed(f"it would go to {len(chosen)} queues, at most {TOPICS_MAX}")
-    room = asyncio.Semaphore(BYTES_AT_ONCE // max(1, size))
+    slots = asyncio.Semaphore(BYTES_AT_ONCE // max(1, size))
 
-    async def deliver(queue: str, its: Iterable[Delivery]) -> Refusal | None:
-        async with room:
-            return await _deliver(call, topic, _queue(image, queue), its)
+    async def deliver(queue: str, its: Iterable[Delivery]) -> SqsError | None:
+        async with slots:
+            return await _deliver(session, topic, _queue(image, queue), its)
 
     for failure in await asyncio.gather(*(deliver(name, its.values()) for name, its in chosen.items())):
         if failure is not None:
@@ -116,13 +119,13 @@ async def _send(call: Call, topic: ExchangeRecord, messages: Sequence[Message]) 
 
 
 def _queue(image: MetadataImage, name: str) -> Queue:
-    """A topic that is no queue gets what a standard queue without attributes would."""
+    """Return a binding's queue. A topic that is not a queue is treated as a standard queue without attributes."""
     topic = image.topics[name]
     return queue_in(image, name) or Queue(topic, QueueGroupRecord(0, topic.topic_id, GROUP, QueueSettings()), Label())
 
 
 def _ways(router: Router, topic: str, message: Message) -> Ways:
-    """Exchanges behind the topic see no routing key, and the attributes as headers."""
+    """Route a message. Exchanges behind the topic see no routing key, and the attributes as headers."""
     headers = [(name, one["StringValue"].encode()) for name, one in message.attributes.items() if "StringValue" in one]
     found: Ways = {}
     for step in router.route(topic, "", headers).steps:
@@ -133,7 +136,10 @@ def _ways(router: Router, topic: str, message: Message) -> Ways:
 
 
 def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Delivery]]:
-    """By queue and by the id of the message: a queue gets it once, however many ways lead there. Raises Refusal."""
+    """Apply the filters, and return the deliveries by queue and message id.
+
+    A queue gets a message once, however many routes lead there. This can raise SqsError.
+    """
     found: dict[str, dict[str, Delivery]] = {}
     for message, its in ways:
         for (queue, exchange), label in its.items():
@@ -143,33 +149,41 @@ def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Deli
     return found
 
 
-async def _deliver(call: Call, topic: ExchangeRecord, queue: Queue, its: Iterable[Delivery]) -> Refusal | None:
-    """None: the copies are safe, or the queue is gone. A refusal does not name the queue, which the caller need not
-    know of."""
-    copies = [_copy(call, topic, queue, delivery) for delivery in its]
+async def _deliver(session: Session, topic: ExchangeRecord, queue: Queue, its: Iterable[Delivery]) -> SqsError | None:
+    """Append the copies to one queue.
+
+    Return None if they are durable or the queue is gone, and otherwise an error. It does not name the queue, which the
+    caller may not be allowed to see.
+    """
+    copies = [_copy(session, topic, queue, delivery) for delivery in its]
     try:
-        await sending.append(replace(call, caller=NODE, payer=None), queue, copies)
+        await sending.append(session.elevated(grants.SNS_DELIVERY), queue, copies)
     except UnknownTopic:
         return None
     except RaftmqError as error:
-        refusal = refusal_of(error)
-        return Refusal(refusal.name, f"{error.reason}: a subscribed queue has not taken the message.", refusal.status)
+        sqs_error = to_sqs_error(error)
+        return SqsError(
+            sqs_error.name, f"{error.reason}: a subscribed queue has not taken the message.", sqs_error.status
+        )
     return None
 
 
-def _copy(call: Call, topic: ExchangeRecord, queue: Queue, delivery: Delivery) -> sending.Outgoing:
+def _copy(session: Session, topic: ExchangeRecord, queue: Queue, delivery: Delivery) -> sending.OutgoingMessage:
     message = delivery.message
-    ask: Json = {"MessageBody": message.text, "MessageAttributes": message.attributes}
+    params: Json = {"MessageBody": message.text, "MessageAttributes": message.attributes}
     if not delivery.is_raw:
-        arn = subscription_arn(call, delivery.exchange, queue.topic.topic_id)
-        url = f"{call.address}/?Action=Unsubscribe&SubscriptionArn={arn}"
-        ask = {"MessageBody": message.envelope(topic_arn(call.region, topic.name), url)}
-    ask["MessageGroupId"] = message.group
+        arn = subscription_arn(session, delivery.exchange, queue.topic.topic_id)
+        url = f"{session.address}/?Action=Unsubscribe&SubscriptionArn={arn}"
+        params = {"MessageBody": message.envelope(topic_arn(session.region, topic.name), url)}
+    params["MessageGroupId"] = message.group
     if queue.is_fifo:  # one that was bound by other means may be behind a standard topic
-        ask |= {"MessageGroupId": message.group or "sns", "MessageDeduplicationId": message.once or message.id}
-    copy = sending.outgoing(call, queue, ask)
-    if message.once:
+        params |= {
+            "MessageGroupId": message.group or "sns",
+            "MessageDeduplicationId": message.deduplication_id or message.id,
+        }
+    copy = sending.outgoing(session, queue, params)
+    if message.deduplication_id:
         # A topic keeps nothing, so each queue remembers its ids for it, apart from those of its other senders.
         group = message.group if topic_label(topic.label).deduplicates_in_group else ""
-        copy.once = sha256(f"sns {topic.name} {group} {message.once}".encode()).hexdigest()
+        copy.deduplication_id = sha256(f"sns {topic.name} {group} {message.deduplication_id}".encode()).hexdigest()
     return copy

@@ -1,7 +1,7 @@
-"""The operations on subscriptions. One takes what a binding takes: to alter the exchange, and to write to the queue.
+"""The SNS operations on subscriptions. Like a binding, one needs `alter` on the exchange and `write` on the queue.
 
-A queue has one subscription to a topic. Should it have several bindings, as other clients can make them, the first one
-counts, and all end together.
+A queue has one subscription per topic. If clients of other protocols have created several bindings, the first one
+counts, and unsubscribing removes them all.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from dataclasses import replace
 
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord
 from raftmq.errors import NotReady, UnknownBinding, UnknownExchange, UnknownTopic
+from raftmq.node.broker import rpc
 from raftmq.node.broker.exchanges import wire_binding
 from raftmq.protocols.sqs import fields
 from raftmq.protocols.sqs.attributes import ACCOUNT, name_in_arn, queue_in
-from raftmq.protocols.sqs.call import Call
 from raftmq.protocols.sqs.errors import shown
 from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs.session import Session
 from raftmq.protocols.sqs.sns.labels import (
     SubscriptionLabel,
     bad,
@@ -30,97 +31,106 @@ from raftmq.protocols.sqs.sns.topics import all_topics, name_at, page, subscribe
 from raftmq.v1 import exchanges_pb2
 
 
-def subscription_arn(call: Call, topic: str, queue_id: int) -> str:
-    return f"{topic_arn(call.region, topic)}:{subscription_id(topic, queue_id)}"
+def subscription_arn(session: Session, topic: str, queue_id: int) -> str:
+    return f"{topic_arn(session.region, topic)}:{subscription_id(topic, queue_id)}"
 
 
-def _told(call: Call, topic: str, queue: str) -> Json:
+def _describe(session: Session, topic: str, queue: str) -> Json:
     return {
-        "SubscriptionArn": subscription_arn(call, topic, call.parts.cluster.image.topics[queue].topic_id),
-        "Owner": ACCOUNT, "Protocol": "sqs", "Endpoint": call.arn(queue), "TopicArn": topic_arn(call.region, topic),
-    }  # fmt: skip
+        "SubscriptionArn": subscription_arn(session, topic, session.context.cluster.image.topics[queue].topic_id),
+        "Owner": ACCOUNT,
+        "Protocol": "sqs",
+        "Endpoint": session.arn(queue),
+        "TopicArn": topic_arn(session.region, topic),
+    }
 
 
-async def _bindings(call: Call, ask: Json) -> tuple[str, list[Binding]]:
-    """The topic of the subscription that `ask` names, and its bindings. Raises UnknownBinding if it has none."""
-    name, known_by = names_in(fields.required(ask, "SubscriptionArn"), "SubscriptionArn", 2)
+async def _bindings(session: Session, params: Json) -> tuple[str, list[Binding]]:
+    """Return the topic and the bindings of the subscription that `params` names.
+
+    Raise UnknownBinding if it has none.
+    """
+    name, wanted_id = names_in(fields.required(params, "SubscriptionArn"), "SubscriptionArn", 2)
     with suppress(UnknownExchange):
-        topic, queues = await topic_named(call, name), call.parts.cluster.image.topics
+        topic, queues = await topic_named(session, name), session.context.cluster.image.topics
         found = [
             binding
             for binding in topic.bindings
-            if binding.topic and subscription_id(name, queues[binding.topic].topic_id) == known_by
+            if binding.topic and subscription_id(name, queues[binding.topic].topic_id) == wanted_id
         ]
         if found:
             return name, found
     raise UnknownBinding("there is no such subscription")
 
 
-async def subscribe(call: Call, ask: Json) -> Json:
-    """It needs no confirmation. For one that is there, the right to describe the topic will do."""
-    name, given = name_at(ask), fields.text_mapping(ask, "Attributes")
-    if (protocol := fields.required(ask, "Protocol")) != "sqs":
+async def subscribe(session: Session, params: Json) -> Json:
+    """Subscribe a queue, without confirmation.
+
+    An existing subscription needs only the permission to describe the topic.
+    """
+    name, given = name_at(params), fields.text_mapping(params, "Attributes")
+    if (protocol := fields.required(params, "Protocol")) != "sqs":
         raise bad(f"Protocol: {shown(protocol)} is not offered, only sqs")
-    topic = await topic_named(call, name)
-    if not (queue := name_in_arn(fields.text(ask, "Endpoint"))):
+    topic = await topic_named(session, name)
+    if not (queue := name_in_arn(fields.text(params, "Endpoint"))):
         raise bad("SQS endpoint ARN")
     own = None
     if _counting(topic, queue) is None:
-        await _bind(call, topic, own := Binding(topic=queue, label=SubscriptionLabel().changed(given).label))
-        topic = await topic_named(call, name)
+        await _bind(session, topic, own := Binding(topic=queue, label=SubscriptionLabel().changed(given).label))
+        topic = await topic_named(session, name)
     if (present := _counting(topic, queue)) is None:
         raise NotReady("the subscription has ended at once, or this node has yet to learn of it")
-    answer = {"SubscriptionArn": _told(call, name, queue)["SubscriptionArn"]}
+    result = {"SubscriptionArn": _describe(session, name, queue)["SubscriptionArn"]}
     if own is not None and own != present:  # another request came first
-        await _unbind(call, name, [own])
+        await _unbind(session, name, [own])
     if (label := subscription_label(present.label)[0]).changed(given) != label:
         raise bad("Attributes: Subscription already exists with different attributes")
-    return answer
+    return result
 
 
 def _counting(topic: ExchangeRecord, queue: str) -> Binding | None:
     return next((binding for binding in topic.bindings if binding.topic == queue), None)
 
 
-async def _bind(call: Call, topic: ExchangeRecord, binding: Binding) -> None:
+async def _bind(session: Session, topic: ExchangeRecord, binding: Binding) -> None:
     request = exchanges_pb2.BindRequest(exchange=topic.name, binding=wire_binding(binding), brief=True)
-    call.expect("Exchanges.Bind", request)
-    if (queue := queue_in(call.parts.cluster.image, binding.topic)) is None:
+    session.authorize(rpc.BIND, request)
+    if (queue := queue_in(session.context.cluster.image, binding.topic)) is None:
         raise UnknownTopic("there is no such queue")
     if queue.is_fifo and not topic_label(topic.label).is_fifo:
         raise bad("Endpoint: a FIFO queue cannot be subscribed to a standard topic")
-    await call.ask("Exchanges.Bind", request)
+    await session.call(rpc.BIND, request, retry=True)
 
 
-async def unsubscribe(call: Call, ask: Json) -> Json:
-    """One that is not there has ended already."""
+async def unsubscribe(session: Session, params: Json) -> Json:
+    """Remove a subscription. Removing a missing one succeeds."""
     with suppress(UnknownBinding):
-        name, bindings = await _bindings(call, ask)
-        await _unbind(call, name, bindings)
-        await call.catch_up()
+        name, bindings = await _bindings(session, params)
+        await _unbind(session, name, bindings)
+        await session.catch_up()
     return {}
 
 
-async def _unbind(call: Call, topic: str, bindings: list[Binding]) -> None:
+async def _unbind(session: Session, topic: str, bindings: list[Binding]) -> None:
     for binding in reversed(bindings):  # the one that counts goes last
         request = exchanges_pb2.UnbindRequest(exchange=topic, binding=wire_binding(binding), brief=True)
         with suppress(UnknownBinding):
-            await call.ask("Exchanges.Unbind", request)
+            await session.call(rpc.UNBIND, request, retry=True)
 
 
-async def get_subscription_attributes(call: Call, ask: Json) -> Json:
-    name, (binding, *_) = await _bindings(call, ask)
+async def get_subscription_attributes(session: Session, params: Json) -> Json:
+    name, (binding, *_) = await _bindings(session, params)
     confirmed = {"PendingConfirmation": "false", "ConfirmationWasAuthenticated": "true"}
     own = subscription_label(binding.label)[0].attributes()
-    return {"Attributes": _told(call, name, binding.topic) | confirmed | own}
+    return {"Attributes": _describe(session, name, binding.topic) | confirmed | own}
 
 
-async def set_subscription_attributes(call: Call, ask: Json) -> Json:
-    """Where another change came first, this one is applied to what that has left."""
-    given = {fields.required(ask, "AttributeName"): fields.text(ask, "AttributeValue")}
+async def set_subscription_attributes(session: Session, params: Json) -> Json:
+    """Set an attribute. After a concurrent update, the change is applied again to the new state."""
+    given = {fields.required(params, "AttributeName"): fields.text(params, "AttributeValue")}
     refused = None
     while True:
-        name, (binding, *others) = await _bindings(call, ask)
+        name, (binding, *others) = await _bindings(session, params)
         if binding == refused:
             raise NotReady("this node has yet to learn how the subscription was changed")
         label = subscription_label(binding.label)[0].changed(given).label
@@ -130,25 +140,25 @@ async def set_subscription_attributes(call: Call, ask: Json) -> Json:
             replaced=wire_binding(binding),
             brief=True,
         )
-        call.expect("Exchanges.Bind", request)
+        session.authorize(rpc.BIND, request)
         try:
-            await _unbind(call, name, others)  # the new binding comes last, and would not count
-            await call.ask("Exchanges.Bind", request)
+            await _unbind(session, name, others)  # the new binding comes last, and would not count
+            await session.call(rpc.BIND, request, retry=True)
         except UnknownBinding:
             refused = binding
         else:
-            await call.catch_up()
+            await session.catch_up()
             return {}
 
 
-def _listed(call: Call, ask: Json, topics: list[ExchangeRecord]) -> Json:
-    names = (f"{topic.name} {queue}" for topic in topics for queue in subscribed(call, topic))
-    return page(ask, "Subscriptions", names, lambda name: _told(call, *name.split()))
+def _listed(session: Session, params: Json, topics: list[ExchangeRecord]) -> Json:
+    names = (f"{topic.name} {queue}" for topic in topics for queue in subscribed(session, topic))
+    return page(params, "Subscriptions", names, lambda name: _describe(session, *name.split()))
 
 
-async def list_subscriptions(call: Call, ask: Json) -> Json:
-    return _listed(call, ask, await all_topics(call))
+async def list_subscriptions(session: Session, params: Json) -> Json:
+    return _listed(session, params, await all_topics(session))
 
 
-async def list_subscriptions_by_topic(call: Call, ask: Json) -> Json:
-    return _listed(call, ask, [await topic_named(call, name_at(ask))])
+async def list_subscriptions_by_topic(session: Session, params: Json) -> Json:
+    return _listed(session, params, [await topic_named(session, name_at(params))])

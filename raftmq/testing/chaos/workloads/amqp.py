@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from typing import Any
 
-from raftmq.protocols.amqp.declarations import GROUP, Declared, group_settings
+from raftmq.protocols.amqp.declarations import GROUP, Declaration, group_settings
 from raftmq.testing.chaos.experiment import AmqpClients
 from raftmq.testing.chaos.workloads.base import BACK_OFF_S, TICK_S, Load, decode, encode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
@@ -44,7 +44,7 @@ def why_unavailable(*, tls: bool) -> str:
 
 def label(topic: str) -> str:
     """What makes a topic the queue that these programs declare."""
-    return Declared(topic, arguments=ARGUMENTS).label
+    return Declaration(topic, arguments=ARGUMENTS).label
 
 
 def start(plan: AmqpClients, load: Load, number: int, seed: int) -> None:
@@ -59,7 +59,7 @@ def start(plan: AmqpClients, load: Load, number: int, seed: int) -> None:
 
 async def _consume(plan: AmqpClients, queue: WatchedQueue, number: int, seed: int) -> None:
     # As a declaration would make it, but that the log keeps what is done: the last reading needs it.
-    await queue.make(replace(group_settings(Declared(queue.load.topic)), retention="log"), by_value=True)
+    await queue.make(replace(group_settings(Declaration(queue.load.topic)), retention="log"), by_value=True)
     async with asyncio.TaskGroup() as consumers:
         for i in range(plan.consumers):
             rng = random.Random(f"{seed}/{number}/c{i}")

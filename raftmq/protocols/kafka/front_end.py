@@ -1,4 +1,4 @@
-"""The node's port for Kafka's clients: which handler answers which request, logins and listeners, put together."""
+"""Assembles the Kafka front end: the handler of each API, SASL and the server."""
 
 from __future__ import annotations
 
@@ -7,37 +7,34 @@ from collections.abc import Callable, Mapping
 
 from raftmq.common.ids import NodeId
 from raftmq.common.timers import next_turn
-from raftmq.common.tls.node import Security
 from raftmq.config import NodeConfig
 from raftmq.node.broker import CallDispatcher
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.node.net.listener import Door, MakeContext
-from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.protocols.kafka.admin import AdminHandlers
 from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.connection import KafkaServer
 from raftmq.protocols.kafka.coordinators import FindCoordinatorHandler
 from raftmq.protocols.kafka.fetches import FetchHandler
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators
 from raftmq.protocols.kafka.group_tools import GroupToolHandlers
 from raftmq.protocols.kafka.groups import GroupHandlers
-from raftmq.protocols.kafka.listener import KafkaListener
 from raftmq.protocols.kafka.members import MemberHandlers
 from raftmq.protocols.kafka.offsets import OffsetHandlers
 from raftmq.protocols.kafka.records import RecordHandlers
 from raftmq.protocols.kafka.request_handler import Handler
-from raftmq.protocols.kafka.sasl import LoginHandlers
+from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.session import Address
 from raftmq.protocols.kafka.topics import TopicHandlers
 from raftmq.protocols.kafka.transaction_tools import TransactionToolHandlers
 from raftmq.protocols.kafka.transactions import TransactionHandlers
 
-LOOK_EVERY_S = 10.0
+SWEEP_EVERY_S = 10.0
 
 
 class KafkaHandlers:
-    """`address_of`: where Kafka's clients reach a node; None: nowhere."""
+    """The table of all request handlers. `address_of` returns a node's Kafka address, if it has one."""
 
     def __init__(
         self,
@@ -45,7 +42,7 @@ class KafkaHandlers:
         view: MetadataView,
         coordinator: Coordinator,
         address_of: Callable[[NodeId], Address | None],
-        logins: LoginHandlers,
+        sasl: SaslHandlers,
     ) -> None:
         records = RecordHandlers(view)
         topics = TopicHandlers(
@@ -71,8 +68,8 @@ class KafkaHandlers:
             ApiKey.LIST_TRANSACTIONS: transaction_tools.list_transactions,
             ApiKey.DESCRIBE_TRANSACTIONS: transaction_tools.describe_transactions,
             ApiKey.WRITE_TXN_MARKERS: transaction_tools.write_txn_markers,
-            ApiKey.SASL_HANDSHAKE: logins.sasl_handshake,
-            ApiKey.SASL_AUTHENTICATE: logins.sasl_authenticate,
+            ApiKey.SASL_HANDSHAKE: sasl.sasl_handshake,
+            ApiKey.SASL_AUTHENTICATE: sasl.sasl_authenticate,
             ApiKey.METADATA: topics.metadata,
             ApiKey.CREATE_TOPICS: topics.create_topics,
             ApiKey.DELETE_TOPICS: topics.delete_topics,
@@ -99,65 +96,48 @@ class KafkaHandlers:
         }
 
     async def run(self) -> None:
-        """Look after consumer groups, until cancelled."""
+        """Expire the members of consumer groups periodically, until cancelled."""
         while True:
-            await next_turn(LOOK_EVERY_S)
-            self._groups.look()
+            await next_turn(SWEEP_EVERY_S)
+            self._groups.load_groups()
             self._members.forget_silent()
 
     def close(self) -> None:
         self._groups.close()
 
 
-class KafkaPort:
-    """`port`: where to listen. `address_of`: where Kafka's clients reach a node; None: nowhere. While the cluster
-    accepts TLS and plain text, so does this port."""
+class KafkaFrontEnd(KafkaServer):
+    """The Kafka server of a node, with all handlers. `address_of` returns a node's Kafka address, if it has one."""
 
     def __init__(
         self,
         config: NodeConfig,
-        port: int,
+        view: MetadataView,
+        calls: CallDispatcher,
+        counts: CallCounts,
+        *,
+        coordinator: Coordinator,
         address_of: Callable[[NodeId], Address | None],
         connections_max: int,
-        calls: CallDispatcher,
-        view: MetadataView,
-        coordinator: Coordinator,
-        counts: CallCounts,
-        security: Security,
-        plain_text: PlainTextClients,
     ) -> None:
-        self._listen_at = config.entry.bind_host, port
+        sasl = SaslHandlers(view, calls.authenticator)
+        self._handlers = KafkaHandlers(config, view, coordinator, address_of, sasl)
         self._upkeep: asyncio.Task[None] | None = None
-        logins = LoginHandlers(view, calls.authenticator)
-        self._handlers = KafkaHandlers(config, view, coordinator, address_of, logins)
+        super().__init__(
+            calls,
+            self._handlers.table,
+            max_request_bytes=config.cluster.limits.max_message_bytes,
+            connections_max=connections_max,
+            budget=calls.budget,
+            counts=counts,
+            check=sasl.check,
+        )
 
-        def serve(tls: MakeContext | None) -> KafkaListener:
-            return KafkaListener(
-                calls,
-                self._handlers.table,
-                connections_max=connections_max,
-                max_request_bytes=config.cluster.limits.max_message_bytes,
-                budget=calls.budget,
-                counts=counts,
-                tls=tls,
-                check=logins.check,
-            )
-
-        self._door = Door(serve, security, connections_max, plain_text)
-
-    async def start(self) -> None:
-        """Raises OSError."""
+    def start(self) -> None:
         self._upkeep = asyncio.create_task(self._handlers.run(), name="kafka-groups")
-        await self._door.open(*self._listen_at)
-
-    async def renew(self) -> None:
-        """Take new certificates into use, for new connections."""
-        await self._door.renew()
 
     async def close(self, grace_s: float) -> None:
-        self._door.shut()
-        for listener in self._door.servers:
-            await listener.close(grace_s)
+        await super().close(grace_s)
         if self._upkeep is not None:
             self._upkeep.cancel()
         self._handlers.close()

@@ -1,0 +1,116 @@
+"""Base classes of connections and channels: the part of each that the objects it owns may use.
+
+Connection ──owns──> Channel ──owns──> Publishing, Consuming
+BaseConnection <──── BaseChannel <──── both
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine
+from typing import Any
+
+from raftmq.protocols.amqp import methods
+from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.flow import FlowControl
+from raftmq.protocols.amqp.methods import METHOD
+from raftmq.protocols.amqp.session import Session
+from raftmq.protocols.amqp.transient.queue import MemoryQueue
+from raftmq.protocols.amqp.vhost import VirtualHost
+from raftmq.protocols.listener import UNAUTHENTICATED_BYTES
+
+
+class BaseConnection(FlowControl, ABC):
+    """A connection, as its channels see it."""
+
+    session: Session
+
+    def __init__(self, vhost: VirtualHost) -> None:
+        super().__init__(vhost.context)
+        self.vhost = vhost
+        self.frame_bytes = UNAUTHENTICATED_BYTES
+        """The largest frame that either side may send."""
+
+    @abstractmethod
+    def can(self, capability: str) -> bool:
+        """Return whether the client has announced this capability."""
+
+    @abstractmethod
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `work` in a task whose audit events carry the client's address."""
+
+    @abstractmethod
+    def on_frame(self, kind: int, number: int, payload: bytes) -> None:
+        """Handle a frame that has arrived for the channel `number`."""
+
+    @abstractmethod
+    def write_message(self, frames: bytes) -> None:
+        """Send the frames of messages, and charge them to the client's quota."""
+
+    @abstractmethod
+    def has(self, channel: BaseChannel) -> bool:
+        """Return whether `channel` still holds its channel number."""
+
+    @abstractmethod
+    def remove(self, channel: BaseChannel) -> None:
+        """Free the number of a closed channel."""
+
+    @abstractmethod
+    def own(self, queue: MemoryQueue) -> None:
+        """Delete an exclusive queue when this connection closes."""
+
+    @abstractmethod
+    def log_error(self, error: AmqpError) -> None:
+        """Log why a channel or the connection was closed, at most once a minute for each host and reply code."""
+
+    @abstractmethod
+    def close_with(self, error: AmqpError, method: bytes = b"") -> None:
+        """Close the connection with an error. `method` is the class and method id of the method that caused it."""
+
+    @abstractmethod
+    def failed(self, error: Exception) -> None:
+        """Log an unexpected exception, and close the connection with INTERNAL_ERROR."""
+
+
+class BaseChannel(ABC):
+    """The sending side of a channel, and the state that its publisher and its consumers share."""
+
+    def __init__(self, connection: BaseConnection, number: int) -> None:
+        self.connection = connection
+        self.number = number
+        self.is_open = True
+        self.busy: asyncio.Task[None] | None = None
+        """The task of a frame that waits for the cluster. Later frames wait for it."""
+        self.reply_queue = b""
+        """The queue for direct reply-to, while the channel consumes it."""
+        self._notices: list[bytes] = []
+
+    @abstractmethod
+    def close_with(self, error: AmqpError, method: bytes = b"") -> None:
+        """Close the channel or the connection, as the reply code demands. `method` identifies the failed method."""
+
+    def send(self, name: str, /, **values: Any) -> None:
+        """Send a method unless the channel is closed. Some clients treat even a late confirm as an error."""
+        if self.is_open:
+            self.connection.write(methods.frame(METHOD, self.number, methods.encode(name, **values)))
+
+    def reply(self, request: object, name: str, /, **values: Any) -> None:
+        if not getattr(request, "no_wait", False):
+            self.send(name, **values)
+
+    def send_content(self, method: bytes, properties: bytes, body: bytes) -> None:
+        if self.is_open:
+            self.connection.write_message(
+                methods.content(self.number, method, properties, body, self.connection.frame_bytes)
+            )
+
+    def send_when_idle(self, name: str, /, **values: Any) -> None:
+        self._notices.append(methods.frame(METHOD, self.number, methods.encode(name, **values)))
+        if self.busy is None:
+            self._send_notices()
+
+    def _send_notices(self) -> None:
+        notices, self._notices = self._notices, []
+        if notices and self.is_open:
+            self.connection.write(b"".join(notices))

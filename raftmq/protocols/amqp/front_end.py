@@ -1,0 +1,40 @@
+"""The AMQP front end: the virtual host of one node, and the connections to it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from raftmq.protocols.amqp.connection import Connection
+from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.errors import AmqpError, Code
+from raftmq.protocols.amqp.vhost import VirtualHost
+from raftmq.protocols.listener import ConnectionRegistry, FrontEnd
+
+
+class AmqpFrontEnd(FrontEnd):
+    """Serves the AMQP clients of one node."""
+
+    def __init__(self, context: AmqpContext, connections_max: int) -> None:
+        self.connections: ConnectionRegistry[Connection] = ConnectionRegistry("amqp", connections_max)
+        self.vhost = VirtualHost(context, on_acl_change=self._reauthorize)
+
+    def accept(self) -> asyncio.BaseProtocol:
+        return Connection(self.vhost, self.connections)
+
+    def _reauthorize(self) -> None:
+        for connection in self.connections:
+            connection.reauthorize()
+
+    async def close(self, grace_s: float) -> None:
+        """Ask all clients to reconnect elsewhere, and requeue their messages before the leases expire."""
+        connections = list(self.connections)
+        for connection in connections:
+            connection.close_with(
+                AmqpError(Code.CONNECTION_FORCED, "this node is shutting down: go on through another one")
+            )
+        with suppress(TimeoutError):
+            async with asyncio.timeout(grace_s):
+                if endings := {connection.ending for connection in connections if connection.ending is not None}:
+                    await asyncio.wait(endings)
+                await self.vhost.queues.delete(*self.vhost.queues.in_memory.values())

@@ -1,0 +1,48 @@
+"""The permissions that AMQP methods need, each expressed as the broker call that needs the same."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from google.protobuf.message import Message
+
+from raftmq.node.broker import rpc
+from raftmq.node.broker.rpc import RequestT, Rpc
+from raftmq.protocols.amqp.declarations import GROUP
+from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
+
+
+class Permission:
+    """A broker call that the client must be allowed to make. `queue` is the queue that it is about, if any."""
+
+    __slots__ = ("method", "queue", "request")
+
+    def __init__(self, method: Rpc[RequestT, Any], request: RequestT, queue: str = "") -> None:
+        self.method: Rpc[Any, Any] = method
+        self.request: Message = request
+        self.queue = queue
+
+
+def to_write(queue: str) -> Permission:
+    return Permission(rpc.PRODUCE, broker_pb2.ProduceRequest(topic=queue), queue)
+
+
+def to_publish(exchange: str) -> Permission:
+    return Permission(rpc.PUBLISH, exchanges_pb2.PublishRequest(exchange=exchange))
+
+
+def to_read(queue: str) -> Permission:
+    return Permission(rpc.RECEIVE, queue_pb2.ReceiveRequest(topic=queue, group=GROUP), queue)
+
+
+def to_see(queue: str) -> Permission:
+    return Permission(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=queue), queue)
+
+
+def to_create(queue: str, *, is_durable: bool) -> Permission:
+    """A durable queue is a topic, so it needs the right to create one even if the server generates its name."""
+    return Permission(rpc.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name=queue), "" if is_durable else queue)
+
+
+def to_delete(queue: str) -> Permission:
+    return Permission(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue), queue)

@@ -1,0 +1,65 @@
+"""The cases in which a front end calls the broker with the node's rights instead of its client's.
+
+A front end normally calls as its client, and the broker checks the ACLs. Where a protocol cannot work that way, the
+front end checks the client's rights itself and calls through ``ClientContext.elevated(grant)``. Each grant below says
+why it is needed and which check comes first, and it permits only the methods that it lists.
+
+A few operations have no broker method, and use the node's state directly. Each authorizes the nearest method first:
+
+- Kafka's ListOffsets by timestamp searches the local log after ``ListOffsets``. It returns no record contents.
+- Kafka's group requests use the local coordinator, which takes only names that ``authorized_group`` has returned.
+- Kafka's FindCoordinator creates the internal topics after ``Heartbeat`` or ``BeginTransaction``.
+- Kafka's WriteTxnMarkers aborts a hanging transaction in a local partition after ``AbortTransaction``.
+- AMQP's transient queues are authorized as the topics of their names, and ``queue.purge`` creates a missing queue
+  group after ``DeleteTopic``.
+- SQS releases the messages that a cancelled ``Receive`` of the client has leased.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftmq.node.broker import rpc
+from raftmq.node.broker.rpc import Rpc
+
+
+class Grant:
+    """The methods that a front end may call as the node for one purpose."""
+
+    def __init__(self, *methods: Rpc[Any, Any]) -> None:
+        self.methods = frozenset(method.name for method in methods)
+
+
+AMQP_DURABLE_QUEUE = Grant(
+    rpc.PRODUCE,
+    rpc.RECEIVE,
+    rpc.ACK,
+    rpc.PARK,
+    rpc.RELEASE,
+    rpc.EXTEND,
+    rpc.PURGE,
+    rpc.DESCRIBE_GROUP,
+    rpc.DESCRIBE_TOPIC,
+    rpc.LIST_OFFSETS,
+)
+"""All publishers of a durable queue on a node share its batches, and all consumers share one worker, so a call has no
+single user. Each channel checks its user before it publishes, consumes, counts or purges, and checks its consumers
+again when the ACLs change."""
+
+AMQP_DECLARE_QUEUE = Grant(rpc.CREATE_TOPIC)
+"""Declaring a durable queue creates a topic and its queue group, which would also need rights on the group. As in
+RabbitMQ, the user needs only `create` on the queue and `write` on the destination of its dead letters."""
+
+AMQP_IMPLICIT_EXCHANGES = Grant(rpc.DECLARE_EXCHANGE, rpc.DELETE_EXCHANGE)
+"""The built-in exchanges (``amq.direct`` and the others) are created when an authorized binding first needs them, and
+an auto-delete exchange is deleted with its last binding. Clients expect both from the server."""
+
+SNS_DELIVERY = Grant(rpc.PRODUCE)
+"""A publisher needs `write` on the SNS topic only. The user who subscribed a queue needed `write` on that queue."""
+
+SQS_MOVE_STATUS = Grant(rpc.ALTER_TOPIC, rpc.DESCRIBE_GROUP, rpc.RELEASE)
+"""A move task moves messages as the user who started it. It must still be able to release its leases and record that
+it has ended after that user has lost the rights."""
+
+SQS_MOVE_WITHOUT_ACLS = Grant(rpc.RECEIVE, rpc.PRODUCE, rpc.ACK)
+"""In a cluster without ACLs a move task has no user, and every client that is admitted has all rights."""

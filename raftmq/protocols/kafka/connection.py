@@ -1,0 +1,192 @@
+"""Kafka connections, with pipelined requests and responses in request order.
+
+    read a frame ──> start a task for it ──> read the next frame, up to `IN_FLIGHT_MAX`
+                          └──> responses are written in the order of their requests
+
+As in Kafka, a request starts when the earlier ones on its connection have completed, so it sees their effects. Only
+Produce requests overlap. An append to a local leader happens before its task first waits, so pipelined batches keep
+their order. A malformed request closes only its own connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+import structlog
+
+from raftmq.common.auth.audit import client_address
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.grpc_server import ANSWER_BYTES
+from raftmq.node.net.interceptor import CallCounts, forget_frames
+from raftmq.node.replica.resources import MemoryBudget, Share
+from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.encoding import Malformed
+from raftmq.protocols.kafka.frames import CHUNK_BYTES, FrameReader
+from raftmq.protocols.kafka.request_handler import Handler, RequestHandler
+from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.listener import UNAUTHENTICATED_BYTES, ConnectionRegistry, FrontEnd, peer_of
+from raftmq.protocols.log_limiter import LogLimiter
+
+_log = structlog.get_logger(__name__)
+
+IN_FLIGHT_MAX = 128
+"""The maximum number of requests per connection whose responses are unsent. Reading pauses at this limit."""
+_PRODUCE = ApiKey.PRODUCE.to_bytes(2, "big")
+
+
+class KafkaServer(FrontEnd):
+    """Serves Kafka connections with a table of handlers. A request without a handler closes its connection.
+
+    `check` runs before each request, and raises Unauthenticated if the connection's login has expired.
+    """
+
+    def __init__(
+        self,
+        calls: CallDispatcher,
+        handlers: Mapping[ApiKey, Handler],
+        *,
+        max_request_bytes: int,
+        connections_max: int,
+        budget: MemoryBudget,
+        counts: CallCounts,
+        check: Callable[[Session], Awaitable[None]],
+    ) -> None:
+        self.connections: ConnectionRegistry[_Connection] = ConnectionRegistry("kafka", connections_max)
+        self.request_handler = RequestHandler(handlers, check)
+        self.budget = budget
+        self._calls = calls
+        self._counts = counts
+        self._max_request_bytes = max_request_bytes
+        self._log_limiter = LogLimiter()
+
+    def accept(self) -> asyncio.BaseProtocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(limit=CHUNK_BYTES), self._connected)
+
+    async def close(self, grace_s: float) -> None:
+        if self.connections:
+            await asyncio.wait({connection.task for connection in self.connections}, timeout=grace_s)
+        tasks = [connection.task for connection in self.connections]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        peer = peer_of(writer.transport)
+        session = Session(self._calls, self._counts, peer.host, peer.caller)
+        session.is_encrypted = peer.is_encrypted
+        client_address.set(peer.host)  # for the audit log; the tasks of this connection inherit it
+        connection = _Connection(self, session, reader, writer)
+        try:
+            if self.connections.admit(connection, peer.host):
+                with suppress(asyncio.CancelledError):  # by ``close``: asyncio would log it as an error
+                    await connection.run()
+        finally:
+            self.connections.discard(connection)
+            writer.close()
+
+    def log_closed(self, session: Session, reason: str) -> None:
+        """Log why a connection was closed, at most once a minute for each host and reason."""
+        if self._log_limiter.should_log(session.host, reason):
+            _log.info("kafka connection closed", client=session.client_id, host=session.host, reason=reason)
+
+    def request_bytes_max(self, session: Session) -> int:
+        return self._max_request_bytes if session.is_admitted else UNAUTHENTICATED_BYTES
+
+
+class _Connection:
+    """One client's connection. It is created in the task that serves it."""
+
+    def __init__(
+        self, server: KafkaServer, session: Session, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self.task = task
+        self._server = server
+        self._session = session
+        self._writer = writer
+        self._frames = FrameReader(reader, server.budget, lambda: server.request_bytes_max(session))
+        self._in_flight: set[asyncio.Task[bytes | None]] = set()
+        self._takes_records = False
+        """Whether all requests in flight are Produce requests."""
+        self._responses: asyncio.Queue[asyncio.Task[bytes | None] | None] = asyncio.Queue(IN_FLIGHT_MAX)
+
+    def abort(self) -> None:
+        self._writer.transport.abort()
+
+    async def run(self) -> None:
+        """Serve the connection until the client disconnects, stays idle for too long or sends a malformed request."""
+        sending = asyncio.create_task(self._send(), name="kafka-answers")
+        reading = asyncio.create_task(self._read(), name="kafka-requests")
+        try:
+            done, _ = await asyncio.wait({sending, reading}, return_when=asyncio.FIRST_COMPLETED)
+            if reading in done and reading.exception() is None:
+                await asyncio.wait({sending})  # requests in flight still get their responses
+        finally:
+            for task in (reading, sending):
+                task.cancel()
+            while not self._responses.empty():
+                if (response := self._responses.get_nowait()) is not None:
+                    response.cancel()
+            for problem in await asyncio.gather(reading, sending, return_exceptions=True):
+                if isinstance(problem, Exception):
+                    self._report(problem)
+                    forget_frames(problem)
+                    break
+
+    def _report(self, problem: Exception) -> None:
+        if isinstance(problem, OSError | EOFError | TimeoutError):
+            return  # the client has left, or the network has
+        if isinstance(problem, Malformed | RaftmqError):
+            self._server.log_closed(self._session, str(problem))
+            return
+        _log.error("a kafka request failed with a bug", exc_info=problem)
+
+    async def _read(self) -> None:
+        while (arrived := await self._frames.next()) is not None:
+            frame, share = arrived
+            try:
+                await self._wait_for_turn(has_records=frame.startswith(_PRODUCE))
+            except BaseException:
+                share.end()
+                raise
+            response = asyncio.create_task(self._handle(frame, share), name="kafka-request")
+            self._in_flight.add(response)
+            response.add_done_callback(self._in_flight.discard)
+            await self._responses.put(response)
+        await self._responses.put(None)
+
+    async def _wait_for_turn(self, *, has_records: bool) -> None:
+        if self._in_flight and not (has_records and self._takes_records):
+            await asyncio.wait(set(self._in_flight))
+        self._takes_records = has_records
+
+    async def _handle(self, frame: bytes, share: Share) -> bytes | None:
+        with share:
+            return await self._server.request_handler.handle(frame, self._session)
+
+    async def _send(self) -> None:
+        """Write the responses in order, combining those that are ready together."""
+        ready: list[bytes] = []
+        while (response := await self._responses.get()) is not None:
+            if ready and not response.done():
+                await self._write(ready)
+            try:
+                data = await response
+            except BaseException:
+                response.cancel()
+                raise
+            if data is not None:
+                ready.append(data)
+            if ready and (self._responses.empty() or len(ready[-1]) > ANSWER_BYTES):
+                await self._write(ready)
+        if ready:
+            await self._write(ready)
+
+    async def _write(self, ready: list[bytes]) -> None:
+        self._writer.write(ready[0] if len(ready) == 1 else b"".join(ready))
+        ready.clear()
+        await self._writer.drain()

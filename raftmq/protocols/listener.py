@@ -1,0 +1,170 @@
+"""The listener that Kafka, AMQP and SQS share: accepting, TLS, the connection limit and the open connections.
+
+    Listener (sockets, TLS) ──accept()──> FrontEnd ──> one asyncio protocol per connection ──> ConnectionRegistry
+
+A front end owns no socket. The protocol that ``accept`` returns runs on any asyncio transport.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from typing import Any, Generic, Protocol, TypeVar
+
+import structlog
+
+from raftmq.common.auth.callers import Caller, by_certificate
+from raftmq.common.frozen import frozen
+from raftmq.common.tls.node import Security
+from raftmq.node.broker.security.identity import address_of
+from raftmq.node.net.lazy_listener import LazyPort
+from raftmq.node.net.listener import MakeContext
+from raftmq.node.net.tcp import PortListener
+from raftmq.node.net.tls_sniffing import PlainTextClients, origin
+from raftmq.protocols.log_limiter import LogLimiter
+
+_log = structlog.get_logger(__name__)
+
+HANDSHAKE_S = 10.0
+"""The time that a client has for the TLS handshake, and again for the AMQP handshake."""
+UNAUTHENTICATED_BYTES = 8 * 1024
+"""The largest Kafka request or AMQP frame before authentication, which is enough for a login."""
+
+
+@frozen
+class Peer:
+    """The client at the other end of a connection, as far as the transport identifies it."""
+
+    host: str
+    caller: Caller
+    """The principal of its certificate. It is anonymous if there is none."""
+    is_encrypted: bool
+
+
+def peer_of(transport: asyncio.BaseTransport) -> Peer:
+    """Identify the client, also if a port that accepts both TLS and plain text has relayed the connection."""
+    host, port, *_ = transport.get_extra_info("peername") or ("?", 0)
+    tls = transport.get_extra_info("ssl_object")
+    return Peer(address_of(origin(f"ipv4:{host}:{port}")), by_certificate(tls and tls.getpeercert()), tls is not None)
+
+
+class Abortable(Protocol):
+    """A connection, as the registry needs it."""
+
+    def abort(self) -> None:
+        """Close the connection at once, without waiting for the client."""
+
+
+ConnectionT = TypeVar("ConnectionT", bound=Abortable)
+
+
+class ConnectionRegistry(Generic[ConnectionT]):
+    """The open connections of one protocol on this node, of which there are at most `limit`.
+
+    At the limit, a new connection replaces the one that has been idle for longest. If none is idle, the new one is
+    rejected. Only a connection without state may be marked idle, such as an HTTP connection between two requests. Kafka
+    and AMQP connections never are, because closing one would cost its client a login, its consumers or its queues.
+    """
+
+    def __init__(self, protocol: str, limit: int) -> None:
+        self.protocol = protocol
+        self.limit = limit
+        self._open: dict[ConnectionT, None] = {}
+        self._idle: dict[ConnectionT, None] = {}
+        """In the order in which they became idle."""
+        self._log_limiter = LogLimiter()
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    def __iter__(self) -> Iterator[ConnectionT]:
+        """Iterate over a copy, so that connections can be closed in the loop."""
+        return iter(tuple(self._open))
+
+    def admit(self, connection: ConnectionT, host: str) -> bool:
+        """Register a new connection from `host`, or abort it and return False."""
+        if len(self._open) >= self.limit:
+            if not self._idle:
+                self.log_rejection(host)
+                connection.abort()
+                return False
+            oldest = next(iter(self._idle))
+            self.discard(oldest)
+            oldest.abort()
+        self._open[connection] = None
+        return True
+
+    def discard(self, connection: ConnectionT) -> None:
+        self._open.pop(connection, None)
+        self._idle.pop(connection, None)
+
+    def mark_idle(self, connection: ConnectionT) -> None:
+        if connection in self._open:
+            self._idle[connection] = None
+
+    def mark_busy(self, connection: ConnectionT) -> None:
+        self._idle.pop(connection, None)
+
+    def log_rejection(self, host: str) -> None:
+        """Warn that the limit has rejected a client, at most once a minute."""
+        if self._log_limiter.should_log():
+            _log.warning(
+                "connection rejected",
+                protocol=self.protocol,
+                host=host,
+                limit=self.limit,
+                reason="the connection limit is reached: raise the limit of open files (ulimit -n) to allow more",
+            )
+
+
+class FrontEnd(ABC):
+    """The server side of one protocol on one node."""
+
+    connections: ConnectionRegistry[Any]
+
+    def start(self) -> None:  # noqa: B027  optional
+        """Start the background work that the listener needs. This is called before the port opens."""
+
+    async def load(self) -> None:  # noqa: B027  optional
+        """Import and build what only clients need. This is called when the first one connects, before ``accept``."""
+
+    @abstractmethod
+    def accept(self) -> asyncio.BaseProtocol:
+        """Return the protocol of a new connection, which must register itself in `connections`."""
+
+    @abstractmethod
+    async def close(self, grace_s: float) -> None:
+        """Finish the requests in flight within `grace_s`, and close all connections."""
+
+
+class Listener:
+    """Serves a front end on a TCP port. While the cluster accepts both TLS and plain text, so does the port."""
+
+    def __init__(self, front_end: FrontEnd, security: Security, plain_text: PlainTextClients | None = None) -> None:
+        self._front_end = front_end
+        connections = front_end.connections
+        self._port = LazyPort(
+            self._load, security, connections.limit, plain_text, on_rejected=connections.log_rejection
+        )
+
+    async def start(self, host: str, port: int) -> int:
+        """Start listening, and return the port. Raise OSError if the address cannot be bound."""
+        self._front_end.start()
+        return await self._port.open(host, port)
+
+    async def renew(self) -> None:
+        """Use the current certificates for new connections."""
+        await self._port.renew()
+
+    async def close(self, grace_s: float) -> None:
+        """Stop accepting connections, and close the front end."""
+        await self._port.close()
+        await self._front_end.close(grace_s)
+
+    def server(self, tls: MakeContext | None) -> PortListener:
+        return PortListener(self._front_end.accept, tls, HANDSHAKE_S)
+
+    async def _load(self) -> Listener:
+        await self._front_end.load()
+        return self

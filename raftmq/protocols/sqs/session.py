@@ -1,0 +1,121 @@
+"""The client context of an SQS or SNS request, with access to queues and their labels.
+
+Calls are made as the client's user, so ACLs, quotas and the audit log apply as they do for gRPC.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from raftmq.common.auth.callers import ANONYMOUS, Caller
+from raftmq.common.ids import GroupId
+from raftmq.errors import NotReady, UnexpectedVersion
+from raftmq.node.broker import rpc
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.protocols.context import ClientContext
+from raftmq.protocols.sqs import fields
+from raftmq.protocols.sqs.attributes import ACCOUNT, Queue, name_in_url, queue_in
+from raftmq.protocols.sqs.context import SqsContext
+from raftmq.protocols.sqs.errors import no_such_queue
+from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs.label import Label
+from raftmq.v1 import admin_pb2
+
+CATCH_UP_MS = 1_000
+REGION = "us-east-1"
+"""The region of a request that names none."""
+
+
+class Session(ClientContext):
+    """The client context of one SQS or SNS request, or of one step of a move task.
+
+    `address` is the URL at which the client reached this node, as "http://HOST:PORT". `region` is the region that the
+    client signed for. Both appear in the names of resources, and nothing else depends on them.
+    """
+
+    def __init__(
+        self, context: SqsContext, caller: Caller = ANONYMOUS, host: str = "", address: str = "", region: str = REGION
+    ) -> None:
+        super().__init__(context.calls, context.call_counts, host, caller, context.leaders)
+        self.context = context
+        self.address = address
+        self.region = region
+        self.has_quota = bool(host)
+
+    def url(self, queue: str) -> str:
+        return f"{self.address}/{ACCOUNT}/{queue}"
+
+    def arn(self, queue: str) -> str:
+        return f"arn:aws:sqs:{self.region}:{ACCOUNT}:{queue}"
+
+    # -- the broker --------------------------------------------------------------------------------------------------
+
+    @property
+    def is_closing(self) -> bool:
+        return self.context.is_closing
+
+    def _attempt(self, name: str, request: Any, context: CallContext, group: GroupId | None) -> Awaitable[Any]:
+        """Skip the leader watch where this node leads: it would cost each request a timer."""
+        is_local = group is not None and self.context.view.local_partitions.leads(group)
+        return super()._attempt(name, request, context, None if is_local else group)
+
+    # -- queues ------------------------------------------------------------------------------------------------------
+
+    async def catch_up(self) -> None:
+        """Catch up with metadata changes made through other nodes, if the controller is reachable."""
+        await self.context.cluster.catch_up(CATCH_UP_MS)
+
+    async def queue(self, params: Json, *, fresh: bool = False) -> Queue:
+        """Return the queue that the request's `QueueUrl` names, as ``queue_named`` does."""
+        return await self.queue_named(name_in_url(fields.required(params, "QueueUrl")), fresh=fresh)
+
+    async def queue_named(self, name: str, *, fresh: bool = False) -> Queue:
+        """Return a queue, or raise SqsError or RaftmqError.
+
+        With `fresh`, it reflects all acknowledged changes. A queue that the caller may not describe gives the same
+        error as a missing one.
+        """
+        cluster = self.context.cluster
+        self.authorize(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
+        found = None if fresh else queue_in(cluster.image, name)
+        if found is None:
+            await self.catch_up()
+            found = queue_in(cluster.image, name)
+        if found is None:
+            if not cluster.is_current():
+                raise NotReady("this node has yet to learn from the controller which queues there are")
+            raise no_such_queue()
+        return found
+
+    async def relabel(self, queue: Queue, change: Callable[[Label], Label]) -> None:
+        """Apply `change` to the queue's label.
+
+        After a concurrent update it is applied again to the new label, so no update is lost. If a response was lost, it
+        may be applied to its own result. This raises what ``again`` does.
+        """
+        while (label := change(queue.label)) != queue.label:
+            request = admin_pb2.AlterTopicRequest(
+                name=queue.name, sqs_settings=label.text, expected_version=queue.topic.version
+            )
+            try:
+                await self.call(rpc.ALTER_TOPIC, request, retry=True)
+                return
+            except UnexpectedVersion:
+                queue = await self.again(queue)
+        self.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
+
+    async def again(self, queue: Queue) -> Queue:
+        """Reload `queue` after a concurrent change. This can raise SqsError or RaftmqError."""
+        found = await self.queue_named(queue.name, fresh=True)
+        if found.group.id != queue.group.id:
+            raise no_such_queue()
+        if found == queue:
+            raise NotReady("this node has yet to learn from the controller how the queue was changed")
+        return found
+
+
+def only_group(queue: Queue) -> GroupId | None:
+    """Return the Raft group of the queue's only partition, or None if its topic has several."""
+    partitions = queue.topic.partitions
+    return partitions[0].group if len(partitions) == 1 else None

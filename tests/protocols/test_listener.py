@@ -1,0 +1,41 @@
+"""The connection limit that all front ends share."""
+
+from __future__ import annotations
+
+from structlog.testing import capture_logs
+
+from raftmq.protocols.listener import ConnectionRegistry
+
+
+class FakeConnection:
+    is_aborted = False
+
+    def abort(self) -> None:
+        self.is_aborted = True
+
+
+async def test_a_new_connection_replaces_the_one_that_has_been_idle_for_longest() -> None:
+    registry = ConnectionRegistry[FakeConnection]("sqs", 3)
+    busy, recent, oldest, new = connections = [FakeConnection() for _ in range(4)]
+    for connection in (busy, recent, oldest):
+        assert registry.admit(connection, "10.0.0.1")
+    for connection in (busy, oldest, recent):
+        registry.mark_idle(connection)
+    registry.mark_busy(busy)
+    assert registry.admit(new, "10.0.0.1")
+    assert [connection for connection in connections if connection.is_aborted] == [oldest]
+    assert list(registry) == [busy, recent, new]
+
+
+async def test_without_idle_connections_new_ones_are_rejected_and_one_warning_names_the_limit() -> None:
+    registry, first = ConnectionRegistry[FakeConnection]("amqp", 1), FakeConnection()
+    assert registry.admit(first, "10.0.0.1")
+    with capture_logs() as logged:
+        for number in range(2, 100):
+            late = FakeConnection()
+            assert not registry.admit(late, f"10.0.0.{number}")
+            assert late.is_aborted
+    (line,) = logged
+    assert (line["log_level"], line["protocol"], line["limit"], line["host"]) == ("warning", "amqp", 1, "10.0.0.2")
+    registry.discard(first)
+    assert registry.admit(FakeConnection(), "10.0.0.1")

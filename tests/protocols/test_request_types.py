@@ -1,0 +1,18 @@
+"""The generated request types are current, and each AMQP handler is annotated with the type of its method."""
+
+from __future__ import annotations
+
+from raftmq.protocols.amqp.channel import Channel
+from raftmq.protocols.amqp.methods import METHODS
+from tests.protocols.request_types import class_name, generated
+
+
+def test_the_generated_modules_are_current() -> None:
+    for path, text in generated().items():
+        assert path.read_text(encoding="utf-8") == text, "run: python -m tests.protocols.request_types"
+
+
+def test_each_amqp_handler_takes_the_request_of_its_method() -> None:
+    for name, handler in Channel._HANDLERS.items():
+        assert name in METHODS
+        assert next(iter(handler.__annotations__.values())) in ("object", f"requests.{class_name(name)}")
