@@ -26,7 +26,6 @@ from raftmq.testing.sim.pairs.features import (
 from raftmq.testing.sim.pairs.journal import Request
 from raftmq.testing.sim.pairs.plan import TOPIC
 from raftmq.testing.sim.workload import Task, until_done
-from raftmq.testing.sim.world.process import WALL_START_MS
 
 RETRY_PAUSE_S = 0.1
 
@@ -138,9 +137,7 @@ class Operator:
         for attempt in count():
             backup, directory = Request(invoked=context.now()), Path(self._scratch.name, str(attempt))
             with context.tolerating_errors():
-                taking = BackupJob(
-                    client.backups, directory, lambda: WALL_START_MS + context.cluster.agenda.now // 1000
-                )
+                taking = BackupJob(client.backups, directory, context.wall_ms)
                 if not (await taking.run("sim", client.cluster_id)).missing:
                     backup.succeeded(context.now())
                     self.backup = backup, directory
