@@ -1,5 +1,7 @@
-"""The service Access: logins, users with their passwords and access keys, and the rules for what users may do. The
-controller's leader decides about users and rules."""
+"""The Access service: logins, users, passwords, access keys and ACL rules.
+
+Changes to users and rules go through the controller leader.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +41,9 @@ from raftmq.v1 import access_pb2, rules_pb2
 
 CATCH_UP_MS = 500
 RULES_MAX = 1_000
-"""In one request."""
+"""Maximum number of rules in one request."""
 LOGIN_TIMEOUT_S = 20.0
-"""For both messages of the client. Its proof takes a slow machine a second."""
+"""Time allowed for both client messages of a login. Computing the proof takes a second on a slow machine."""
 
 
 class AccessService:
@@ -52,7 +54,7 @@ class AccessService:
         authorizer: Authorizer | None,
         authorities: Callable[[], bytes],
     ) -> None:
-        """`authorities`: those whose client certificates the node trusts, as PEM; empty: it has no TLS."""
+        """`authorities` returns the trusted client CA certificates as PEM, or nothing if the node has no TLS."""
         self._view = view
         self._authenticator = authenticator
         self._authorizer = authorizer
@@ -77,7 +79,7 @@ class AccessService:
     # -- logins ------------------------------------------------------------------------------------------------------
 
     async def login(self, _calls: CallDispatcher, stream: Stream) -> None:
-        """Two messages of the client, and an answer to each."""
+        """Serve a login, which consists of two client messages and a response to each."""
         try:
             async with asyncio.timeout(LOGIN_TIMEOUT_S) as limit:
                 await stream.unless_ended(self._login(stream))
@@ -119,7 +121,7 @@ class AccessService:
         return b"", self._authenticator.sign_in(SessionKind.CERTIFICATE, name, until_s=until_s)
 
     async def logout(self, request: access_pb2.LogoutRequest, context: CallContext) -> access_pb2.LogoutResponse:
-        """Whoever has a token may end its session. One that has ended already is well."""
+        """End the session of a token. Holding the token is enough, and logging out twice is not an error."""
         try:
             session = self._authenticator.session(request.token)
         except Unauthenticated:
@@ -200,7 +202,7 @@ class AccessService:
         return rules_pb2.RemoveRulesResponse(header=self._view.controller_header(), rules=self._present(rules))
 
     def _present(self, wanted: Sequence[Rule]) -> list[rules_pb2.AccessRule]:
-        """The rules that there are for the same users and names."""
+        """Return the current rules for the same users and resource names as `wanted`."""
         users = self._view.controller.image.rules
         keys = dict.fromkeys(rule.key for rule in wanted)
         found = (users[user].by_name.get((resource, name)) for user, resource, name in keys if user in users)
@@ -220,7 +222,7 @@ class AccessService:
 
 
 def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
-    """`seeds`: the names of this node's, in their order."""
+    """Describe an access key. `seeds` lists the names of this node's seeds in order."""
     info = access_pb2.AccessKey(key_id=key.key_id, user=key.user)
     info.seed = seeds.index(key.seed) + 1 if key.seed in seeds else 0
     info.created_at.FromMilliseconds(key.wall_ms)
@@ -228,7 +230,7 @@ def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
 
 
 def _rules_of(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> list[Rule]:
-    """Raises InvalidArgument."""
+    """Validate and convert the rules of a request."""
     if not 1 <= len(request.rules) <= RULES_MAX:
         raise InvalidArgument(f"{len(request.rules)} of them, not 1 to {RULES_MAX}", field="rules")
     return [rule_from_proto(rule, f"rules[{position}]") for position, rule in enumerate(request.rules)]

@@ -1,5 +1,7 @@
-"""The service Admin: topics, and quotas of clients, on which the controller's leader decides. What is deleted of a
-partition's records is for its own leader."""
+"""The Admin service: topics, client quotas and record deletion.
+
+The controller leader handles topics and quotas. Records are deleted by the leader of their partition.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ CREATE_TOPIC = "/raftmq.v1.Admin/CreateTopic"
 TIMEOUT_MAX_MS = 60_000
 TOPICS_AT_ONCE = 1_000
 SIDE_BY_SIDE = 64
-"""Of one call: more would only wait for their elections, and use up their time."""
+"""Number of topics that one call creates concurrently. More would only use up their timeout waiting for elections."""
 
 
 class AdminService:
@@ -77,8 +79,10 @@ class AdminService:
     async def create_topics(
         self, request: admin_pb2.CreateTopicsRequest, context: CallContext
     ) -> admin_pb2.CreateTopicsResponse:
-        """Each topic is a CreateTopic of the same caller, with its own rights, line in the audit log and result. They
-        run side by side, so that the controller's leader decides on many in one entry."""
+        """Run one CreateTopic per topic as the same caller, each with its own ACL check, audit log line and result.
+
+        The calls run concurrently, so that the controller leader can put many topics into one log entry.
+        """
         if not 1 <= len(request.topics) <= TOPICS_AT_ONCE:
             raise InvalidArgument(f"1 to {TOPICS_AT_ONCE} topics, not {len(request.topics)}", field="topics")
         inner = context.narrowed(max(1, context.remaining_ms - MARGIN_MS))
@@ -97,7 +101,7 @@ class AdminService:
         )
 
     async def _result(self, request: admin_pb2.CreateTopicRequest, context: CallContext) -> admin_pb2.CreateTopicResult:
-        """What became of one topic among several. Raises nothing."""
+        """Create one topic of a batch. Errors are returned in the result instead of being raised."""
         call = self._dispatcher.call(CREATE_TOPIC, request, context)
         if self._dispatcher.authorizer is not None:
             call = self._dispatcher.authorizer.noted(CREATE_TOPIC, request, context.caller, call)
@@ -131,21 +135,24 @@ class AdminService:
     async def list_topics(
         self, request: admin_pb2.ListTopicsRequest, context: CallContext
     ) -> admin_pb2.ListTopicsResponse:
-        """As this node knows them: never less than was committed when it started, never less than it told before."""
+        """List topics from this node's metadata, which is at least as new as the node's start and never goes back."""
         await self._view.until_replayed(context)
         topics = self._view.topics(request.include_internal)
         return admin_pb2.ListTopicsResponse(header=self._view.controller_header(), topics=topics)
 
     def _touch_target(self, request: admin_pb2.DescribeTopicRequest) -> Target | None:
-        """Any node answers, but a topic that may be deleted for being unused is touched where that is decided."""
+        """Route the request to the controller leader if it touches a topic that expires when unused."""
         topic = self._view.controller.image.topics.get(request.name) if request.touch else None
         if topic is None or not topic.settings.unused_ms or self._view.controller.controller() is None:
             return None
         return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
     async def _touch(self, name: str, context: CallContext) -> None:
-        """The controller's leader touches in turn with its decisions: a deletion comes before, and is then seen, or
-        knows of it. A quorum confirms the leader afterwards, because the next one begins all times anew."""
+        """Mark a topic as used.
+
+        The controller leader serializes this with its decisions, so a deletion either comes first and is visible, or
+        sees the touch. A quorum then confirms the leader, because a new leader restarts all idle timers.
+        """
         readers = self._dispatcher.readers
         readers.used(name)
         if name in readers.last_ms and self._view.local_partitions.leads(CONTROLLER_GROUP):
@@ -169,7 +176,7 @@ class AdminService:
     async def delete_records(
         self, request: admin_pb2.DeleteRecordsRequest, context: CallContext
     ) -> admin_pb2.DeleteRecordsResponse:
-        """Of a partition that is led here."""
+        """Delete records from a partition that this node leads."""
         group = self._view.partition(self._view.topic(request.topic), request.partition).group
         timeout_ms = context.within(_timeout_ms(request))
         bounds = await self._view.local_partitions.delete_records(group, Offset(request.before_offset), timeout_ms)
@@ -201,12 +208,12 @@ class AdminService:
 
 
 def _is_recent(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:
-    """Whether it has settings that came with cluster version 11."""
+    """Return whether the request uses settings introduced in cluster version 11."""
     return bool(request.amqp_settings or request.unused.ByteSize())
 
 
 def _queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, QueueSettings], ...]:
-    """Raises InvalidArgument."""
+    """Validate and convert the queue groups of a request."""
     groups = []
     for position, group in enumerate(request.queue_groups):
         try:
@@ -218,8 +225,10 @@ def _queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, Que
 
 
 def _in_turns(topics: Sequence[admin_pb2.CreateTopicRequest]) -> Iterator[list[int]]:
-    """The positions of `topics`, those together that can be created side by side: a topic comes after those that take
-    its dead letters. Topics that would wait for each other come last, and are refused."""
+    """Yield the indexes of `topics` in batches that can be created concurrently.
+
+    A topic comes after its dead-letter topics. Topics that depend on each other come last and are rejected.
+    """
     needs = {
         position: {group.settings.dead_letter_topic for group in topic.queue_groups} - {""}
         for position, topic in enumerate(topics)
@@ -238,7 +247,7 @@ def _quota_target(request: admin_pb2.SetQuotaRequest) -> Target:
 
 
 def _alter_limit_ms(request: admin_pb2.AlterTopicRequest) -> int:
-    """New partitions are waited for until they have leaders, for as long as the client waits."""
+    """Return the time limit. Adding partitions waits for their leaders for as long as the client waits."""
     return TIMEOUT_MAX_MS if request.HasField("partitions") else DECISION_LIMIT_MS
 
 

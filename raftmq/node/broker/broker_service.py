@@ -1,4 +1,4 @@
-"""The service Broker but for Produce and Fetch: metadata, offsets, and the producers that partitions remember."""
+"""The Broker service, except for Produce and Fetch: metadata, offsets and producer state."""
 
 from __future__ import annotations
 
@@ -41,9 +41,10 @@ def ask_leaders(
     merge: MergeAnswers,
     until: Callable[[Any], bool],
 ) -> FanOut:
-    """`request_for`: makes the request about partitions of these numbers.
+    """Plan one request per leader of the `wanted` partitions.
 
-    Where partitions of one leader get several before they are answered, each leader is asked for its own.
+    `request_for` builds the request for a list of partition numbers. If leadership moves before a request is answered,
+    the request is split by leader again.
     """
 
     def plan(partitions: Sequence[PartitionRecord]) -> FanOut:
@@ -90,7 +91,7 @@ class Offsets:
     async def list_offsets(
         self, request: broker_pb2.ListOffsetsRequest, context: CallContext
     ) -> broker_pb2.ListOffsetsResponse:
-        """Of partitions that are led here."""
+        """Return the offsets of partitions that this node leads."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         at_ms = timestamp_ms(request, "appended_at")
         positions = dict(zip(request.partitions, request.positions, strict=False))
@@ -133,7 +134,7 @@ class Offsets:
 
 
 INIT_MAX = PRODUCER_ID_BLOCK
-"""Producers in one call."""
+"""Maximum number of producer ids allocated by one call."""
 DEFAULT_PAGE = 1_000
 MAX_PAGE = 10_000
 
@@ -145,8 +146,10 @@ class Producers:
     async def init_producer(
         self, request: broker_pb2.InitProducerRequest, context: CallContext
     ) -> broker_pb2.InitProducerResponse:
-        """New ids, or the next epoch of a known one. Each partition learns of an epoch from its first batch, and
-        refuses the one before from then on."""
+        """Allocate producer ids, or return the next epoch of an existing id.
+
+        A partition learns of a new epoch from its first batch and rejects earlier epochs from then on.
+        """
         if request.count > INIT_MAX:
             raise InvalidArgument(f"{request.count} producers, at most {INIT_MAX}", field="count")
         if request.producer_id == 0:
@@ -190,7 +193,7 @@ class Producers:
     async def describe_producers(
         self, request: broker_pb2.DescribeProducersRequest, context: CallContext
     ) -> broker_pb2.DescribeProducersResponse:
-        """Of partitions that are led here."""
+        """Describe the producers of partitions that this node leads."""
         topic, page = self._view.topic(request.topic), _Page.of(request)
 
         async def remembered(number: int) -> broker_pb2.PartitionProducers:
@@ -202,7 +205,9 @@ class Producers:
     def _merge(
         self, page: _Page, answers: Answers[SubRequest, broker_pb2.DescribeProducersResponse]
     ) -> broker_pb2.DescribeProducersResponse:
-        """One page of the leaders' pages. What lies behind a full one is not on this page, whoever leads it."""
+        """Merge the leaders' pages into one. Everything after a full page is left for the next, whichever node leads
+        it.
+        """
         pages = complete(answers)
         found: dict[int, broker_pb2.PartitionProducers] = {}
         for (part, _), answer in zip(answers, pages, strict=True):
@@ -220,7 +225,7 @@ class Producers:
     async def _remembered(
         self, partition: PartitionRecord, page: _Page, context: CallContext
     ) -> broker_pb2.PartitionProducers:
-        """What the leader, which is this node, knows once a quorum has confirmed it. One more than fits on the page."""
+        """Return a page of a partition's producers, plus one, once a quorum has confirmed this node as leader."""
         bounds = await self._view.local_partitions.bounds(partition.group, context.within(LIMIT_MS))
         replica = self._view.local_partitions.replicas.group(partition.group)
         if replica is None:
@@ -249,18 +254,18 @@ def _check_producer_id(producer: int) -> None:
 
 @frozen
 class _Page:
-    """Which producers are wanted."""
+    """The page of producers that a DescribeProducers request selects."""
 
     size: int
     only: ProducerId
-    """0: all."""
+    """The producer to return, or 0 for all."""
     partition: int
     producer: int
-    """Behind this one of `partition`."""
+    """The page starts after this producer of `partition`."""
 
     @classmethod
     def of(cls, request: broker_pb2.DescribeProducersRequest) -> Self:
-        """Raises InvalidArgument."""
+        """Validate the request and return its page."""
         if request.page_size > MAX_PAGE:
             raise InvalidArgument(f"{request.page_size} producers, at most {MAX_PAGE}", field="page_size")
         _check_producer_id(request.producer_id)
@@ -268,7 +273,7 @@ class _Page:
         return cls(size, ProducerId(request.producer_id), request.after.partition, request.after.producer_id)
 
     def of_partition(self, partition: int, machine: PartitionMachine) -> list[tuple[ProducerId, ProducerState]]:
-        """The first that are wanted of a partition, by id: one more than there is room for, if there are so many."""
+        """Return a partition's matching producers in id order, up to one more than the page size."""
         behind = self.producer if partition == self.partition else 0
         known = machine.producers
         if not self.only:
@@ -279,7 +284,7 @@ class _Page:
     def cut(
         self, found: list[broker_pb2.PartitionProducers], more: bool
     ) -> tuple[list[broker_pb2.PartitionProducers], broker_pb2.ProducerPosition | None]:
-        """As much as fits, and where it ends if that is not all. `more`: `found` was itself cut, at this size."""
+        """Return what fits on the page, and the cursor if more follows. `more` says that `found` was already cut."""
         kept: list[broker_pb2.PartitionProducers] = []
         end: broker_pb2.ProducerPosition | None = None
         room = self.size
@@ -301,19 +306,19 @@ class _Page:
 
 
 API_LEVEL = 14
-"""What clients may ask for: `GetServerInfoResponse.api_level` says how it grows, and what each level brought."""
+"""The API level of this release. `GetServerInfoResponse.api_level` documents what each level added."""
 
 
 @frozen
 class ServerFacts:
-    """What this process says of itself."""
+    """Information about this process, as reported by GetServerInfo."""
 
     boot_count: BootCount
     max_message_bytes: int
     max_batch_bytes: int
     produce_timeout_ms: int = 30_000
     unready: Callable[[], Sequence[str]] = tuple
-    """Why clients are not served well here, a line each."""
+    """Returns the reasons why this node is not ready for clients, one line each."""
 
 
 class BrokerService:
@@ -350,7 +355,7 @@ class BrokerService:
     async def get_metadata(
         self, request: broker_pb2.GetMetadataRequest, context: CallContext
     ) -> broker_pb2.GetMetadataResponse:
-        """A topic that is asked for by name and not known here is left out."""
+        """Return cluster metadata, omitting requested topics that this node does not know."""
         await self._view.until_replayed(context)
         image = self._view.controller.image
         if request.topics:

@@ -1,7 +1,8 @@
-"""The service Cluster but for operations: nodes, replicas, leadership, and what one node knows of the others.
+"""The Cluster service, except for operations: nodes, replicas, leadership and one node's view of its peers.
 
-No node sees the whole cluster: with one link cut, three nodes have three opinions. For the truth, ask each of them,
-directly or through another one, and join the answers (``raftmq.client.cluster``)."""
+No node sees the whole cluster: with one link cut, three nodes have three different views. For a full picture, query
+each node, directly or through another, and merge the responses (``raftmq.client.cluster``).
+"""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ from raftmq.v1 import cluster_pb2
 from raftmq.version import __version__
 
 HEARD_WITHIN_MS = 6_000
-"""A node that says nothing for so long is not heard, unless the configuration says otherwise."""
+"""Default time without a message after which a node is reported as not heard."""
 
 
 async def _is_nowhere(_: NodeId) -> bool:
@@ -42,38 +43,41 @@ async def _is_nowhere(_: NodeId) -> bool:
 
 @frozen
 class Surroundings:
-    """What the rest of the node knows. The default: it is alone, and all is well."""
+    """Node state that the Cluster service reports. The defaults describe a single healthy node."""
 
     others: Callable[[], Collection[NodeId]] = tuple
-    """The nodes that cluster.yml or the metadata names, but for this one."""
+    """Returns the other nodes named in cluster.yml or the metadata."""
     is_connected: Callable[[NodeId], bool] = lambda node: False
     heard_within_ms: int = HEARD_WITHIN_MS
     unready: Callable[[], Sequence[str]] = tuple
-    """Why clients are not served well here, a line each."""
+    """Returns the reasons why this node is not ready for clients, one line each."""
     restraints: Callable[[], Sequence[cluster_pb2.Restraint]] = tuple
-    """What holds back those who produce to partitions that are led here."""
+    """Returns the throttles on producers to partitions that this node leads."""
     is_open: bool = True
     """Clients need neither a user nor a certificate."""
     enforces_permissions: bool = False
     acl_dry_run: AclDryRun | None = None
-    """What permissions would refuse; None: they are enforced, or callers have no names."""
+    """Records what ACLs would deny. It is None if ACLs are enforced or callers are anonymous."""
     security: Security = PLAIN_TEXT
     """How this node's ports are secured."""
     plain_text_clients: Callable[[], Sequence[str]] = tuple
     """Hosts that have connected in plain text lately, while this node accepts both."""
     seeds: Seeds | None = None
-    """Of access keys."""
+    """The seeds from which access key secrets are derived."""
     tokens: TokenVerifier | None = None
-    """None: no other system's tokens are accepted."""
+    """Verifies tokens from external identity providers. It is None if none are accepted."""
     slow_sync_ms: Callable[[], int] = lambda: 0
-    """How long a sync takes, while the disk is slow; 0: it keeps up."""
+    """Returns the fsync latency while the disk is slow, and 0 otherwise."""
     accepts: Callable[[NodeId], Awaitable[bool]] = _is_nowhere
-    """Whether a process accepts connections where a node is to be."""
+    """Checks whether a process accepts connections at a node's address."""
 
 
 class OtherNodes:
-    """`known`: the nodes that cluster.yml or the metadata names, but for `me`. `accepts`: whether a process accepts
-    connections where a node is to be."""
+    """The other nodes of the cluster, and routing to the node that a request names.
+
+    `known` returns the nodes in cluster.yml or the metadata, except `me`. `accepts` checks whether a process accepts
+    connections at a node's address.
+    """
 
     def __init__(
         self,
@@ -89,7 +93,7 @@ class OtherNodes:
         return sorted({self._me, *self._known()})
 
     def target(self, request: Any) -> AtNode | None:
-        """The node that ``request.node_id`` names; None: it names this node, or none. Raises UnknownNode."""
+        """Return the node named by ``request.node_id``, or None if it is unset or this node. Raises UnknownNode."""
         node = NodeId(request.node_id)
         if node in (0, self._me):
             return None
@@ -99,7 +103,7 @@ class OtherNodes:
 
 
 def removed_nodes(image: MetadataImage) -> list[NodeId]:
-    """Nodes that an operator has removed, and that have not been added anew: cluster.yml may name them for ever."""
+    """Return the nodes that an operator removed and has not added back. cluster.yml may still list them."""
     known = image.nodes.keys() | image.addresses().keys()
     return sorted({replica.node for replica in image.removed} - known)
 
@@ -119,24 +123,25 @@ def chain_at(replica: Replica, index: LogIndex, store: Store) -> bytes | None:
     try:
         return store.read_entries(replica.generation, index, index, 1)[0].chain
     except StorageError:
-        # The replica may have been dropped or truncated meanwhile; damage is the pump's to find, and to act upon.
+        # The replica may have been dropped or truncated meanwhile. Detecting and handling corruption is left to the
+        # pump.
         return None
 
 
 RECENT_MS = 15_000
-"""A producer that is held back retries within seconds: after so long without a refusal it is over."""
+"""A throttled producer retries within seconds, so a throttle counts as over after this long without a rejection."""
 CLIENTS_NAMED = 10
 
 
 def restraints(
     backpressure: Backpressure, quotas: Quotas, image: MetadataImage, now: Tick
 ) -> list[cluster_pb2.Restraint]:
-    """As of the last seconds."""
+    """Return the throttles that were active in the last `RECENT_MS`."""
     return [*_depths(backpressure, image, now), *_quotas(quotas)]
 
 
 def _depths(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list[cluster_pb2.Restraint]:
-    """One for each topic and group that is to blame."""
+    """Return one throttle for each topic and group that causes back-pressure."""
     found: dict[tuple[str, str, str], cluster_pb2.Restraint] = {}
     for (group, queue), full in sorted(backpressure.full.items()):
         partition_of = image.groups.get(group)
@@ -198,7 +203,7 @@ class ClusterService:
     async def describe_cluster(
         self, request: cluster_pb2.DescribeClusterRequest, _context: CallContext
     ) -> cluster_pb2.DescribeClusterResponse:
-        """As this node sees it: an operator needs an answer most when there is no leader to ask."""
+        """Return this node's own view, because operators need it most when there is no controller leader."""
         view = self._view
         controller, controller_epoch = view.controller.controller() or NOBODY
         led, held = self._loads()
@@ -270,14 +275,14 @@ class ClusterService:
     async def raise_cluster_version(
         self, request: cluster_pb2.RaiseClusterVersionRequest, context: CallContext
     ) -> cluster_pb2.RaiseClusterVersionResponse:
-        """What was held back so that nodes could be put back is used from now on."""
+        """Finalize an upgrade, enabling the features that were held back to allow a rollback."""
         await self._view.controller.upgrade.finish(
             request.version, context.within(DECISION_LIMIT_MS), validate_only=request.validate_only
         )
         return cluster_pb2.RaiseClusterVersionResponse(header=self._view.controller_header(), version=self._version())
 
     def _loads(self) -> tuple[Counter[NodeId], Counter[NodeId]]:
-        """(partitions led, replicas held) by node."""
+        """Return the number of partitions led and of replicas held, by node."""
         led: Counter[NodeId] = Counter()
         held: Counter[NodeId] = Counter()
         for topic in self._view.controller.image.topics.values():
@@ -321,7 +326,7 @@ class ClusterService:
         return [group for group in groups if group.id in wanted]
 
     async def _state(self, replica: Replica, at: LogIndex) -> cluster_pb2.ReplicaState:
-        """The controller's group, and a replica whose topic is gone, has no topic name."""
+        """Describe a replica. The topic name is empty for the controller's group and for a deleted topic."""
         status, peers = replica.node.status(), {}
         if status.role is Role.LEADER:
             peers = {member.node: peer for member, peer in sorted(status.peers.items())}
@@ -370,14 +375,14 @@ class ClusterService:
     async def transfer_leader(
         self, request: cluster_pb2.TransferLeaderRequest, _context: CallContext
     ) -> cluster_pb2.TransferLeaderResponse:
-        """Begin it: leadership is there when the new leader says so."""
+        """Start a leadership transfer. It is complete only when the new leader reports that it leads."""
         group = self._group_of(request)
         self._view.local_partitions.transfer(group, NodeId(request.to_node_id) if request.to_node_id else None)
         return cluster_pb2.TransferLeaderResponse(header=self._view.header(group))
 
 
 def _groups_of(topic: str, image: MetadataImage) -> list[GroupId]:
-    """The groups of a topic; the empty name is the controller's. None of an unknown one: this node may hold none."""
+    """Return a topic's Raft groups, or none for an unknown topic. The empty name selects the controller's group."""
     if not topic:
         return [CONTROLLER_GROUP]
     found = image.topics.get(topic)

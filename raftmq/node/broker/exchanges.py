@@ -1,9 +1,10 @@
-"""The service Exchanges: exchanges and bindings, and Publish, which appends one request to every topic that fits.
+"""The Exchanges service: exchanges, bindings, and Publish, which appends records to every matching topic.
 
-Exchanges are changed by the controller's leader, and read from any node's metadata. Publish sends each topic a Produce
-of its own through this node's table of methods, so that it is routed, forwarded, retried and deduplicated like any
-other. They run side by side and end by themselves: what one topic refuses changes nothing about the others, and the
-response has a result for each."""
+The controller leader changes exchanges, and any node reads them from its metadata. Publish sends one Produce per topic
+through this node's method table, so each is routed, forwarded, retried and deduplicated as usual. These calls run
+concurrently and independently: an error in one topic does not affect the others, and the response has a result for
+each.
+"""
 
 from __future__ import annotations
 
@@ -59,9 +60,9 @@ RECORDS_MAX = 100_000
 BYTES_MAX = 64 * 1024 * 1024
 """Most bytes that one publish appends, over all topics."""
 VERSION_WAIT_MS = 2_000
-"""How long a version of the metadata is waited for that others know already."""
+"""How long to wait for a metadata version that other nodes already have."""
 MARGIN_MS = 40
-"""The topics' calls end so much before the whole: what they know at their deadline still has to reach the caller."""
+"""Per-topic calls end this much before the Publish deadline, so that their results still reach the caller."""
 COUNTED_MAX = 200
 OTHERS = "(others)"
 """Stands for the exchanges beyond the first COUNTED_MAX that were published to; none can have this name."""
@@ -69,26 +70,26 @@ OTHERS = "(others)"
 
 @dataclass(slots=True)
 class ExchangeCounts:
-    """What was published to one exchange through this node."""
+    """Counters for publishes to one exchange through this node."""
 
     published: int = 0
     """Calls that were routed."""
     unroutable: int = 0
-    """Of these, those that reached no topic."""
+    """Routed calls that matched no topic."""
     appended: int = 0
     """Topics that took the records, over all calls."""
     refused: int = 0
-    """Topics that did not, or not all of them."""
+    """Topics that rejected some or all of the records."""
 
 
 class RoutingCounts:
-    """By exchange. The number of series is bounded, whatever exchanges come and go."""
+    """Publish counters by exchange. The number of metric series is bounded, however many exchanges come and go."""
 
     def __init__(self) -> None:
         self._counts: dict[str, ExchangeCounts] = {}
 
     def of(self, exchange: str) -> ExchangeCounts:
-        """To be counted up."""
+        """Return the mutable counters of `exchange`."""
         if exchange not in self._counts and len(self._counts) >= COUNTED_MAX:
             exchange = OTHERS
         return self._counts.setdefault(exchange, ExchangeCounts())
@@ -98,7 +99,7 @@ class RoutingCounts:
 
 
 class PublishMethod:
-    """The method Publish, and what it has in common with TraceRoute."""
+    """Implements Publish, and the routing that it shares with TraceRoute."""
 
     def __init__(self, view: MetadataView, dispatcher: CallDispatcher, counts: RoutingCounts) -> None:
         self._view = view
@@ -106,7 +107,7 @@ class PublishMethod:
         self._counts = counts
         self._router = Router({})
         self._turns = RoundRobin(view.local_partitions)
-        """Of batches without key and message id."""
+        """Chooses partitions for batches that have neither a key nor a message id."""
 
     async def publish(
         self, request: exchanges_pb2.PublishRequest, context: CallContext
@@ -137,8 +138,11 @@ class PublishMethod:
     async def route(
         self, request: exchanges_pb2.PublishRequest | exchanges_pb2.TraceRouteRequest, context: CallContext
     ) -> tuple[Route, int]:
-        """Where `request` goes, and the version of the metadata that says so. Raises UnknownExchange, NotReady,
-        and PreconditionFailed where it would come to a subscription that is for SNS's publishers alone."""
+        """Return the route of `request` and the metadata version that it is based on.
+
+        Raises UnknownExchange, NotReady, or PreconditionFailed if the route reaches a subscription that only SNS
+        publishers may use.
+        """
         expect_named(request, exchange="exchange")
         check_routing_key(request.routing_key, "routing_key")
         _check_headers(request.headers)
@@ -171,7 +175,7 @@ class PublishMethod:
     async def _append(
         self, topic: str, request: exchanges_pb2.PublishRequest, context: CallContext
     ) -> exchanges_pb2.TopicResult:
-        """What became of the records in one topic. Raises nothing."""
+        """Append the records to one topic. Errors are returned in the result instead of being raised."""
         result = exchanges_pb2.TopicResult(topic=topic)
         try:
             produce = self._produce(topic, request)
@@ -187,7 +191,7 @@ class PublishMethod:
         rejection = next((result.error for result in answer.results if result.HasField("error")), None)
         if rejection is not None:
             result.error.CopyFrom(rejection)
-            result.error.detail.outcome = types_pb2.OUTCOME_UNKNOWN  # of the whole: other parts are there
+            result.error.detail.outcome = types_pb2.OUTCOME_UNKNOWN  # other partitions took their records
         return result
 
     def _produce(self, topic: str, request: exchanges_pb2.PublishRequest) -> broker_pb2.ProduceRequest:
@@ -202,7 +206,7 @@ class PublishMethod:
         return produce
 
     def _partition_of(self, topic: TopicRecord, request: exchanges_pb2.PublishRequest) -> int:
-        """Where a batch goes: by its key, by its id, or to the next in turn that has a leader."""
+        """Choose a batch's partition by key, by message id, or round-robin among partitions that have a leader."""
         count = len(topic.partitions)
         if request.HasField("partition_key"):
             return partition_for_key(request.partition_key, count)
@@ -212,7 +216,8 @@ class PublishMethod:
 
 
 def _check(request: exchanges_pb2.PublishRequest) -> None:
-    """What can be wrong whatever the topics are: blamed as it was sent, and nothing is appended anywhere."""
+    """Run the checks that do not depend on the topic, so that errors name the original field and nothing is appended.
+    """
     if request.acks not in types_pb2.Acks.values():
         raise InvalidArgument(f"acks {request.acks} is not known here", field="acks")
     if request.HasField("batch"):
@@ -236,7 +241,7 @@ def _check(request: exchanges_pb2.PublishRequest) -> None:
 
 
 def _check_amount(request: exchanges_pb2.PublishRequest, topics: int) -> None:
-    """One small request must not become the work of thousands."""
+    """Limit fan-out, so that one small request cannot cause the work of thousands."""
     if topics > TOPICS_MAX:
         raise PreconditionFailed(f"it would go to {topics} topics, at most {TOPICS_MAX}", field="exchange")
     records = (request.batch.header.count or 1) if request.HasField("batch") else len(request.records)
@@ -374,7 +379,7 @@ class ExchangeService:
         )
 
     async def _decide(self, decide: Decide, context: CallContext, *, validate_only: bool = False) -> MetadataImage:
-        """The image with what was decided; `validate_only`: as it would be."""
+        """Apply a decision and return the resulting image. With `validate_only`, return a preview instead."""
         if validate_only:
             return self._view.controller.preview(decide)
         await self._view.decide(decide, context)

@@ -1,9 +1,10 @@
-"""Fetch and Subscribe: batches from an offset on, as they lie in the log, or the plain records in them.
+"""Fetch and Subscribe: reading stored batches, or the plain records in them, from an offset.
 
-Subscribe is Fetch in a loop, its answers pushed as far as the client has granted credit. Each fetch is routed like a
-client's own, so a subscription works on any node: one that does not lead the partition asks the leader, and asks the
-next one when leadership moves. With ``no_forward`` the stream ends then instead, and names the leader. It ends with its
-topic, too: offsets mean nothing in a new topic of the same name."""
+Subscribe runs Fetch in a loop and pushes responses while the client has credit. Each fetch is routed like a client's
+own, so a subscription works on any node and follows leadership changes. With ``no_forward``, the stream ends instead
+and names the new leader. It also ends when its topic is deleted, because its offsets mean nothing in a new topic of the
+same name.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +41,7 @@ MAX_BYTES_MAX = 8 * 1024 * 1024
 MAX_WAIT_MAX_MS = 60_000
 MIN_OFFSET_WAIT_MS = 5_000
 AT_ONCE = 1_000
-"""Batches or records that are put into an answer before others have their turn: some milliseconds."""
+"""Number of batches or records added to a response before yielding to the event loop (a few milliseconds)."""
 max_wait_ms = partial(duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)
 """How long a request waits for records at most. Raises InvalidArgument."""
 _SIGHTS = {
@@ -55,7 +56,7 @@ class FetchMethod:
         self._view = view
 
     def target(self, request: broker_pb2.FetchRequest) -> Target:
-        """Where `request` goes; all of it is checked."""
+        """Validate `request` and return where it must be routed."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         if not request.HasField("partition"):
             raise InvalidArgument("is required", field="partition")
@@ -78,7 +79,7 @@ class FetchMethod:
         )
 
     async def fetch(self, request: broker_pb2.FetchRequest, context: CallContext) -> broker_pb2.FetchResponse:
-        """Read as the leader, or from a replica that follows; `target` has passed."""
+        """Read as the leader or as a follower. The request has already passed `target`."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         partition = self._view.partition(topic, request.partition)
         (max_bytes, min_bytes), wait_ms = limits(request), max_wait_ms(request)
@@ -124,26 +125,27 @@ class FetchMethod:
 
 
 async def _breathe(number: int) -> None:
-    """Let others have their turn after so many: small ones by the mebibyte would keep heartbeats waiting."""
+    """Yield to the event loop every `AT_ONCE` items, so that a mebibyte of small records cannot delay heartbeats."""
     if not number % AT_ONCE:
         await asyncio.sleep(0)
 
 
 def _add(response: broker_pb2.FetchResponse, row: BatchRow, *, kafka_batches: bool) -> None:
-    """One batch, its bytes copied once, straight into the response. `kafka_batches`: the caller can read them."""
+    """Add a batch to the response, copying its bytes once. `kafka_batches` says that the caller reads Kafka's format.
+    """
     stored = response.batches.add(
         base_offset=row.base_offset, leader_epoch=row.term, append_time_ms=row.wall_ms, records=row.payload
     )
     merge_header(row.header, into=stored.header)
     if stored.header.codec == types_pb2.CODEC_KAFKA and not kafka_batches:
-        with suppress(CorruptBatch):  # what nobody can read is found out by the reader, as with other batches
+        with suppress(CorruptBatch):  # the reader detects corruption, as with any other batch
             _, raw = open_record_set(stored.header, row.payload)
             batch = seal_batch(stored.header, raw)
             stored.records = batch.records
 
 
 def _add_gap(response: broker_pb2.FetchResponse, position: int, until: int, term: int) -> None:
-    """What was left out between two offsets, if anything."""
+    """Add placeholder batches for any offsets skipped between `position` and `until`."""
     while position < until:
         size = min(until - position, GAP_MAX)
         batch = gap_batch(size)
@@ -152,8 +154,11 @@ def _add_gap(response: broker_pb2.FetchResponse, position: int, until: int, term
 
 
 async def unpack(response: broker_pb2.FetchResponse, batches: Sequence[BatchRow], offset: int, max_bytes: int) -> None:
-    """The records from `offset` on, one at least, as far as `max_bytes` reach, or up to a batch that is none: what its
-    producer has compressed is not looked at before. Raises DataLoss where that comes first, with what follows it."""
+    """Add the records from `offset` on: at least one, and then up to `max_bytes` or the first corrupt batch.
+
+    Compressed payloads are not validated before this point. If the first batch is corrupt, raise DataLoss with the
+    offset that follows it.
+    """
     size = 0
     for row in batches:
         try:
@@ -168,7 +173,8 @@ async def unpack(response: broker_pb2.FetchResponse, batches: Sequence[BatchRow]
                 metadata={"next_offset": str(row.next_offset)},
             ) from None
         for position, record in _placed(row, records, offset):
-            # With its offset and time, which are most of a small one: a million empty records may lie in 100 bytes.
+            # Count the offset and timestamp too. They dominate a small record, and a million empty records can compress
+            # to 100 bytes.
             size += response.records.add(offset=position, append_time_ms=row.wall_ms, record=record).ByteSize()
             number = len(response.records)
             if number > 1 and size > max_bytes:
@@ -192,7 +198,7 @@ def _placed(row: BatchRow, records: Sequence[types_pb2.Record], offset: int) -> 
 
 
 def limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
-    """(most, least) bytes. Raises InvalidArgument."""
+    """Validate and return (max_bytes, min_bytes)."""
     max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
     min_bytes = request.min_bytes or 1
     if max_bytes > MAX_BYTES_MAX:
@@ -206,9 +212,9 @@ FETCH = "/raftmq.v1.Broker/Fetch"
 POLL_MS = 30_000
 """How long one fetch waits for records; the client notices nothing of the next one."""
 ANSWER_BYTES_MAX = 1024 * 1024
-"""Soft, as in Fetch: what is read, and held for this client, at once."""
+"""Soft limit on the bytes read and buffered for a subscriber at once."""
 RECORD_BYTES = 1024
-"""What a record is taken to need before any has been sent."""
+"""Assumed record size until the first record has been sent."""
 HINT_WAIT_MS = 1_000
 """How long a stream that must not be forwarded waits to learn who leads after this node."""
 
@@ -238,8 +244,8 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
     dispatcher.readers.came(fetch.topic)  # also while it has no credit
     try:
         while await stream.unless_ended(credit.positive()):
-            # Who grants a few records at a time must not cost a mebibyte each time. Hardly more is read in vain than
-            # was sent just before.
+            # A client that grants a few records at a time must not cause a mebibyte to be read each time. Wasted reads
+            # stay close to the size of the previous response.
             fetch.max_bytes = min(credit.bytes, credit.items * record_bytes, ANSWER_BYTES_MAX)
             answer = await stream.unless_ended(_fetch(dispatcher, fetch, stream.caller))
             _within(credit, answer)
@@ -255,10 +261,10 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
 
 
 def _within(credit: Credit, answer: broker_pb2.FetchResponse) -> None:
-    """Pay for `answer`, and cut off what there is no credit for; its first batch is always let through."""
+    """Charge `answer` to the credit and drop the batches that exceed it. The first batch is always kept."""
     for position, batch in enumerate(answer.batches):
         if batch.header.flags & FLAG_CONTROL:
-            continue  # nothing comes of it that the client could grant more for
+            continue  # it has no records for which the client would grant new credit
         if position and not credit.is_positive:
             answer.next_offset = batch.base_offset
             del answer.batches[position:]
@@ -267,13 +273,13 @@ def _within(credit: Credit, answer: broker_pb2.FetchResponse) -> None:
 
 
 def _mean_bytes(answer: broker_pb2.FetchResponse) -> int:
-    """What one of its records needs, a share of its batch's header included."""
+    """Return the mean record size in `answer`, including batch headers."""
     size = sum(batch.ByteSize() for batch in answer.batches)
     return -(-size // sum(batch.header.count for batch in answer.batches))
 
 
 def _first_fetch(request: broker_pb2.SubscribeRequest) -> broker_pb2.FetchRequest:
-    """Raises InvalidArgument where `request` subscribes to nothing. The rest is checked as in Fetch."""
+    """Build the first fetch of a subscription, which must be present. Fetch validates the rest."""
     if not request.HasField("subscription"):
         raise InvalidArgument("is required in the first message", field="subscription")
     wanted = request.subscription

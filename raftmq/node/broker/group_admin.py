@@ -1,4 +1,4 @@
-"""The service Groups as operators use it: what a consumer group reads, its lag, and setting it back."""
+"""The operator methods of the Groups service: describing consumer groups, lag, offset resets and deletion."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ ASK_WITHIN_MS = 3_000
 
 @frozen
 class Lag:
-    """Of one partition."""
+    """A consumer group's lag in one partition."""
 
     high_watermark: int
     records: int
-    """From the committed offset, or the start of the log if that is later or nothing was committed, to the end."""
+    """Records after the committed offset, or after the log start if that is later or nothing was committed."""
     age_ms: int
-    """Since the first of them was appended; 0 where there is none."""
+    """Age of the first unread record, or 0 if there is none."""
 
 
 def group_partitions(group: ConsumerGroup, topics: Mapping[int, TopicRecord]) -> list[TopicPartition]:
-    """Those that the group's members read, and those with committed offsets, as far as they exist."""
+    """Return the existing partitions that the group's members read or that have committed offsets."""
     read = {key for topic in group.facts.values() for key in topic.every()}
     return sorted(key for key in read | group.offsets.keys() if key.topic_id in topics)
 
 
 def has_left(group: ConsumerGroup, topic: TopicRecord) -> bool:
-    """Whether the group's members read other topics by now: it is not behind in this one, whatever it has committed."""
+    """Return whether the group has members but none reads `topic`. If so, its offsets there do not count as lag."""
     return group.size > 0 and not group.reads(topic.topic_id, topic.name)
 
 
@@ -63,9 +63,11 @@ async def _offsets(
     topics: Mapping[int, TopicRecord],
     context: CallContext,
 ) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
-    """The bounds of partitions, and when the record at a position in each was appended. Without the partitions whose
-    leaders do not answer."""
-    # The call may have come its one hop to this coordinator. What it asks now are calls of its own.
+    """Return each partition's bounds and the append time of the record at its position.
+
+    Partitions whose leaders do not respond are omitted.
+    """
+    # The request may have used its one forwarding hop to get here. These are new calls and may be forwarded.
     own = replace(context.narrowed(ASK_WITHIN_MS), caller=NODE, forwarded=False)
     requests: dict[int, broker_pb2.ListOffsetsRequest] = {}
     for key, position in positions.items():
@@ -96,7 +98,7 @@ def _committed(group: ConsumerGroup, key: TopicPartition) -> int:
 
 
 def _appended_ms(offsets: broker_pb2.PartitionOffsets) -> int | None:
-    """When the record was appended that was asked about. None: there is none yet."""
+    """Return the append time of the requested record, or None if it does not exist yet."""
     return offsets.position_appended_at.ToMilliseconds() if offsets.HasField("position_appended_at") else None
 
 
@@ -113,7 +115,7 @@ async def lags(
     now_ms: int,
     context: CallContext,
 ) -> dict[TopicPartition, Lag]:
-    """Without the partitions whose leaders do not answer."""
+    """Return the group's lag per partition, omitting partitions whose leaders do not respond."""
     committed = {key: _committed(group, key) for key in wanted}
     found = await _offsets(dispatcher, committed, topics, context)
     return {key: _lag(offsets, committed[key], _appended_ms(offsets), now_ms) for key, offsets in found.items()}
@@ -122,24 +124,27 @@ async def lags(
 INTERVAL_S = 5.0
 LAG_LIMIT_MS = 5_000
 SERIES_MAX = 1_000
-"""Partitions, over all groups of a node, that have metrics: the first by name of the group."""
+"""Maximum number of partitions with lag metrics on a node, taken in order of group name."""
 
 
 class LagWatch:
-    """``run`` until cancelled. Each look asks once for the end of every partition, however many groups read it. When a
-    record was appended is asked once, for as long as a group stands before it: groups that rest cost no call."""
+    """Polls consumer lag for the metrics. Call ``run`` and cancel it to stop.
+
+    Each poll requests the end of every partition once, however many groups read it. A record's append time is cached
+    while a group is positioned at it, so idle groups cause no further calls.
+    """
 
     def __init__(
         self, coordinator: Coordinator, dispatcher: CallDispatcher, image: Callable[[], MetadataImage], clock: Clock
     ) -> None:
         self.known: list[tuple[str, str, int, Lag]] = []
-        """(group, topic, partition, lag), as of the last look; at most `SERIES_MAX`."""
+        """(group, topic, partition, lag), as of the last poll; at most `SERIES_MAX`."""
         self._coordinator = coordinator
         self._dispatcher = dispatcher
         self._image = image
         self._clock = clock
         self._appended_ms: dict[tuple[TopicPartition, int], int] = {}
-        """By partition and offset: of the first records that groups had yet to read, at the last look."""
+        """Append times of the groups' first unread records at the last poll, by partition and offset."""
 
     async def run(self) -> None:
         while True:
@@ -147,7 +152,7 @@ class LagWatch:
             await self.look()
 
     async def look(self) -> None:
-        """Once."""
+        """Poll the lag of all groups once."""
         groups = self._coordinator.led_groups()
         topics = topics_by_id(self._image()) if groups else {}
         readers = self._readers(groups, topics)
@@ -193,7 +198,7 @@ class LagWatch:
     async def _ask(
         self, positions: Mapping[TopicPartition, int], topics: Mapping[int, TopicRecord]
     ) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
-        """Waits for no leader: that would delay the metrics of all groups."""
+        """Request offsets without waiting for a leader election, which would delay the metrics of all groups."""
         if not positions:
             return {}
         return await _offsets(
@@ -316,7 +321,7 @@ class GroupAdminService:
         asked = broker_pb2.ListOffsetsRequest(topic=topic.name, partitions=numbers)
         if request.HasField("appended_at"):
             asked.appended_at.CopyFrom(request.appended_at)
-        # The call may have come its one hop to this coordinator. What it asks now are calls of its own.
+        # The request may have used its one forwarding hop to get here. This is a new call and may be forwarded.
         answer = await self._dispatcher.call(LIST_OFFSETS, asked, replace(context, forwarded=False))
         return list(answer.partitions)
 
@@ -364,7 +369,7 @@ def _check_topic(wanted: groups_pb2.TopicPartitions) -> None:
 
 
 def _wanted(request: groups_pb2.ResetOffsetsRequest, bounds: broker_pb2.PartitionOffsets, before: int | None) -> int:
-    """Where the partition is set to, within its bounds."""
+    """Return the offset to reset a partition to, clamped to its bounds."""
     match request.WhichOneof("to"):
         case "earliest":
             wanted = bounds.group_start_offset
@@ -395,7 +400,7 @@ def _partition(group: ConsumerGroup, key: TopicPartition, topic: str, lag: Lag |
 
 
 def _classic_members(group: ConsumerGroup) -> list[groups_pb2.GroupMember]:
-    """Those that speak Kafka's protocol. What each of them reads is between them."""
+    """Return the members that use the Kafka protocol. They agree on their assignments among themselves."""
     members = classic_to_proto(group.classic).members
     return [
         groups_pb2.GroupMember(member_id=member.member_id, instance_id=member.instance_id, client_id=member.client_id)

@@ -1,6 +1,7 @@
-"""The service Groups as members of consumer groups use it: heartbeats and committed offsets.
+"""The member methods of the Groups service: heartbeats and committed offsets.
 
-Every call about a group goes to its coordinator, the leader of the Raft group that keeps the group's state."""
+Every call about a group goes to its coordinator, the leader of the Raft group that keeps the group's state.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +40,7 @@ _NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _MEMBER_ID = re.compile(r"[a-zA-Z0-9._+/=-]{1,249}")
 _TEXT_MAX = 253
 TOPICS_MAX = 100
-"""That one member reads."""
+"""Maximum number of topics that one member subscribes to."""
 OFFSETS_MAX = 10_000
 METADATA_BYTES_MAX = 4_096
 COMMIT_BYTES_MAX = 512 * 1024
@@ -49,7 +50,7 @@ WAIT_MAX_MS = 60_000
 
 
 def group_name(name: str) -> str:
-    """Raises InvalidArgument."""
+    """Validate and return a group name."""
     if not name:
         raise InvalidArgument("is required", field="group")
     if not is_group_name(name):
@@ -58,7 +59,7 @@ def group_name(name: str) -> str:
 
 
 def _name(text: str, field: str) -> None:
-    """Of a topic, or an instance id."""
+    """Validate a topic name or an instance id."""
     if not text:
         raise InvalidArgument("is required", field=field)
     if not _NAME.fullmatch(text):
@@ -79,7 +80,7 @@ def _text(text: str, field: str) -> str:
 
 
 def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
-    """What any node can check. Raises InvalidArgument, naming the field."""
+    """Run the checks that any node can make on a heartbeat."""
     _member_id(request.member_id)
     if request.instance_id:
         _name(request.instance_id, "instance_id")
@@ -101,8 +102,10 @@ def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
 
 
 def beat_of(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> MemberHeartbeat:
-    """`ids`: of the topics that there are, by name. What is owned of others counts for nothing: see
-    ``expect_known``."""
+    """Convert a heartbeat request. `ids` maps the names of existing topics to their ids.
+
+    Owned partitions of other topics are ignored; see ``expect_known``.
+    """
     member = Member(
         member_id=request.member_id,
         topics=tuple(request.topics),
@@ -123,8 +126,10 @@ def beat_of(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> Mem
 
 
 def expect_known(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> None:
-    """To be asked while `ids` may lack topics that there are: what a member has of one that is not known must not be
-    taken for given up. Raises NotReady."""
+    """Raise NotReady if the member owns partitions of a topic that is not in `ids`.
+
+    Call this while the metadata may be stale, so that such partitions are not mistaken for released ones.
+    """
     for position, owned in enumerate(request.owned):
         if not owned.topic_id and owned.topic not in ids:
             raise NotReady(f"this node has yet to hear of topic {owned.topic}", field=f"owned[{position}].topic")
@@ -143,7 +148,7 @@ def _timeout_ms(request: groups_pb2.HeartbeatRequest, field: str, default: int) 
 
 
 def check_commit(request: groups_pb2.CommitOffsetsRequest) -> None:
-    """What any node can check. Raises InvalidArgument or MessageTooLarge, naming the field."""
+    """Run the checks that any node can make on a commit. Raises InvalidArgument or MessageTooLarge."""
     if request.member_id:
         _member_id(request.member_id)
     elif request.member_epoch:
@@ -158,7 +163,7 @@ def check_commit(request: groups_pb2.CommitOffsetsRequest) -> None:
 
 
 def check_poll(request: groups_pb2.PollRequest) -> None:
-    """Whose it is, and where to go on. Raises InvalidArgument, naming the field."""
+    """Validate the group, member and positions of a Poll request."""
     group_name(request.group)
     _member_id(request.member_id)
     if not request.member_epoch:
@@ -175,7 +180,7 @@ def _check_offsets(offsets: Sequence[groups_pb2.OffsetToCommit], field: str) -> 
 
 
 def check_metadata(text: str, field: str) -> None:
-    """Of a committed offset. Raises InvalidArgument."""
+    """Validate the metadata of a committed offset."""
     if len(text.encode()) > METADATA_BYTES_MAX:
         raise InvalidArgument(f"has at most {METADATA_BYTES_MAX} bytes", field=field)
 
@@ -183,7 +188,7 @@ def check_metadata(text: str, field: str) -> None:
 def positions_of(
     request: groups_pb2.CommitOffsetsRequest, view: MetadataView
 ) -> tuple[list[tuple[TopicPartition, Position]], list[groups_pb2.RefusedOffset]]:
-    """What is to be committed, and what cannot be because there is no such partition."""
+    """Split the offsets into those to commit and those rejected because their partition does not exist."""
     wanted: list[tuple[TopicPartition, Position]] = []
     refused: list[groups_pb2.RefusedOffset] = []
     for position, offset in enumerate(request.offsets):
@@ -203,7 +208,7 @@ def refused_offset(topic: str, partition: int, error: RaftmqError) -> groups_pb2
 
 
 def partitions_of(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> list[groups_pb2.TopicPartitions]:
-    """By topic, in order. What is of no known topic is left out."""
+    """Group partitions by topic, in order, omitting unknown topics."""
     found: dict[int, groups_pb2.TopicPartitions] = {}
     for key in sorted(keys):
         if key.topic_id in names:
@@ -214,7 +219,7 @@ def partitions_of(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> l
 
 
 _Wanted = set[tuple[int, int | None]] | None
-"""Topics and partitions. A pair without a partition: all of the topic. None: everything."""
+"""A set of (topic id, partition) pairs. A partition of None selects the whole topic; None selects everything."""
 
 
 def _is_among(key: TopicPartition, wanted: _Wanted) -> bool:
@@ -224,7 +229,7 @@ def _is_among(key: TopicPartition, wanted: _Wanted) -> bool:
 LIMIT_MS = 10_000
 CREATE_WITHIN_MS = 10_000
 PENDING_INTERVAL_MS = 200
-"""How soon a member should call again that has yet to get something, if it does not wait for it."""
+"""Heartbeat interval for a member that is still due to get partitions and does not long-poll."""
 INTERVAL_MAX_MS = 3_000
 DOUBT_RETRY_MS = 20
 """When to ask again for offsets that a transaction is about to replace."""
@@ -249,9 +254,12 @@ class GroupService:
     # -- who coordinates -------------------------------------------------------------------------------------------
 
     def coordinator_of(self, name: str, *, create: bool) -> GroupId:
-        """The Raft group of a consumer group. Raises NotReady while that is being created (or not known here yet);
-        UnknownGroup where there are no groups at all, unless they are to be `create`-d: so for whoever calls itself a
-        member, too, who knows better than a node that lags behind."""
+        """Return the Raft group that coordinates a consumer group.
+
+        Raises NotReady while the coordinators are being created or are not yet known here, and UnknownGroup if there
+        are none and `create` is false. Calls from members set `create`, because a member knows better than a lagging
+        node that its group exists.
+        """
         topic = self._view.controller.image.topics.get(GROUPS_TOPIC)
         if topic is not None:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
@@ -273,7 +281,7 @@ class GroupService:
             return  # calls that wait for the topic try again, and report the error in the end
 
     def names(self) -> Mapping[int, str]:
-        """Of all topics, by id."""
+        """Return all topic names by id."""
         return self._view.controller.image.topic_names
 
     # -- Heartbeat -------------------------------------------------------------------------------------------------
@@ -306,8 +314,7 @@ class GroupService:
         return response
 
     def _ids(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
-        """Of the topics that the member owns partitions of, by name; those that the group knows first: this node's
-        metadata may be behind."""
+        """Return the ids of the member's topics by name. The group's ids win, because local metadata may be stale."""
         topics = self._view.controller.image.topics
         ids = {owned.topic: topics[owned.topic].topic_id for owned in request.owned if owned.topic in topics}
         group = self._coordinator.machine(at).groups.get(request.group)
@@ -343,7 +350,7 @@ class GroupService:
         wanted: tuple[tuple[TopicPartition, Position], ...],
         context: CallContext,
     ) -> list[RaftmqError | None]:
-        """What became of each offset."""
+        """Commit the offsets and return an error or None for each."""
         rewind = request.rewind and self._view.controller.image.cluster_version >= REWIND
         commit = Commit(request.member_id, request.member_epoch, wanted, rewind)
         if not request.HasField("transaction"):

@@ -1,4 +1,4 @@
-"""Calls for operators that change or copy replicas: operations of the service Cluster, recovery, and backups."""
+"""Operator calls that change or copy replicas: cluster operations, disaster recovery and backups."""
 
 from __future__ import annotations
 
@@ -33,8 +33,11 @@ _RESPONSES: dict[type[Any], type[Any]] = {
 
 
 class OperationService:
-    """The controller's leader drives operations, and knows what they wait for. Any node that is left carries out a
-    recovery: there may be no leader of anything."""
+    """The operation and recovery methods of the Cluster service.
+
+    The controller leader drives operations and knows what they are waiting for. Any surviving node can run a recovery,
+    because there may be no leader at all.
+    """
 
     def __init__(self, view: MetadataView, operations: Operations, recovery: Recovery) -> None:
         self._view = view
@@ -214,7 +217,7 @@ class BackupService:
     async def get_log_end(
         self, request: backup_pb2.GetLogEndRequest, context: CallContext
     ) -> backup_pb2.GetLogEndResponse:
-        """Linearizable, as the bounds of a partition are."""
+        """Return the last applied index of a Raft group. The read is linearizable."""
         group_id, local_partitions = GroupId(request.group_id), self._view.local_partitions
         bounds = await local_partitions.bounds(group_id, context.within(LIMIT_MS))
         replica = local_partitions.replicas.group(group_id)
@@ -256,7 +259,7 @@ class BackupService:
                 await stream.unless_ended(stream.send(answer))
 
     def _group(self, number: int) -> GroupId:
-        """Raises UnknownPartition, or NotReady where this node cannot tell."""
+        """Validate a Raft group id. Raises UnknownPartition, or NotReady if this node's metadata is not current."""
         group_id = GroupId(number)
         if group_id != CONTROLLER_GROUP and self._view.controller.image.partition(group_id) is None:
             if not self._view.controller.is_current():

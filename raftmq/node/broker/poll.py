@@ -1,12 +1,13 @@
-"""Poll: what a member of a consumer group reads next, from any of its partitions that has records.
+"""Poll: reads the next records for a consumer group member from any of its partitions that has some.
 
     FetchOffsets   the group's coordinator   what the member may read, and the offsets that the group has committed
     ListOffsets    the partitions' leaders   where there is more
     CommitOffsets  the group's coordinator   where the group begins, if it has committed nothing yet
     Fetch          one of them               the records
 
-The node that was asked keeps nothing of it between two calls. The coordinator refuses a caller that is no longer a
-member, each time, so that it gets no records that another member reads now."""
+The node keeps no state between calls. The coordinator checks membership on every call, so an evicted member gets no
+records that another member now reads.
+"""
 
 from __future__ import annotations
 
@@ -41,14 +42,14 @@ from raftmq.v1 import broker_pb2, groups_pb2
 COMMITTED = "/raftmq.v1.Groups/FetchOffsets"
 COMMIT = "/raftmq.v1.Groups/CommitOffsets"
 LIMIT_MS = 10_000
-"""For everything but the wait for records."""
+"""Time limit for everything except the wait for records."""
 LOOK_AGAIN_MS = 1_000
-"""How often to see whether a partition without a leader has one now, while nothing comes from the others."""
+"""Interval for checking whether a leaderless partition has a leader again, while the others have no records."""
 
 
 @frozen
 class ReadPosition:
-    """Where a partition is to be read."""
+    """The position from which to read a partition."""
 
     topic: str
     topic_id: int
@@ -89,15 +90,17 @@ class PollMethod:
     async def _positions(
         self, request: groups_pb2.PollRequest, context: CallContext
     ) -> tuple[Sequence[ReadPosition], bool]:
-        """Of each partition that the member has and that has a leader; and whether these are all that it has. Where a
-        transaction is about to replace the offset at which the member would begin, it waits for the end."""
+        """Return the positions of the member's partitions that have a leader, and whether that covers all of them.
+
+        A partition is skipped while an open transaction is about to replace the offset at which the member would start.
+        """
         wanted = groups_pb2.FetchOffsetsRequest(
             group=request.group,
             member_id=request.member_id,
             member_epoch=request.member_epoch,
             despite_transactions=True,
         )
-        # Asked as this cluster: to a user, positions in topics that are hidden for a moment would not exist.
+        # Call as the node itself. For a user, offsets in topics that are temporarily hidden by ACLs would be missing.
         group = await self._dispatcher.call(COMMITTED, wanted, replace(context, caller=NODE))
         ids = {topic.topic: topic.topic_id for topic in group.assigned}
         known = [position for position in request.positions if position.topic_id in (0, ids.get(position.topic))]
@@ -113,8 +116,10 @@ class PollMethod:
     async def _begin(
         self, request: groups_pb2.PollRequest, new: Sequence[ReadPosition], context: CallContext
     ) -> set[tuple[str, int]]:
-        """Commit where the group begins, so that the next reader of these partitions begins there too, and nothing of
-        it is removed. Returns the partitions of which the coordinator refuses an offset."""
+        """Commit the group's starting offsets, so that the next reader starts there too and the records are retained.
+
+        Returns the partitions for which the coordinator rejected the offset.
+        """
         commit = groups_pb2.CommitOffsetsRequest(
             group=request.group, member_id=request.member_id, member_epoch=request.member_epoch
         )
@@ -127,13 +132,13 @@ class PollMethod:
         except UnknownMember:
             raise
         except (PreconditionFailed, NotFound):
-            return {(position.topic, position.partition) for position in new}  # each of them, for one reason
+            return {(position.topic, position.partition) for position in new}  # all rejected for the same reason
         return {(error.topic, error.partition) for error in answer.refused}
 
     async def _bounded(
         self, assigned: Iterable[groups_pb2.TopicPartitions], starts: dict[tuple[str, int], int], context: CallContext
     ) -> list[ReadPosition]:
-        """`starts` within the bounds of the partitions, without those whose leaders do not answer at once."""
+        """Clamp `starts` to the partitions' bounds, omitting partitions whose leaders do not respond immediately."""
         dispatcher, at_once = self._dispatcher, replace(context, wait_for_leader=False)
         requests: list[SubRequest] = []
         for partition in assigned:
@@ -148,7 +153,8 @@ class PollMethod:
             except (UnknownTopic, NotReady):
                 continue  # deleted just now; or created, and this node has yet to hear of it
 
-        is_told = self._view.controller.image.cluster_version >= TRANSACTIONS  # by older nodes it is not
+        # older nodes do not report the last stable offset
+        is_told = self._view.controller.image.cluster_version >= TRANSACTIONS
 
         def merge(answers: Answers[SubRequest, broker_pb2.ListOffsetsResponse]) -> list[ReadPosition]:
             positions = []
@@ -179,7 +185,7 @@ class PollMethod:
         for position in due:
             answer = await self._fetch_any([position], fetch, context, 0)
             if answer.records:
-                return answer  # else there are ends of transactions, and what was aborted
+                return answer  # otherwise there were only transaction markers and aborted records
         wait_ms = min(fetch.max_wait.ToMilliseconds(), context.wait_ms(CALL_MAX_MS))
         if not positions:
             await asyncio.sleep(wait_ms / 1000)
@@ -227,15 +233,17 @@ class PollMethod:
 def _certain(
     group: groups_pb2.FetchOffsetsResponse, known: Iterable[groups_pb2.OffsetToCommit]
 ) -> list[groups_pb2.TopicPartitions]:
-    """What is assigned, without the partitions that are in doubt; but for `known` ones, which the member reads already:
-    the transaction may be its own."""
+    """Return the assignment without partitions that have pending transactional offsets.
+
+    The `known` partitions, which the member already reads, are kept because the transaction may be its own.
+    """
     doubtful = {(topic.topic_id, number) for topic in group.in_doubt for number in topic.partitions}
     ids = {topic.topic: topic.topic_id for topic in group.assigned}
     doubtful -= {(ids.get(position.topic, 0), position.partition) for position in known}
     certain: list[groups_pb2.TopicPartitions] = []
     for topic in group.assigned:
         numbers = [number for number in topic.partitions if (topic.topic_id, number) not in doubtful]
-        if numbers:  # none would be all
+        if numbers:  # an empty list would select all
             certain.append(groups_pb2.TopicPartitions(topic=topic.topic, topic_id=topic.topic_id, partitions=numbers))
     return certain
 

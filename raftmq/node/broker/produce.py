@@ -1,19 +1,19 @@
-"""Produce and ProduceStream: from a request to a checked batch at its partition's leader, and from the
-acknowledgement to a receipt.
+"""Produce and ProduceStream: validate records, append them at the partition leader and return a receipt.
 
-Nothing here is done per record for a batch that its client has made. Plain records are for clients without a library:
-the server looks at each key, builds the batch and checks it.
+A batch built by the client needs no per-record work. Plain records are for clients without a library: the server
+partitions them by key, builds the batch and validates it.
 
-ProduceStream carries the requests of Produce, many under way at once, each with a result of its own::
+ProduceStream carries the requests of Produce, many in flight at once, each with a result of its own::
 
     requests ──> reader ──> begun at once, or one task for each batch ──> results ──> client
-                   │  waits for room: batches whose results the client has not taken yet are bounded
+                   │  waits for capacity: the number of undelivered results is bounded
 
 The reader finds each batch's partition before it reads the next request, and tasks start in the order in which they
 were made, so that batches reach a partition led here in the order sent. For the same reason none waits for a leader,
-and nothing is begun at once while a task has yet to end. Batches for other leaders are forwarded side by side: one that
-arrives too early is sent again behind the one before it. Batches of an unknown topic wait for the metadata one behind
-the other, and hold up no others. Results that are ready together make one message, for clients that support it."""
+and no batch takes the fast path while a task is running. Batches for other leaders are forwarded concurrently: one that
+arrives too early is sent again behind the one before it. Batches of an unknown topic wait for the metadata in order,
+without blocking other topics. Results that are ready together make one message, for clients that support it.
+"""
 
 from __future__ import annotations
 
@@ -71,17 +71,20 @@ _ACKS = {
 
 
 class ProduceMethod:
-    """The method Produce. ``default_timeout_ms``: of a request that names no time."""
+    """Implements Produce. ``default_timeout_ms`` applies to requests that set no timeout."""
 
     def __init__(self, view: MetadataView, default_timeout_ms: int) -> None:
         self._view = view
         self._timeout_ms = partial(duration_ms, field="timeout", default=default_timeout_ms, low=1, high=TIMEOUT_MAX_MS)
         self._turns = RoundRobin(view.local_partitions)
-        """Of what has neither key nor partition."""
+        """Chooses partitions for requests that have neither a key nor a partition."""
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
-        """Who appends `request`. A partition that it leaves open is chosen, and written into it, unless its keys belong
-        to several: then each gets a request of its own."""
+        """Return where `request` must be routed.
+
+        If it names no partition, one is chosen and written into it. If its keys map to several partitions, it is split
+        into one request for each.
+        """
         topic = self._view.topic(request.topic)
         _check_shape(request, topic)
         acks_of(request)
@@ -100,8 +103,7 @@ class ProduceMethod:
         return Target(group, timeout_ms, request.no_forward, amended=True, reroute=reroute)
 
     def parts(self, request: broker_pb2.ProduceRequest, topic: TopicRecord, count: int) -> list[SubRequest]:
-        """`request`, which has a message id, as a request for each partition to which its records belong among the
-        first `count` of `topic`. All of it is checked."""
+        """Validate `request`, which has a message id, and split it as if `topic` had `count` partitions."""
         _check_shape(request, topic)
         acks_of(request)
         return self._parts(request, topic, self._positions_of(request, count), self._timeout_ms(request))
@@ -111,14 +113,14 @@ class ProduceMethod:
         return self.target(request)
 
     async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
-        """Append as the leader; `target` has passed."""
+        """Append as the leader. The request has already passed `target`."""
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, request.partition)
         ack = await self._append(request, topic, partition.group, context.within(self._timeout_ms(request)))
         return self._answer(topic, partition, ack)
 
     def begin(self, request: broker_pb2.ProduceRequest, context: CallContext, settle: Respond) -> bool:
-        """As ``produce``, where the leader can begin at once."""
+        """Start the append without a task, if the leader can do so immediately. Return whether it was started."""
         topic = self._view.topic(request.topic)
         limits = self._view.append_limits(topic)
         records = _plain(request, limits)
@@ -173,7 +175,7 @@ class ProduceMethod:
         return merged
 
     def _positions_of(self, request: broker_pb2.ProduceRequest, count: int) -> Mapping[PartitionId, Sequence[int]]:
-        """The request's records by the partitions, of so many, that they belong to; none: to any."""
+        """Group the record indexes by partition, out of `count`. An empty result means that any partition will do."""
         if count > 1 and request.HasField("batch"):
             # Its keys are not looked at, and a key must always go to the same partition.
             raise InvalidArgument("a batch names its partition: the broker does not take it apart", field="partition")
@@ -181,7 +183,7 @@ class ProduceMethod:
         if positions_of:
             return positions_of
         if request.message_id:
-            # Sent again, they must meet the partition that knows the id, whether it can be reached now or not.
+            # A retry must reach the partition that knows the id, even if that partition is currently unavailable.
             return {partition_for_key(request.message_id.encode(), count): range(len(request.records))}
         return {}
 
@@ -192,8 +194,10 @@ class ProduceMethod:
         positions_of: Mapping[PartitionId, Sequence[int]],
         timeout_ms: int,
     ) -> list[SubRequest]:
-        """A request for each partition. All records are checked before, so that a bad one is named as it was sent, and
-        nothing is appended beside it."""
+        """Split a request by partition.
+
+        All records are validated first, so that an error names the original index and nothing is appended.
+        """
         check_records(request.records)
         parts = []
         for partition, positions in positions_of.items():
@@ -248,8 +252,11 @@ def _check_named(request: broker_pb2.ProduceRequest) -> None:
 
 
 def _plain(request: broker_pb2.ProduceRequest, limits: TopicLimits) -> PlainRecords | None:
-    """Plain records that ask for nothing special may share an entry with those of other requests; None: others. Where
-    their partition, or a queue group, may be too deep for them, each request is judged by itself."""
+    """Return the records if they may share a log entry with other requests, and None otherwise.
+
+    Only plain records without special options qualify. If a depth limit of the partition or a queue group applies, each
+    request must be admitted separately.
+    """
     if not request.records or request.message_id or request.HasField("expected_offset"):
         return None
     if request.HasField("transaction") or request.record_ids:
@@ -306,7 +313,7 @@ def receipt_of(topic: TopicRecord, partition: PartitionId, ack: Ack) -> types_pb
 
 PRODUCE = "/raftmq.v1.Broker/Produce"
 IN_FLIGHT_MAX = 128
-"""Batches of one stream whose results the client has not taken yet; the next request is not read before."""
+"""Maximum number of batches per stream with undelivered results. At the limit, the next request is not read."""
 IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024
 
 Place = tuple[str, int]
@@ -316,10 +323,10 @@ Outcome = Callable[[], broker_pb2.ProduceResponse]
 
 
 async def produce_stream(dispatcher: CallDispatcher, stream: Stream) -> None:
-    """Serve one stream until the client has closed its side and has every result.
+    """Serve a stream until the client has half-closed it and received every result.
 
-    Where it ends otherwise (a message that is none, the node's own end), reading stops; whatever was under way by then
-    still gets its result before the status.
+    After a malformed message or at shutdown, reading stops, and in-flight batches still get their results before the
+    final status.
     """
     pipeline = _Pipeline(dispatcher, stream)
     reader = asyncio.create_task(stream.unless_ended(pipeline.read()), name="produce-stream-reader")
@@ -333,16 +340,16 @@ async def produce_stream(dispatcher: CallDispatcher, stream: Stream) -> None:
 
 
 class _Pipeline:
-    """The batches of one stream that are under way, and the results that wait to be sent."""
+    """The in-flight batches of one stream, and the results waiting to be sent."""
 
     def __init__(self, dispatcher: CallDispatcher, stream: Stream) -> None:
         self._dispatcher = dispatcher
         self._stream = stream
         self._tasks: set[asyncio.Task[None]] = set()
         self._newest: dict[Place, asyncio.Task[None]] = {}
-        """Of the tasks for each partition."""
+        """The latest task for each partition."""
         self._looking: dict[Place, asyncio.Task[None]] = {}
-        """Of the tasks for each partition the newest one that had to look for its topic: nothing may overtake it."""
+        """The latest task for each partition that had to wait for topic metadata. Nothing may overtake it."""
         self._results: deque[tuple[int, Outcome, int, int]] = deque()
         """Correlation id, result, bytes of the request, and how many of them were taken from the stream's allowance."""
         self._joins = False
@@ -350,10 +357,10 @@ class _Pipeline:
         self._bytes = 0
         # Invariant: both cover what is in _tasks and in _results.
         self._changed = asyncio.Event()
-        """Set for the reader (room) and for the sender (results): each looks again at what it waits for."""
+        """Wakes the reader, which waits for capacity, and the sender, which waits for results."""
 
     async def read(self) -> None:
-        """Take requests until there are no more. Raises InvalidArgument on bytes that are none."""
+        """Read requests until the stream ends. Raises InvalidArgument for a malformed one."""
         async for request in self._stream.requests():
             size = request.ByteSize()
             while not self._fits(size):
@@ -401,7 +408,7 @@ class _Pipeline:
         task.add_done_callback(partial(self._ended, partition))
 
     def _find(self, request: broker_pb2.ProduceRequest, context: CallContext) -> Responders:
-        """None: it has to be looked for. Raises RaftmqError."""
+        """Return where to route `request`, or None if it must wait for topic metadata. Raises RaftmqError."""
         try:
             return self._dispatcher.find(PRODUCE, request, context)
         except (UnknownTopic, NotReady):
@@ -422,22 +429,25 @@ class _Pipeline:
         context: CallContext,
         settle: Respond,
     ) -> None:
-        """`before`: the request before this one to the same partition, if that was under way when this one began;
-        `looking`: the last of those that had to look for their topic."""
+        """Append one batch.
+
+        `before` is the previous request to the same partition if it was still in flight, and `looking` is the latest
+        one that had to wait for topic metadata.
+        """
         try:
             if responders is None:
                 responders = await self._dispatcher.target(PRODUCE, request, context)
             if looking is not None:
                 await asyncio.wait({looking})
             if not isinstance(responders, FanOut):
-                # The requests of a fan-out begin a turn of the loop later: so must what was sent after them.
+                # Fan-out requests start one loop iteration later, so later requests must too, to keep their order.
                 await asyncio.sleep(0)
             try:
                 response = await self._dispatcher.answer(PRODUCE, request, responders, context)
             except (OutOfOrderSequence, UnknownProducer):
                 if before is None:
                     raise
-                await asyncio.wait({before})  # it has not been overtaken any more, whatever became of it
+                await asyncio.wait({before})  # whatever its result, this batch can no longer overtake it
                 response = await self._dispatcher.answer(PRODUCE, request, responders, context)
         except Exception as error:  # noqa: BLE001
             settle(partial(_raise, error))
@@ -445,7 +455,7 @@ class _Pipeline:
             settle(lambda: response)
 
     async def send_results(self, reader: asyncio.Task[None]) -> None:
-        """Send results as they come, until `reader` is done and nothing is under way."""
+        """Send results as they come, until `reader` is done and nothing is in flight."""
         reader.add_done_callback(lambda _: self._changed.set())
         while self._count or not reader.done():
             if not self._results:

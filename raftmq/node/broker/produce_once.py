@@ -1,10 +1,10 @@
-"""Requests with a message id that come again after their topic has got more partitions.
+"""Deduplication by message id across an increase in a topic's partition count.
 
-Each partition tells repeated records by their message id. To which partitions records belong depends on how many there
-are: sent again after the topic has grown, they would reach others, and be appended twice. So for as long as partitions
-remember ids of the time before, the records are first offered to the partitions to which they belonged then, at an
-offset that no partition has. That appends nothing: a partition that knows them answers with their receipt, any other
-refuses the offset. Where one knows them, the whole request goes the way that it went before.
+Each partition detects duplicates by message id, but the choice of partition depends on the partition count. A retry
+after the topic has grown would reach other partitions and be appended twice. While partitions still remember ids from
+before the change, the records are therefore first offered to their former partitions with an impossible expected
+offset. This probe appends nothing: a partition that knows the records returns their receipt, and any other rejects the
+offset. If a partition knows them, the whole request is partitioned as it was before.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ class ProduceOnce:
         self._clock = clock
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
-        """As ``ProduceMethod.target``; None, this node, where the records may have to go to other partitions."""
+        """Like ``ProduceMethod.target``, but return None (handle here) if former partitions must be probed."""
         is_open = request.message_id and not request.HasField("partition") and not request.no_forward
         if is_open and former_counts(self._view.topic(request.topic), self._clock.wall_ms()):
             return None
         return self._producing.target(request)
 
     async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
-        """Append as the leader; or find out who appends, where ``target`` has left that open."""
+        """Append as the leader, or choose the partitions if ``target`` left them open."""
         if request.HasField("partition"):
             return await self._producing.produce(request, context)
         topic, dispatcher = self._view.topic(request.topic), self._dispatcher
@@ -56,10 +56,11 @@ class ProduceOnce:
     async def _parts(
         self, request: broker_pb2.ProduceRequest, topic: TopicRecord, context: CallContext
     ) -> list[SubRequest]:
-        """`request`, divided as it was before, or among all partitions if it is new.
+        """Split `request` as it was split before, or over all partitions if it is new.
 
-        It was divided in the way of which partitions know the most records. Another way has parts in common with that
-        one at the best. If it has all known parts in common, the other records are nowhere, and may go either way.
+        The original split is the one for which partitions know the most records, since any other can at best share some
+        parts with it. If another shares all known parts, the remaining records are stored nowhere, and either split is
+        safe.
         """
         present = self._producing.parts(request, topic, len(topic.partitions))
         ways = [self._producing.parts(request, topic, count) for count in former_counts(topic, self._clock.wall_ms())]
@@ -77,7 +78,7 @@ class ProduceOnce:
             offered.expected_offset = OFFSET_MAX
             try:
                 await self._dispatcher.call(PRODUCE, offered, context)
-            except (UnexpectedOffset, InvalidArgument):  # the latter: it has others under this id
+            except (UnexpectedOffset, InvalidArgument):  # InvalidArgument: other records have this id
                 return 0
             return len(part.about)
 
@@ -89,8 +90,7 @@ def _places(parts: Sequence[SubRequest]) -> list[tuple[int, Sequence[int]]]:
 
 
 def former_counts(topic: TopicRecord, now_ms: int) -> list[int]:
-    """How many partitions `topic` had before, the latest number first, as far as partitions may remember message ids of
-    that time."""
+    """Return the topic's earlier partition counts, latest first, that are still within the message id window."""
     if not topic.partitions[-1].added_ms:
         return []
     since = now_ms - (topic.settings.message_id_window_ms or DEFAULT_WINDOW.age_ms)

@@ -1,5 +1,8 @@
-"""The service Transactions, and how the leaders of partitions and consumer groups use it: before anything of a
-transaction is taken there, its coordinator has to know of that part."""
+"""The Transactions service, and the client through which partition leaders and group coordinators call it.
+
+A partition or consumer group must be enlisted with the transaction's coordinator before it accepts any write of that
+transaction.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ ENLIST_MS = 10_000
 
 
 class TransactionService:
-    """See the module docstring."""
+    """Implements ``raftmq.v1.Transactions`` by routing each call to the coordinator of its transactional id."""
 
     def __init__(
         self,
@@ -65,8 +68,10 @@ class TransactionService:
     # -- who coordinates -------------------------------------------------------------------------------------------
 
     def coordinator_of(self, name: str) -> GroupId:
-        """The Raft group of a transactional id. Raises UnknownTransaction where there are none at all, and NotReady
-        where this node may only not know of them."""
+        """Return the Raft group that coordinates a transactional id.
+
+        Raises UnknownTransaction if there are no coordinators, or NotReady if this node's metadata is not current.
+        """
         topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
         if topic is not None:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
@@ -78,7 +83,7 @@ class TransactionService:
         transaction_id(request.id)
         _open_ms(request)
         if TRANSACTIONS_TOPIC not in self._view.controller.image.topics:
-            return None  # this node has the topic made first, and says what is in the way
+            return None  # this node creates the topic first and reports any error
         return Target(self.coordinator_of(request.id), LIMIT_MS)
 
     def _target_of_transaction(
@@ -151,7 +156,7 @@ class TransactionService:
             self._view.partition(topic, named.partition, f"partitions[{position}].partition")
             partitions.append(TopicPartition(topic.topic_id, named.partition))
         if request.groups and GROUPS_TOPIC not in self._view.controller.image.topics:
-            # The end is told until the coordinators of these groups know it: so there have to be some.
+            # The outcome is resent until these groups' coordinators acknowledge it, so they must exist.
             await self._view.controller.ensure_groups_topic(context.within(CREATE_WITHIN_MS))
         enlist = self._coordinator.expect_enlisted if transaction.enlisted else self._coordinator.enlist
         producer = transaction.producer_id, transaction.producer_epoch
@@ -229,7 +234,7 @@ class TransactionService:
 
 
 def _open_ms(request: transactions_pb2.BeginTransactionRequest) -> int:
-    """How long a transaction may be open. Too much is refused: whoever counts on it would lose the transaction."""
+    """Return the transaction timeout. Too large a value is rejected, not clamped, because the client relies on it."""
     if request.timeout.ToMilliseconds() > OPEN_MAX_MS:
         raise InvalidArgument(f"a transaction is open for {OPEN_MAX_MS // 1000} s at most", field="timeout")
     return duration_ms(request, "timeout", OPEN_DEFAULT_MS, low=OPEN_MIN_MS, high=OPEN_MAX_MS)
@@ -248,7 +253,7 @@ def _listing(name: str, known: Transaction, log_tick: int) -> transactions_pb2.T
 
 
 class _Turns:
-    """A lock lets nobody pass who comes when it is free and others have yet to wake up."""
+    """A FIFO lock and its number of users. A newcomer cannot overtake waiters that have yet to wake up."""
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -256,7 +261,7 @@ class _Turns:
 
 
 class TransactionClient:
-    """What leaders of partitions and groups ask of the coordinators. One per node."""
+    """The client through which partition leaders and group coordinators call transaction coordinators. One per node."""
 
     def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
         self._view = view
@@ -272,8 +277,11 @@ class TransactionClient:
         groups: Sequence[str],
         timeout_ms: int,
     ) -> None:
-        """Return once the coordinator of `transaction` knows that it has these parts. Raises FencedProducer,
-        UnknownTransaction, UnknownTopic, and NotReady where the last end takes too long to get everywhere."""
+        """Enlist partitions and groups with the coordinator of `transaction`.
+
+        Raises FencedProducer, UnknownTransaction, UnknownTopic, or NotReady if the previous transaction's markers take
+        too long to be written.
+        """
         request = transactions_pb2.EnlistRequest(transaction=transaction, groups=groups)
         names = self._view.controller.image.topic_names
         for key in partitions:
@@ -290,13 +298,15 @@ class TransactionClient:
         transaction: types_pb2.Transaction,
         timeout_ms: int,
     ) -> Ack:
-        """Append a batch of `transaction`, as ``LocalPartitions.append``. What comes while the first one waits for the
-        coordinator waits behind it, and keeps its order."""
+        """Append a transactional batch like ``LocalPartitions.append``.
+
+        While the first batch waits for the coordinator, later ones queue behind it in order.
+        """
         producer = group, transaction.producer_id, transaction.producer_epoch
         if producer not in self._turns:
             try:
                 return await self._view.local_partitions.append(group, append, timeout_ms)
-            except (NotEnlisted, NotReady):  # or the end of the transaction before has yet to come here
+            except (NotEnlisted, NotReady):  # or the previous transaction's marker has not arrived
                 pass
         async with self._turn(producer) as proposed:
 
@@ -317,7 +327,7 @@ class TransactionClient:
                             group, replace(append, enlistment=enlistment), timeout_ms, in_turn
                         )
                     except NotEnlisted:
-                        pass  # an end has come between: if it was that of this transaction, the next call says so
+                        pass  # a marker intervened; if it ended this transaction, the next call fails
             raise NotReady("the transaction was ended meanwhile", field="transaction")
 
     @asynccontextmanager

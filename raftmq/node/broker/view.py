@@ -1,4 +1,4 @@
-"""The cluster's metadata as this node knows it, in the words of the API: topics, partitions, nodes, headers."""
+"""This node's view of the cluster metadata, as API messages: topics, partitions, nodes and response headers."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 REPLAY_WAIT_MS = 1_000
 REPLAY_PAUSE_MS = 50
 PARTITIONS_MAX = 10_000
-"""That one request names, repeated ones too."""
+"""Maximum number of partitions that one request names, counting duplicates."""
 NAME_SHOWN = 100
-"""Characters of a name from a request that an error repeats."""
+"""Maximum number of characters of a requested name that an error message quotes."""
 
 
 class TransactionParts(Protocol):
-    """What leaders ask of the coordinators of transactions (``broker.transactions.TransactionClient``)."""
+    """The interface through which leaders call transaction coordinators; see ``TransactionClient``."""
 
     async def enlist(
         self,
@@ -55,7 +55,7 @@ class TransactionParts(Protocol):
 
 
 NOBODY = NodeId(0), Term(0)
-"""The leader in a message, where none is known."""
+"""The leader id and epoch reported when no leader is known."""
 
 
 class MetadataView:
@@ -68,13 +68,16 @@ class MetadataView:
         self.transactions: TransactionParts
         """``assemble`` sets it."""
         self.temporary_queues: Callable[[], Iterable[tuple[str, queue_pb2.TemporaryQueue]]] = tuple
-        """Those in this node's memory, each with the topic whose rights it has. The AMQP port sets it."""
+        """Returns this node's in-memory queues, each with the topic whose ACLs apply. The AMQP listener sets it."""
 
     # -- finding ---------------------------------------------------------------------------------------------------
 
     def topic(self, name: str, field: str = "topic", topic_id: int = 0) -> TopicRecord:
-        """`topic_id`: of the topic that is meant, and not another one that goes by its name; 0: whichever does. Raises
-        InvalidArgument (no name, or none of the users'), UnknownTopic, or NotReady where this node cannot tell."""
+        """Return the user topic `name`. A nonzero `topic_id` must match too, which detects a recreated topic.
+
+        Raises InvalidArgument for an empty name or an internal topic, UnknownTopic, or NotReady if this node's metadata
+        is not current.
+        """
         if not self.controller.image.has_heard_of(topic_id):
             raise NotReady(f"this node has yet to hear of topic {topic_id}", field=f"{field}_id")
         topic = self.any_topic(name, field)
@@ -85,7 +88,7 @@ class MetadataView:
         return topic
 
     def any_topic(self, name: str, field: str = "topic") -> TopicRecord:
-        """As ``topic``, also one in which raftmq keeps its own state."""
+        """Like ``topic``, but also accept internal topics."""
         if not name:
             raise InvalidArgument("names no topic", field=field)
         topic = self.controller.image.topics.get(name)
@@ -97,7 +100,7 @@ class MetadataView:
 
     @staticmethod
     def partition(topic: TopicRecord, number: int, field: str = "partition") -> PartitionRecord:
-        """Raises UnknownPartition."""
+        """Return a partition of `topic`, or raise UnknownPartition."""
         if number >= len(topic.partitions):
             raise UnknownPartition(
                 f"topic {topic.name} has partitions 0 to {len(topic.partitions) - 1}, not {number}", field=field
@@ -116,7 +119,7 @@ class MetadataView:
         return [topic.partitions[number] for number in sorted(set(numbers))] or list(topic.partitions)
 
     def by_leader(self, partitions: Sequence[PartitionRecord]) -> list[list[PartitionRecord]]:
-        """`partitions`, those of one leader together. Each that has none, as far as this node knows, is by itself."""
+        """Group `partitions` by leader. Each partition without a known leader forms a group of its own."""
         found: dict[tuple[NodeId | None, int], list[PartitionRecord]] = {}
         for partition in partitions:
             leader = self.local_partitions.leader_of(partition.group)
@@ -135,7 +138,7 @@ class MetadataView:
         )
 
     def expect_version(self, needed: int) -> None:
-        """Raises ClusterTooOld unless all nodes understand this cluster version, and none can be put back before it."""
+        """Raise ClusterTooOld unless the cluster version is at least `needed`, which also rules out a rollback."""
         if (version := self.controller.image.cluster_version) < needed:
             raise ClusterTooOld(
                 f"this needs cluster version {needed}, the cluster is at {version}: see 'raftmq cluster upgrade'",
@@ -153,8 +156,11 @@ class MetadataView:
             waited_ms += REPLAY_PAUSE_MS
 
     def understood(self, entry: MethodHandler, version: int, needs: Callable[[Any], object]) -> MethodHandler:
-        """`entry`, a method of the controller, which refuses (ClusterTooOld) a request that `needs` fields of that
-        cluster version while an older node leads the controller: that one would pass over them, and report success."""
+        """Wrap the controller method `entry` with a version check.
+
+        While a node older than `version` leads the controller, requests for which `needs` is true fail with
+        ClusterTooOld. That node would otherwise ignore the new fields and report success.
+        """
         find = entry.target
         assert find is not None
 
@@ -174,7 +180,7 @@ class MetadataView:
     # -- telling ---------------------------------------------------------------------------------------------------
 
     def header(self, group: GroupId | None = None, epoch: Term | None = None) -> types_pb2.ResponseHeader:
-        """The header of a reply about `group`, answered in the term `epoch` if one is given; None: about no group."""
+        """Return the response header for `group`, if any. `epoch` overrides the known leader epoch."""
         leader, known_epoch = (None if group is None else self.local_partitions.leader_of(group)) or NOBODY
         image = self.controller.image
         found = None if group is None else image.groups.get(group)
@@ -264,8 +270,10 @@ def positions_by_partition(records: Sequence[types_pb2.Record], partitions: int)
 
 
 class RoundRobin:
-    """The partitions of each topic, one after the other. A count for all topics would give each topic of an exchange
-    the same partition every time."""
+    """Round-robin partition selection with one counter per topic.
+
+    With a shared counter, each topic of an exchange would get the same partition every time.
+    """
 
     def __init__(self, local_partitions: LocalPartitions) -> None:
         self._local_partitions = local_partitions

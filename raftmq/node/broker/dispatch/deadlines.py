@@ -1,6 +1,7 @@
-"""How long a call may take: its deadline, and how long it waits for a leader within that.
+"""Call deadlines, and how long a call waits for a leader within its deadline.
 
-A call is answered a little early, since a status that is sent at the deadline itself does not arrive."""
+A call is answered slightly early, because a status sent at the deadline itself would not arrive in time.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +13,15 @@ from raftmq.common.frozen import frozen
 from raftmq.errors import NoLeader, NotLeader, RaftmqError
 
 MARGIN_MS = 50
-"""Least time kept for the answer's way back."""
+"""Minimum time reserved for the response to reach the caller."""
 CALL_MAX_MS = 300_000
 """Longest that any call may take, whatever its deadline says; also what a call without a deadline gets."""
 
 
 def answer_within_ms(remaining_ms: float | None) -> int:
-    """How long a call may work, given what its caller will still wait: less 50 ms or 10 %, whichever is more.
+    """Return how long a call may work: the caller's remaining time less 50 ms or 10 %, whichever is more.
 
-    Of a time so short that the margin would eat most of it, half is used. None: the caller named no deadline.
+    The margin is at most half of the remaining time. `remaining_ms` is None if the caller set no deadline.
     """
     if remaining_ms is None:
         return CALL_MAX_MS
@@ -31,16 +32,16 @@ def answer_within_ms(remaining_ms: float | None) -> int:
 
 @frozen
 class CallContext:
-    """What a handler knows of its call besides the request."""
+    """The deadline, caller and routing state of a call."""
 
     deadline: float
     """By the event loop's clock, in seconds: answer by then. The margin is already taken off."""
     caller: Caller
-    """Who is asking. Without a default: a call that forgot its caller would be anybody's."""
+    """The caller's identity. It has no default, so that no call can omit it by accident."""
     forwarded: bool = False
     """The call came from another node, which is the one hop it may take."""
     wait_for_leader: bool = True
-    """It may wait for a leader. One that others stand behind must not: they would overtake it."""
+    """Whether the call may wait for a leader. A pipelined request must not, or later ones would overtake it."""
 
     @classmethod
     def starting(
@@ -71,17 +72,17 @@ class CallContext:
 
 
 LEADER_WAIT_MS = 5_000
-"""How long a call waits for a leader at most: an election takes one to three seconds, a lost quorum for ever."""
+"""Maximum wait for a leader. An election takes one to three seconds, but a lost quorum may never return."""
 UNKNOWN_NAME_WAIT_MS = 500
 """How long a name that is not known here may still turn out to have been created at another node just now."""
 PAUSE_MS = (20, 100)
-"""Between two looks; drawn at random, so that calls that wait for one leader do not all come at once."""
+"""Range of the pause between retries. It is random, so that calls waiting for one leader do not retry together."""
 RESERVE_MS = 10
 """An attempt that would have less time than this is not worth a pause."""
 
 
 class LeaderRetry:
-    """How long one call goes on trying, counted from its first failure."""
+    """The retry budget of one call, counted from its first failure."""
 
     def __init__(self, context: CallContext, rng: Random) -> None:
         self._context = context
@@ -96,7 +97,7 @@ class LeaderRetry:
             self._first = remaining
         spent = self._first - remaining
         if pause > min(limit_ms - spent, remaining - RESERVE_MS):
-            if isinstance(error, NotLeader):  # which is for those who asked not to be forwarded
+            if isinstance(error, NotLeader):  # NOT_LEADER is only for callers that disabled forwarding
                 raise NoLeader(f"no leader answered in time: {error.message}", metadata=error.metadata)
             raise error
         await asyncio.sleep(pause / 1000)

@@ -1,6 +1,7 @@
-"""The life of a call, from bytes to bytes: parse it, find out who answers, answer or forward it, in time.
+"""Call dispatch: parse a request, find the node responsible, and handle or forward it within its deadline.
 
-Requests and responses stay bytes at both ends, so that a forwarded call is neither written nor parsed a second time."""
+Requests and responses stay bytes at both ends, so that a forwarded call is not serialized or parsed again.
+"""
 
 from __future__ import annotations
 
@@ -61,12 +62,13 @@ from raftmq.node.replica.membership import no_leader
 from raftmq.node.replica.resources import MemoryBudget
 
 BACKSTOP_MS = 20
-"""How long after its deadline a handler is cut off that has not ended by itself: those that do end know more."""
+"""Grace period after the deadline before a handler is cancelled. A handler's own timeout error says more."""
 CALLERS_CHECKED_EVERY_S = 2.0
 CATCH_UP_MS = 500
 _KNOWN_HERE_AFTERWARDS = frozenset(f"/raftmq.v1.Admin/{verb}Topic" for verb in ("Create", "Alter", "Delete"))
-"""A node that has handed one of these on answers when its own metadata shows what was done, or after `CATCH_UP_MS`:
-its caller's next question, whether the topic is there, mostly comes at once."""
+"""After forwarding one of these, a node waits up to `CATCH_UP_MS` for its own metadata to show the change, because the
+caller usually looks the topic up next.
+"""
 _USES_TOPIC = frozenset({"/raftmq.v1.Broker/Fetch", "/raftmq.v1.Queue/Receive"})
 """While one of these is answered its topic is in use: see ``controller.unused``. All other ways to read call them."""
 
@@ -75,7 +77,7 @@ Answer = Message | bytes
 
 
 class CallDispatcher:
-    """Every call of this node, whether it came from a client or from another node."""
+    """Dispatches every call on this node, whether it comes from a client or from another node."""
 
     def __init__(
         self,
@@ -100,11 +102,11 @@ class CallDispatcher:
 
     @property
     def budget(self) -> MemoryBudget:
-        """What calls under way may take of this node's memory. Requests count from the moment at which they arrive."""
+        """The memory budget for in-flight calls. A request counts from the moment it arrives."""
         return self._local_partitions.budget
 
     def set_methods(self, entries: Mapping[str, MethodHandler | StreamHandler]) -> None:
-        """Before anything is served, and once. They come late because some are made of calls of this dispatcher."""
+        """Install the handlers, once, before serving. They are set late because some of them call this dispatcher."""
         self.methods, self.streams = build_table(entries)
 
     # -- one request, one response -----------------------------------------------------------------------------------
@@ -114,8 +116,8 @@ class CallDispatcher:
     ) -> bytes:
         """Answer the request `data` of the method `name`.
 
-        `remaining_ms`: how long the caller will still wait; None: not said. `forwarded`: it came from another node.
-        Raises RaftmqError; whatever else it raises is a bug.
+        `remaining_ms` is the caller's remaining time, or None without a deadline. `forwarded` marks a call from another
+        node. Raises RaftmqError; whatever else it raises is a bug.
         """
         method = self.methods.get(name)
         if method is None:
@@ -131,7 +133,7 @@ class CallDispatcher:
         return response if isinstance(response, bytes) else response.SerializeToString()
 
     async def _call(self, method: Method, request: Message, data: bytes | None, context: CallContext) -> Answer:
-        """`data`: the bytes of `request`, where it came in bytes of its own."""
+        """Route and handle `request`. `data` is its serialized form, if available."""
         responders = await self.target(method.name, request, context)
         return await self._answer(method, request, data, responders, context)
 
@@ -144,7 +146,8 @@ class CallDispatcher:
         context: CallContext,
         retry: LeaderRetry | None = None,
     ) -> Answer:
-        """Have `request` answered, and ask again while its leader moves. `retry`: that of the whole, for a part."""
+        """Get the response to `request`, retrying while its leader moves. A sub-request is given its parent's `retry`.
+        """
         while True:
             if responders is None:
                 return await self._handle(method, request, context)
@@ -160,7 +163,8 @@ class CallDispatcher:
             target = responders
             try:
                 if target.group != CONTROLLER_GROUP and self._controller.image.partition(target.group) is None:
-                    # The topic is deleted: no leader will ever come. Checked again, the request tells what is missing.
+                    # The topic was deleted, so no leader will come. Validating the request again raises the right
+                    # error.
                     responders, data = self.find(method.name, request, context), None
                     if not isinstance(responders, Target):
                         continue
@@ -254,17 +258,16 @@ class CallDispatcher:
     # -- who is let in, and who answers ------------------------------------------------------------------------------
 
     def admit_by(self, admission: Admission) -> None:
-        """Before anything is served."""
+        """Set the admission policy. Call this before serving."""
         self._admission = admission
         self.authorizer = admission.authorizer
 
     def admits(self, caller: Caller) -> bool:
-        """Whether `caller` may do anything but sign in: to be asked before anything costly is done for a request that
-        has not become a call yet."""
+        """Return whether `caller` may do more than log in. Check this before any costly work on a request."""
         return self._admission.admits(caller)
 
     def sees(self, caller: Caller) -> Sees:
-        """What `caller` may know of. Whoever counts things, or names them in a text, goes by it."""
+        """Return the filter for what `caller` may see. Counts and messages that name resources must apply it."""
         return everything if self.authorizer is None else self.authorizer.sees(caller)
 
     def trusts(self, name: str, caller: Caller) -> bool:
@@ -272,21 +275,21 @@ class CallDispatcher:
         return self._admission.trusts(name, caller)
 
     def check(self, name: str, request: Message | None, caller: Caller) -> None:
-        """Raise the RaftmqError by which a call would be refused to `caller`; for what is answered without one."""
+        """Raise the RaftmqError that would deny this call to `caller`. Used for requests served without a call."""
         if self._admission.check is not None:
             self._admission.check(name, request, caller)
 
     def dry_run_acl(self, name: str, caller: Caller) -> None:
-        """Note what `caller` would lack for a method without names, if there were permissions."""
+        """Record in the ACL dry run what `caller` would lack for a method that names no resources."""
         if self.authorizer is None:
             self.check(name, None, caller)
 
     def find(self, name: str, request: Message, context: CallContext) -> Responders:
-        """Who answers `request`, which is checked as far as any node can. Raises RaftmqError.
+        """Authorize and validate `request` as far as any node can, and return where to route it. Raises RaftmqError.
 
-        Every request comes through here before anything is done for it: those of clients, those that other nodes
-        forward, each one that a stream carries, and those that this node makes itself. What may refuse a request for
-        its caller, its method and the names in it belongs here, before the names are looked up.
+        Every request passes through here first, whether it comes from a client, another node, a stream or this node
+        itself. Checks of the caller, the method and the names in the request belong here, before the names are looked
+        up.
         """
         self.check(name, request, context.caller)
         return self._responders(name, request)
@@ -359,10 +362,10 @@ class CallDispatcher:
                 except Unauthenticated as error:
                     stream.end(error)
                 except RaftmqError:
-                    pass  # this node cannot tell now: the next look may
+                    pass  # this node cannot tell now; the next check may
 
     def end_streams(self) -> None:
-        """The node stops: let every stream settle what is under way, and end it."""
+        """End all streams at shutdown, letting each finish its in-flight requests."""
         for stream in self._open:
             stream.end(ShuttingDown("this node is shutting down: go on through another one"))
 
@@ -377,11 +380,12 @@ class CallDispatcher:
     async def call_for_client(
         self, counts: CallCounts, name: str, request: Message, context: CallContext, quota_principal: str | None
     ) -> Any:
-        """As ``call``, for a client that speaks another protocol than gRPC: Kafka's, AMQP, or HTTP with JSON. The call
-        is counted, and is in the audit log if it is administrative.
+        """Like ``call``, for clients of Kafka, AMQP or HTTP with JSON. The call is counted, and audited if
+        administrative.
 
-        `quota_principal`: whose quota the call uses. A client that is beyond it waits here: an error would be taken for
-        a loss, where a late answer slows it down. None: several clients share the call, and have paid.
+        The call is charged to `quota_principal`. A client over its quota is delayed here, because it would treat an
+        error as a loss, while a late response slows it down. Pass None if several clients share the call and have
+        already been charged.
         """
         quota_principal = quota_principal if self.quotas.active else None
         if quota_principal is not None:
@@ -411,8 +415,10 @@ class CallDispatcher:
         return await self._fan_out(self.methods[name], plan, context)
 
     def begin(self, name: str, request: Message, responders: Responders, context: CallContext, settle: Respond) -> bool:
-        """Answer `request` by ``settle``, as soon as it can be. False where it takes more than this node: then
-        ``answer`` is to be asked. Raises RaftmqError."""
+        """Start `request` on the fast path, which delivers the response through ``settle``.
+
+        Returns False if this node cannot handle it that way; call ``answer`` then. Raises RaftmqError.
+        """
         begin = self.methods[name].entry.begin
         if begin is None or not isinstance(responders, Target) or not self._local_partitions.leads(responders.group):
             return False
@@ -425,7 +431,7 @@ class CallDispatcher:
 
 
 async def _in_time(method: Method, context: CallContext, answer: Awaitable[Answer]) -> Answer:
-    """`answer`, or the error that it has not come in time."""
+    """Await `answer`, raising DeadlineExceeded if it overruns the deadline."""
     try:
         async with asyncio.timeout_at(context.deadline + BACKSTOP_MS / 1000) as backstop:
             return await answer

@@ -1,10 +1,10 @@
-"""One call to several leaders: a request for each of them, all under way at once, and one answer made of theirs.
+"""Fan-out: send one request to each of several leaders concurrently, and merge the responses.
 
     request ──> FanOut ──┬──> SubRequest ──> its leader ──┐
                          ├──> SubRequest ──> its leader ──┼──> merge ──> response
                          └──> SubRequest ──> its leader ──┘
 
-- **Retries**: each request is routed by itself. Where a leader moves, its request is sent again, and no other.
+- **Retries**: each request is routed independently. Where a leader moves, its request is sent again, and no other.
 - **Deadlines**: all requests share the call's deadline. None outlives the call.
 - **Errors**: each request ends with a response or a RaftmqError, and ``merge`` sees both. Two rules cover all methods:
   either the answer has to be complete (``complete``, with ``until=is_error``: the first error ends the call), or it
@@ -23,7 +23,7 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 Merged = TypeVar("Merged")
 Answers = Sequence[tuple[Request, Response | RaftmqError]]
-"""Requests with what became of them, in the order in which they were given."""
+"""Requests paired with their responses or errors, in request order."""
 
 
 def never(_answer: object) -> bool:
@@ -41,10 +41,10 @@ async def fan_out(
     merge: Callable[[Answers[Request, Response]], Merged],
     until: Callable[[Response | RaftmqError], bool] = never,
 ) -> Merged:
-    """Ask for all `requests` at once, and merge the answers.
+    """Send all `requests` concurrently and merge the results.
 
-    `until`: tells an answer that makes the others superfluous. Requests still under way are cancelled then, and
-    ``merge`` gets those that have ended.
+    Once `until` is true for a result, the requests still in flight are cancelled, and ``merge`` gets those that have
+    finished.
     """
 
     async def answer(request: Request) -> Response | RaftmqError:

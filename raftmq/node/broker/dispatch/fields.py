@@ -1,6 +1,7 @@
-"""What methods expect of the fields of their requests, and how they read them.
+"""Helpers that validate and read request fields.
 
-Everything here raises InvalidArgument, which names the field."""
+All of them raise InvalidArgument with the name of the offending field.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ def expect_set(request: Any, *fields: str) -> None:
 
 
 def expect_named(request: Any, **things: str) -> None:
-    """By field what it names: a topic, say."""
+    """Require non-empty fields. Each keyword maps a field to the kind of thing it names, such as "topic"."""
     for field, thing in things.items():
         if not getattr(request, field):
             raise InvalidArgument(f"names no {thing}", field=field)
@@ -40,7 +41,9 @@ def expect_at_most(limit: int, value: int, field: str) -> None:
 
 
 def duration_ms(request: Any, field: str, default: Default, *, low: int, high: int) -> int | Default:
-    """The field in whole milliseconds, clamped to `high`; `default` where it is not set. Refused below `low`."""
+    """The field in whole milliseconds, clamped to `high`; `default` where it is not set. A value below `low` is
+    rejected.
+    """
     if not request.HasField(field):
         return default
     value = getattr(request, field)
@@ -68,7 +71,7 @@ def milliseconds(value: int) -> Duration:
 
 
 def check_transaction(transaction: types_pb2.Transaction, field: str = "transaction") -> None:
-    """Of any request that belongs to one. Raises InvalidArgument."""
+    """Validate the transaction field of a request."""
     transaction_id(transaction.id, f"{field}.id")
     if not 0 < transaction.producer_id <= PRODUCER_ID_MAX:
         raise InvalidArgument("is required: Begin tells it", field=f"{field}.producer_id")
@@ -77,7 +80,7 @@ def check_transaction(transaction: types_pb2.Transaction, field: str = "transact
 
 
 def transaction_id(text: str, field: str = "id") -> None:
-    """Raises InvalidArgument."""
+    """Validate a transactional id."""
     if not text:
         raise InvalidArgument("is required", field=field)
     if not is_group_name(text):

@@ -1,4 +1,4 @@
-"""The listener for clients: every method of the table, health and reflection, within gRPC's limits and the quotas."""
+"""The gRPC listener for clients. It serves the method table, health checks and reflection, and applies quotas."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no types
-    """``grpc.health.v1`` for load balancers and orchestrators: of each service named, and of "", all together.
+    """Serves ``grpc.health.v1`` for load balancers and orchestrators, per service and for the whole node ("").
 
     SERVING while the node listens, NOT_SERVING from the moment it begins to stop, so that watchers go elsewhere before
     calls fail. The library's own servicer holds a lock while it writes to a watcher: one that does not read would keep
@@ -69,43 +69,44 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
 
 
 _client: ContextVar[Client] = ContextVar("client")
-"""That of the present call."""
+"""The client of the current call."""
 ANSWER_BYTES = 1024 * 1024
-"""What an answer with records is expected to take when it is asked for."""
+"""Estimated size of a response with records, used to check the memory budget in advance."""
 IDLE_MS = 600_000
 BARE_FACTOR = 2
-"""gRPC's own limits are so many times raftmq's: between the two a refusal carries trailers, above it cannot."""
+"""gRPC's own limits are this multiple of raftmq's. Errors between the two carry trailers; those above cannot."""
 
 UNREAD_BYTES = 512 * 1024
-"""As much as that a client may send before its request is asked for, on a node with a limit on its memory."""
+"""Bytes that a client may send before its request is read, on a node with a memory limit."""
 
 
 def server_options(
     max_message_bytes: int, max_connections: int, *, has_memory_limit: bool = False
 ) -> tuple[tuple[str, int], ...]:
-    """gRPC's settings for clients, who may be anywhere and may mean harm."""
-    # By default gRPC measures what the line holds, and takes in megabytes; far clients that stream are faster by it.
+    """Return the gRPC server options for clients, which may be remote and untrusted."""
+    # By default gRPC probes the bandwidth-delay product and buffers megabytes, which speeds up distant streaming
+    # clients.
     unread = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", UNREAD_BYTES))
     return (
         *(unread if has_memory_limit else ()),
         # Each takes a descriptor, and storage needs some. Further connections are refused; open ones go on.
         ("grpc.max_allowed_incoming_connections", max_connections),
-        # One without a call makes room for others. Its client connects again with its next call, and notices nothing.
+        # Closing idle connections frees slots. The client reconnects transparently on its next call.
         ("grpc.max_connection_idle_ms", IDLE_MS),
         ("grpc.max_receive_message_length", BARE_FACTOR * max_message_bytes),
-        # Answers are bounded by what they answer. A limit below that would make an error without trailers of them.
+        # Requests already bound their responses. A lower limit here would turn a response into an error without
+        # trailers.
         ("grpc.max_send_message_length", -1),
         # Two processes would share the port, and each lose half of the connections to the other.
         ("grpc.so_reuseport", 0),
         ("grpc.max_concurrent_streams", 1_024),
         ("grpc.server_handshake_timeout_ms", 10_000),
-        # A client that waits in a long poll may ask every few seconds whether the node is still there. Faster ones
-        # are a flood, and are sent away.
+        # A client in a long poll may ping every few seconds. Clients that ping faster are disconnected.
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
-        # Clients that vanished without a word must not hold their calls for ever. The second of these is the kernel's
-        # patience with packets that nobody acknowledges. The answer to a ping may take longer, as the third says: on a
-        # slow line it stands behind all that the client sends. gRPC pings also while data comes in.
+        # Clients that vanish must not hold their calls forever. The second option is the kernel's timeout for
+        # unacknowledged packets. The third gives a ping more time, because on a slow link its reply queues behind all
+        # that the client sends. gRPC also pings while data arrives.
         ("grpc.keepalive_time_ms", 30_000),
         ("grpc.keepalive_timeout_ms", 10_000),
         ("grpc.http2.ping_timeout_ms", 60_000),
@@ -113,11 +114,11 @@ def server_options(
 
 
 class ClientServer:
-    """Listens for clients on one event loop: every method of the table, ``grpc.health.v1``, and nothing else.
+    """The gRPC server for clients. It serves the method table and ``grpc.health.v1`` on one event loop.
 
-    `reflection`: also serve reflection of services and messages, for tools like grpcurl.
-    `credentials`: for TLS; None: plain text. `plain_text`: plain text is accepted beside TLS, and this notes from whom.
-    `identification`: finds the callers; None: as where there are no permissions.
+    `reflection` also enables server reflection, for tools such as grpcurl. `credentials` enables TLS. If `plain_text`
+    is given, plain text is accepted alongside TLS and its clients are recorded there. `identification` authenticates
+    callers; the default is that of a cluster without ACLs.
     """
 
     def __init__(
@@ -151,7 +152,7 @@ class ClientServer:
         self._server: aio.Server | None = None
 
     async def start(self) -> int:
-        """Listen; the port. Raises OSError where the address is taken or is no address of this machine."""
+        """Start listening and return the port. Raises OSError if the address is in use or not local."""
         server = aio.server(
             interceptors=(CallInterceptor(self.counts, self._limits, admit=self._admit, budget=self._budget),),
             options=server_options(
@@ -174,9 +175,9 @@ class ClientServer:
         self._health.leave()
 
     async def stop(self, grace_s: float | None) -> None:
-        """Take no more calls, let those under way end within `grace_s` seconds, then cut them. Idempotent.
+        """Stop accepting calls, give in-flight calls `grace_s` seconds, then cancel them. Idempotent.
 
-        Streams, which would not end by themselves, end with SHUTTING_DOWN.
+        Streams end with SHUTTING_DOWN, since they would otherwise stay open.
         """
         server, self._server = self._server, None
         if self._watch is not None:
@@ -235,7 +236,7 @@ class ClientServer:
 
     def _within_quotas(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
         dispatcher, identification = self._dispatcher, self._identification
-        # Of the methods that wait for records only those that may be repeated: messages of a queue are leased by then.
+        # Recheck the caller only after repeatable long polls. Queue messages are already leased by then.
         may_wait = method.entry.reads and method.name in FETCHING
 
         async def call(request: bytes, context: Context) -> bytes:

@@ -1,5 +1,7 @@
-"""Ends the wait for a leader that hangs, once another one is elected. For ports whose clients do not know of leaders,
-and so cannot turn to the next one by themselves."""
+"""Stops waiting for a hung leader once a new one is elected.
+
+This is for protocols whose clients know nothing of leaders and so cannot fail over themselves.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,8 @@ class LeaderWatch:
         self._waiting: dict[asyncio.Timeout, tuple[GroupId, tuple[NodeId, Term] | None]] = {}
 
     async def unless_replaced(self, group: GroupId, answer: Awaitable[T]) -> T:
-        """`answer`, which the leader of `group` gives. Raises Unavailable, with an unknown outcome."""
+        """Await `answer` from the leader of `group`. Raises Unavailable (outcome unknown) if that leader is replaced.
+        """
         try:
             async with asyncio.timeout(None) as waiting:
                 self._waiting[waiting] = group, self._local_partitions.leader_of(group)

@@ -50,12 +50,13 @@ class Target:
     amended: bool = False
     """The request was completed (its partition chosen): the next node must get it as it is now."""
     reroute: Callable[[], Responders] | None = None
-    """Finds out anew who answers, before another try: any partition would do, or several have moved apart. None: always
-    the leader of this group."""
+    """Routes the request again before a retry, if any partition will do or its partitions may have changed leaders.
+    Without it, retries go to the leader of this group.
+    """
     any_replica: bool = False
     """A replica that follows may answer too, if it is in sync."""
     topic_id: int = 0
-    """Of the topic that a reader has begun with, for streams, which keep to it. 0: of no interest."""
+    """The id of the topic that a reader started on, so that a stream stays with it, or 0 if it does not matter."""
 
 
 @frozen
@@ -66,7 +67,7 @@ class SubRequest:
     about: Any = None
     """What ``FanOut.merge`` needs to know of it."""
     target: Responders = None
-    """None: ``CallDispatcher`` finds out who answers it, as for any request."""
+    """Where to route it. With None, ``CallDispatcher`` routes it like any other request."""
 
 
 @frozen
@@ -87,11 +88,12 @@ class AtNode:
 
 
 Responders = Target | FanOut | AtNode | None
-"""Who answers a request. None: the node that was asked."""
+"""Where a request is routed. None means the node that received it."""
 
 Respond = Callable[[Callable[[], Any]], None]
-"""Takes, once, what makes the response or raises its RaftmqError. It is called in the middle of other work, and may
-not make it there."""
+"""A callback that is given, once, a function that builds the response or raises its RaftmqError. The callback runs in
+the middle of other work, so it must defer calling that function.
+"""
 
 
 @frozen
@@ -100,15 +102,15 @@ class MethodHandler:
 
     handler: Callable[[Any, CallContext], Awaitable[Any]]
     reads: bool
-    """It changes nothing: it may be tried again whatever became of the first try."""
+    """Whether the method is read-only, and so safe to retry whatever the outcome of the first attempt."""
     target: Callable[[Any], Responders] | None = None
-    """Checks what any node can check of a request, and says who answers it. None: always the node that was asked."""
+    """Validates a request as far as any node can and routes it. Without it, the receiving node handles the request."""
     begin: Callable[[Any, CallContext, Respond], bool] | None = None
-    """Answers a request that this node can answer, without a task that waits: True if it does. Raises RaftmqError."""
+    """An optional fast path that needs no task. It returns True if it took the request, and may raise RaftmqError."""
 
 
 DECISION_LIMIT_MS = 10_000
-"""How long the controller's leader may take, where nothing else is said."""
+"""Default time limit for a call to the controller leader."""
 
 
 def by_controller(
@@ -118,8 +120,11 @@ def by_controller(
     reads: bool = False,
     **named: str,
 ) -> MethodHandler:
-    """A method that the controller's leader answers. `limit_ms`: or what reads it from a request. `named`: what a
-    request must name, see ``expect_named``."""
+    """Return a handler that is routed to the controller leader.
+
+    `limit_ms` is a time limit or a function that reads one from the request. `named` lists the required fields; see
+    ``expect_named``.
+    """
 
     def target(request: Any) -> Target:
         expect_named(request, **named)
@@ -130,21 +135,22 @@ def by_controller(
 
 @frozen
 class StreamHandler:
-    """How one method is answered whose messages come and go for as long as both sides like.
+    """The handler of a bidirectional streaming method.
 
-    ``handler`` is given the node's calls (``CallDispatcher``), through which each message is routed by itself, and
-    the stream (``streams.Stream``). Streams are never handed on to other nodes; what they ask for is.
+    ``handler`` receives the ``CallDispatcher``, through which it routes each message, and the ``streams.Stream``. A
+    stream is never forwarded to another node; only its individual requests are.
     """
 
     handler: Callable[[Any, Any], Awaitable[None]]
     refuses: bool = False
-    """Each request has an answer of its own, whose latency clients measure: one beyond the client's
-    quotas is refused by ``handler``. Else the stream is read no faster than they allow."""
+    """Whether ``handler`` rejects requests over quota, for streams whose clients measure per-request latency. Otherwise
+    the stream is read no faster than the quotas allow.
+    """
 
 
 @frozen
 class StreamMethod:
-    """A row of the table: both sides stream."""
+    """A bidirectional streaming method in the method table."""
 
     name: str
     request_class: type[Message]
@@ -153,7 +159,7 @@ class StreamMethod:
 
 @frozen
 class Method:
-    """A row of the table: one request, one response."""
+    """A unary method in the method table."""
 
     name: str
     """As on the wire: ``/raftmq.v1.Broker/Produce``."""

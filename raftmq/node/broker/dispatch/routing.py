@@ -1,7 +1,6 @@
-"""Which node answers a call that only a leader can answer, and the one hop to that node.
+"""Routing of calls that only a leader can handle, and forwarding to that leader.
 
-``route`` is pure: facts in, a node out. Any node takes any call and forwards it at most once. The first line that fits
-decides::
+``route`` is a pure function. Any node takes any call and forwards it at most once. The first line that fits decides::
 
     this node leads                                this node
     no leader is known                             NO_LEADER           (an election takes a second or two)
@@ -13,7 +12,8 @@ A node that believes itself to be the leader without leading (it has just steppe
     first node                                 second node
     Forwarder ── Peer.Forward ──────────────>  PeerServer ──> CallDispatcher.serve(forwarded=True)
               <─ response, or a status with ─
-                 raftmq's trailers"""
+                 raftmq's trailers
+"""
 
 from __future__ import annotations
 
@@ -47,8 +47,10 @@ def route(
     forwarded: bool,
     leaderless: Callable[[], NoLeader] = lambda: NoLeader("no leader is known"),
 ) -> NodeId:
-    """Decide by the table above. `leader`: as far as this node knows; `forwarded`: the hop mark; ``leaderless``: says
-    why there is none. Raises NotLeader, NoLeader."""
+    """Choose a node by the table above, or raise NotLeader or NoLeader.
+
+    `leader` is the leader known to this node, and ``leaderless`` builds the error that explains why there is none.
+    """
     if leads:
         return me
     if leader is None or leader[0] == me:
@@ -60,10 +62,10 @@ def route(
 
 
 def may_route_again(error: RaftmqError, *, reads: bool) -> bool:
-    """True where another attempt, perhaps at another node, can help and cannot do anything twice.
+    """Return whether a retry, perhaps on another node, can succeed and cannot apply anything twice.
 
-    Of errors that a leader gives on purpose (too few replicas, overload) none is tried again here: the client should
-    know, and has the patience. `reads`: the call changes nothing, so that an unknown outcome is as good as none.
+    Deliberate errors from a leader (too few replicas, overload) are not retried here: the client should see them and
+    has its own retry policy. If the call only `reads`, an unknown outcome is safe to retry.
     """
     if not reads and error.outcome is not Outcome.NOT_APPLIED:
         return False
@@ -71,7 +73,7 @@ def may_route_again(error: RaftmqError, *, reads: bool) -> bool:
 
 
 class Forwarder:
-    """Turns everything that may happen on the way into a ``RaftmqError`` with an honest outcome."""
+    """Forwards a call to another node, turning every failure into a ``RaftmqError`` with an accurate outcome."""
 
     def __init__(self, forward: ForwardCall) -> None:
         self._forward = forward
@@ -84,7 +86,7 @@ class Forwarder:
         except PreconditionFailed as error:
             if error.field != REMOVED_FIELD:
                 raise
-            # That is for whoever looks after this node. The client goes on through another one.
+            # That error is meant for this node's operator. The client should fail over to another node.
             raise NotReady(f"this node can ask no other one: {error.message}") from None
 
     async def _ask(self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
@@ -94,5 +96,5 @@ class Forwarder:
             raise Unavailable(f"node {node} cannot be reached: {error}") from None
 
     async def own(self, node: NodeId, method: str, request: bytes, remaining_ms: int) -> bytes:
-        """As calling it, for what this node asks for itself and not for a client."""
+        """Forward a call that this node makes on its own behalf."""
         return await self._ask(node, method, request, remaining_ms, NODE)

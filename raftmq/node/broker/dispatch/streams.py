@@ -1,7 +1,8 @@
-"""What streams have in common: messages in, messages out, credit, and an end from either side.
+"""Shared stream handling: reading, sending, credit, and ending a stream from either side.
 
-A stream's handler is one task that sends; a second one reads, because a client may send at any moment. What the reader
-finds wrong, and the node's own end, reach the handler through ``Stream.end``."""
+A stream's handler is one task that sends; a second one reads, because a client may send at any moment. Reader errors
+and node shutdown reach the handler through ``Stream.end``.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ Send = Callable[[bytes], Awaitable[None]]
 
 
 CheckCaller = Callable[[], Awaitable[object]]
-"""Whether the caller is still known by what it has shown. Raises Unauthenticated."""
+"""Checks that the caller's credentials are still valid. Raises Unauthenticated."""
 
 
 async def _no_check() -> None:
@@ -30,7 +31,7 @@ async def _no_check() -> None:
 
 
 class Stream:
-    """One stream of a client."""
+    """A bidirectional stream with a client."""
 
     def __init__(
         self,
@@ -42,7 +43,7 @@ class Stream:
         address: str = "",
         check_caller: CheckCaller = _no_check,
     ) -> None:
-        """`address`: where the client is, without its port."""
+        """`address` is the client's host, without the port."""
         self.name = method.name
         self.caller = caller
         self.address = address
@@ -95,8 +96,11 @@ CREDIT_MAX = 2**63 - 1
 
 
 class Credit:
-    """So many items and so many bytes, each granted additively. A kind that was never granted is no limit; without
-    either, the client takes nothing. What exhausts a balance is sent whole, so each may fall below zero, once."""
+    """Flow-control credit in items and bytes. Grants add up.
+
+    A dimension that was never granted is unlimited, but nothing is sent before the first grant. The message that
+    exhausts a balance is sent whole, so a balance can go negative once.
+    """
 
     def __init__(self) -> None:
         self._items: int | None = None
@@ -132,7 +136,7 @@ class Credit:
             self._bytes -= size
 
     def close(self) -> None:
-        """There will be no more."""
+        """Signal that no more credit will be granted."""
         self._closed = True
         self._changed.set()
 

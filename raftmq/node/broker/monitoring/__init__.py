@@ -1,13 +1,13 @@
-"""The service Monitoring: how the cluster works now and within the last hour, and why something is as it is.
+"""The Monitoring service: the cluster's current state, its last hour, alerts and diagnostics.
 
     sampling (every 10 s) ──> history ──┐
     replicas, coordinator, queues ──> activity ──> service ──> Monitoring.* over gRPC, and the console's JSON
-    what all nodes answer ──> overview ─┤
-                    explaining, concerns ┤
+    all nodes' responses ───> overview ─┤
+                     explaining, alerts ┤
     the partition's log ──> tracing ────┘
 
-``searching`` and ``letters`` have methods of their own: records of topics, and messages of queue groups.
+``searching`` and ``dead_letters`` implement their own methods, for topic records and queue messages.
 
-Everything here reads. A node answers for itself; the node that a client asks joins what the others answer. What costs
-much is kept for a moment, so that it takes at most 2 % of a core however many people look.
+Everything here is read-only. Each node reports on itself, and the node that a client calls merges the reports.
+Expensive results are cached briefly, so that they take at most 2 % of a core however many clients poll.
 """

@@ -1,4 +1,4 @@
-"""What this node does, in numbers: its topics, consumer groups and queue groups, and a sample every ten seconds."""
+"""Activity statistics for this node's topics, consumer groups and queue groups, sampled every ten seconds."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ from raftmq.node.replica.replica import Replica
 from raftmq.v1 import monitoring_pb2
 
 KnownLags = Callable[[], Sequence[tuple[str, str, int, Lag]]]
-"""(group, topic, partition, lag) of consumer groups that this node coordinates, as of the last seconds."""
+"""Returns the recent (group, topic, partition, lag) of the consumer groups that this node coordinates."""
 ACKNOWLEDGED_WITHIN = 0.99
 LETTERS_DATED = 1_000
-"""Dead letters of a partition whose age a new leader looks at."""
+"""Number of dead letters per partition whose age a new leader inspects."""
 
 
 @frozen
 class Usage:
-    """What this process uses of its machine, in bytes."""
+    """The resource usage of this process. Sizes are in bytes."""
 
     cpu_s: float = 0.0
-    """Since it started."""
+    """CPU time since the process started."""
     memory: int = 0
     disk: int = 0
     disk_free: int = 0
@@ -54,7 +54,7 @@ class Usage:
 
 @frozen
 class Rates:
-    """Of one topic at this node, a second."""
+    """Per-second traffic of one topic on this node."""
 
     records_in: float
     bytes_in: float
@@ -66,7 +66,10 @@ RATES = ("records_in", "bytes_in", "records_out", "bytes_out")
 
 
 class Activity:
-    """``run`` until cancelled. `measure`: the server sets it; without it nothing is known of the process."""
+    """Samples this node's activity and lists it. Call ``run`` and cancel it to stop.
+
+    The server sets `measure`; without it, no process usage is reported.
+    """
 
     def __init__(
         self,
@@ -102,7 +105,7 @@ class Activity:
             self.sample()
 
     def sample(self) -> None:
-        """Costs microseconds for each topic with traffic and each queue group."""
+        """Take one sample. This costs microseconds per active topic and per queue group."""
         now = self._clock.tick()
         seconds = max(0.001, (now - self._sampled_at) / 1000)
         self._sampled_at = now
@@ -136,7 +139,7 @@ class Activity:
         self.history.add(self._clock.wall_ms(), values)
 
     def usage(self) -> monitoring_pb2.NodeUsage:
-        """As of the last sample."""
+        """Return the resource usage at the last sample."""
         usage = self._usage
         message = monitoring_pb2.NodeUsage(
             node_id=self._controller.node_id,
@@ -151,8 +154,10 @@ class Activity:
     # -- lists -------------------------------------------------------------------------------------------------------
 
     def topics(self, names: Sequence[str] = (), sees: Sees = everything) -> list[monitoring_pb2.TopicActivity]:
-        """Topics of which this node leads a partition, or coordinates a group that is behind. `names`: only these;
-        empty: all. `sees`: which groups count."""
+        """Return the topics for which this node leads a partition or coordinates a lagging group.
+
+        `names` restricts the topics unless it is empty, and `sees` filters the groups.
+        """
         image = self._controller.image
         behind = _furthest_by_topic(lag for lag in self._lags() if sees(Resource.GROUP, lag[0]))
         found: list[monitoring_pb2.TopicActivity] = []
@@ -233,7 +238,7 @@ class Activity:
         return QueueSample(parked, ready > 0 and not group.leases.outstanding, group.closed + parked, recent)
 
     def _led_queues(self) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
-        """Each queue group in each partition that is led here, first the numbers of the two."""
+        """Yield each queue group in each partition led here, keyed by (queue group id, Raft group id)."""
         image = self._controller.image
         for group_id, replica in self._local_partitions.replicas.groups.items():
             machine = replica.machine
@@ -243,7 +248,7 @@ class Activity:
                         yield (queue_id, group_id), group, machine, replica
 
     def short(self) -> monitoring_pb2.ShortPartitions:
-        """The partitions that this node leads, and that lack replicas in sync."""
+        """Return the partitions that this node leads and that are short of in-sync replicas."""
         image, found = self._controller.image, monitoring_pb2.ShortPartitions()
         for group_id, replica in self._local_partitions.replicas.groups.items():
             if replica.is_leader and (place := image.groups.get(group_id)) is not None:
@@ -260,7 +265,7 @@ class Activity:
 
 
 def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
-    """Add what `part` tells of other partitions."""
+    """Add the counts of `part`, which covers other partitions, to `row`."""
     for column in ("ready", "waiting", "leased", "delayed", "parked", "unseen", "open_breakers", "parked_lately"):
         setattr(row, column, getattr(row, column) + getattr(part, column))
     if row.leased:
@@ -272,7 +277,7 @@ def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActiv
 def progress(
     group: ConsumerGroup, lags: Mapping[tuple[str, int], Lag], image: MetadataImage, now_ms: int
 ) -> monitoring_pb2.GroupProgress.ValueType:
-    """`lags`: by topic and partition."""
+    """Classify a consumer group's progress from its `lags` by topic and partition."""
     if group.offsets and not lags:
         return monitoring_pb2.GROUP_PROGRESS_UNSPECIFIED
     behind = {key: lag for key, lag in lags.items() if lag.records and key[0] in image.topics}
@@ -287,7 +292,7 @@ def progress(
 
 
 def declared_name(topic: TopicRecord) -> str:
-    """The name by which RabbitMQ's clients have declared `topic` as a queue; empty: they have not."""
+    """Return the queue name under which an AMQP client declared `topic`, or an empty string."""
     try:
         name = json.loads(topic.settings.amqp_settings or "{}")["name"]
     except (ValueError, LookupError, TypeError, RecursionError):
@@ -308,7 +313,7 @@ def by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict
 
 
 def _furthest_by_topic(lags: Iterable[tuple[str, str, int, Lag]]) -> dict[str, tuple[str, int, int]]:
-    """(group, records, milliseconds) of the consumer group whose oldest unread record has waited for longest."""
+    """Return, by topic, the (group, lag in records, lag in ms) of the group with the oldest unread record."""
     records: Counter[tuple[str, str]] = Counter()
     ages: dict[tuple[str, str], int] = {}
     for group, topic, _, lag in lags:
@@ -322,8 +327,10 @@ def _furthest_by_topic(lags: Iterable[tuple[str, str, int, Lag]]) -> dict[str, t
 
 
 def quantile(spread: Spread, before: Sequence[int], share: float) -> float:
-    """The value below which `share` of those lie that came after `before`, evenly spread within each bound; NaN: none
-    came."""
+    """Return the `share` quantile of the observations made since `before`, or NaN if there were none.
+
+    Values are interpolated linearly within a bucket.
+    """
     counts = [count - was for count, was in zip(spread.counts, before or [0] * len(spread.counts), strict=True)]
     wanted = share * sum(counts)
     if not wanted:

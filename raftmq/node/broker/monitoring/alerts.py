@@ -1,4 +1,4 @@
-"""What needs somebody, the worst first. Pure functions of what the nodes have answered."""
+"""Alerts for operators, sorted by urgency. These are pure functions of the nodes' responses."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from raftmq.v1 import monitoring_pb2, transactions_pb2
 from raftmq.v1.monitoring_pb2 import URGENCY_NOW, URGENCY_SOON, Concern
 
 GRACE_PERIOD_MS = 60_000
-"""What has lasted for less needs nobody yet: programs start again, and catch up."""
+"""Conditions shorter than this raise no alert, because applications restart and catch up."""
 EXAMPLES = 3
 
 
 def worst_first(concerns: Iterable[Concern]) -> list[Concern]:
-    """By urgency; then the cluster's own before those of its programs, and what has lasted longest first."""
+    """Sort by urgency, then cluster alerts before application alerts, then longest-lasting first."""
 
     def rank(concern: Concern) -> tuple[int, bool, int]:
         is_of_a_program = concern.WhichOneof("subject") in ("group", "queue", "transaction")
@@ -40,14 +40,14 @@ def of_nodes(snapshot: Snapshot) -> Iterator[Concern]:
 
 
 def _split(text: str) -> tuple[str, str]:
-    """A line of the status as a title, and the rest."""
+    """Split a status line into a title and a detail."""
     at = min((found for mark in (": ", ". ") if (found := text.find(mark)) > 0), default=len(text))
     title, rest = text[:at], text[at + 2 :]
     return title[:1].upper() + title[1:], rest[:1].upper() + rest[1:]
 
 
 def note(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> None:
-    """Count one more."""
+    """Count a partition, and keep it as an example if there are fewer than `EXAMPLES`."""
     counted.count += 1
     if len(counted.examples) < EXAMPLES:
         counted.examples.add(topic=topic, partition=partition)
@@ -56,7 +56,7 @@ def note(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> 
 def of_partitions(
     leaderless: monitoring_pb2.PartitionCount, short: Sequence[monitoring_pb2.ShortPartitions]
 ) -> Iterator[Concern]:
-    """`short`: as each node tells it of those that it leads."""
+    """Yield partition alerts. `short` has each node's report on the partitions that it leads."""
     kinds = (
         ([leaderless], URGENCY_NOW, "without a leader", "cannot be read or written"),
         ([part.unwritable for part in short], URGENCY_NOW, "with too few replicas in sync", "cannot be written to"),

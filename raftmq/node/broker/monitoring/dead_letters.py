@@ -34,7 +34,7 @@ LIMIT_MS = 10_000
 PARTITION_MS = 3_000
 CAUSES_MAX = 100
 CAUSES_COUNTED = 1_000
-"""By one partition. Errors with an id in their text make as many causes as there are letters."""
+"""Maximum number of distinct causes per partition. Error texts that contain an id yield one cause per message."""
 CHOSEN_MAX = 100_000
 COUNT, LIST = full_name("Monitoring.CountDeadLetters"), full_name("Monitoring.ListMessages")
 
@@ -56,7 +56,7 @@ class DeadLetterMethods:
         }
 
     def _partitions(self, request: Count | Listing) -> list[PartitionRecord]:
-        """Those that `request` is about. Checks what both requests have."""
+        """Validate the fields that both request types share, and return the selected partitions."""
         topic = self._view.topic(request.topic)
         expect_at_most(OFFSETS_MAX, len(request.filter.offsets), "filter.offsets")
         timestamp_ms(request.filter, "parked_after", "filter.")
@@ -87,7 +87,7 @@ class DeadLetterMethods:
         return FanOut(parts, self._joined, LIMIT_MS)
 
     async def count(self, request: Count, _context: CallContext) -> Counted:
-        """Of one partition, by its leader."""
+        """Count the dead letters of one partition that this node leads."""
         response = Counted(header=self._view.header())
         causes: dict[tuple[str, str], _Cause] = {}
         chosen: list[int] = []
@@ -137,7 +137,7 @@ class DeadLetterMethods:
             part.partition, part.limit = partition.partition, limit - len(response.messages)
             try:
                 answer = await self._dispatcher.call(LIST, part, own.narrowed(PARTITION_MS))
-            except (Unavailable, DeadlineExceeded, Unimplemented):  # the last: its leader runs an earlier release
+            except (Unavailable, DeadlineExceeded, Unimplemented):  # Unimplemented: the leader runs an older release
                 response.silent_partitions.append(partition.partition)
                 continue
             response.messages.extend(answer.messages)
@@ -166,7 +166,7 @@ class DeadLetterMethods:
 
 
 async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> AsyncGenerator[Peeked, None]:
-    """Those of the request's state, by offset."""
+    """Yield the messages in the requested state, in offset order."""
     state = STATES[request.state]
     if state is RecordState.PARKED:
         async for _, letters in _letters(leader, request.filter, first):
@@ -181,7 +181,7 @@ async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> A
         for peeked in found:
             yield peeked
         if not found:
-            return  # what the group has yet to look at is not gone through for a list
+            return  # a listing does not scan records that the group has not reached
 
 
 async def _letters(

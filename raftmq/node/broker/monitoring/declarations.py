@@ -1,4 +1,4 @@
-"""DescribeSettings: what ``raftmq.settings`` declares, for forms that have no knowledge of their own."""
+"""DescribeSettings: exposes the declarations in ``raftmq.settings``, so that user interfaces can build forms."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftmq.v1 import monitoring_pb2
 
 
 def described(schema: Schema[Any], settings: object | None) -> list[monitoring_pb2.SettingDescription]:
-    """`settings`: whose values; None: the defaults."""
+    """Describe the options of `schema` with their values in `settings`, or with their defaults if it is None."""
     return [
         monitoring_pb2.SettingDescription(
             name=option.name,

@@ -1,6 +1,7 @@
-"""Why a partition, a node or an operation is as it is: cause, evidence, next steps. Pure functions of what was asked.
+"""Diagnostics for the cluster, a partition, a node or an operation: cause, evidence and next steps.
 
-Each names the first cause that applies, the worst first. No step loses an acknowledged record, unless its text says so.
+These are pure functions. Each reports the most severe cause that applies. No suggested step loses an acknowledged
+record unless its text says so.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class Explanation:
     cause: str
     evidence: list[str] = field(default_factory=list)
     steps: list[tuple[str, str]] = field(default_factory=list)
-    """What to do, and its command; empty: there is none."""
+    """Pairs of advice and a command. The command is empty if there is none."""
 
 
 # -- the cluster -------------------------------------------------------------------------------------------------------
@@ -105,7 +106,7 @@ def explain_partition(snapshot: Snapshot, topic: TopicDescription, partition: Pa
 
 
 def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
-    """None: there is no such node."""
+    """Diagnose a node. Return None if there is no such node."""
     node = next((node for node in snapshot.cluster.nodes if node.info.node_id == number), None)
     view = snapshot.views.get(number)
     if node is None and view is None and number not in snapshot.silent:

@@ -1,4 +1,4 @@
-"""Why consumer groups and queue groups are as they are. Pure functions of what the groups' leaders say."""
+"""Diagnostics for consumer groups and queue groups. These are pure functions of their leaders' responses."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
 
 
 def standing(group: groups_pb2.DescribeConsumerGroupResponse) -> list[Position]:
-    """Where the group is in the partitions that it is furthest behind in."""
+    """Return the group's positions in the partitions where it lags most."""
     behind = sorted(
         (part for part in group.partitions if part.lag), key=lambda part: part.lag_time.ToMilliseconds(), reverse=True
     )
@@ -64,8 +64,11 @@ def standing(group: groups_pb2.DescribeConsumerGroupResponse) -> list[Position]:
 
 
 def is_stuck(lag_ms: int, silence_ms: int | None) -> bool:
-    """Whether the reader of a partition is, whose oldest unread record has waited for `lag_ms`. `silence_ms`: since its
-    last commit; None: there was none."""
+    """Return whether a partition's consumer is stuck.
+
+    `lag_ms` is the age of the oldest unread record, and `silence_ms` the time since the last commit, or None if there
+    was none.
+    """
     return lag_ms >= BEHIND_MS and (silence_ms is None or silence_ms > max(BEHIND_MS, lag_ms // 2))
 
 

@@ -1,4 +1,4 @@
-"""Readers that stand still because a transaction is open: which one it is, and how to end it."""
+"""Finds the hanging transaction that blocks a partition's readers, and explains how to end it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftmq.node.broker.security.authorizer import full_name
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 SHORT_MS = 10_000
-"""Nobody need hear of a transaction that is open for less."""
+"""Transactions open for less than this are not reported."""
 _NOT_ENDED = (
     transactions_pb2.TRANSACTION_STATE_OPEN,
     transactions_pb2.TRANSACTION_STATE_COMMITTING,
@@ -26,19 +26,19 @@ _NOT_ENDED = (
 
 
 class InternalCalls(Protocol):
-    """The node's own calls."""
+    """Makes API calls from inside the node. ``CallDispatcher`` implements it."""
 
     async def call(self, method: str, request: Message, context: CallContext, /) -> Any: ...
 
 
 @frozen
 class Position:
-    """How far readers of a partition have come."""
+    """The position of readers in a partition."""
 
     topic: str
     partition: int
     offset: int | None = None
-    """None: as far as they can."""
+    """The next offset to read, or None if the readers have read all that they can."""
 
 
 @frozen
@@ -46,14 +46,14 @@ class HangingTransaction:
     """A transaction that keeps readers from going on."""
 
     at: Position
-    """The offset is that of its first record there."""
+    """The position of its first record in the partition."""
     transaction: str
-    """Its transactional id. Empty: no coordinator knows it as open."""
+    """Its transactional id, or empty if no coordinator lists it as open."""
     open_ms: int
-    """0: not known."""
+    """How long it has been open, or 0 if unknown."""
 
     def explain(self, evidence: Sequence[str]) -> Explanation:
-        """`evidence`: what else is known of the readers, or of the partition."""
+        """Return the diagnosis, with `evidence` about the readers or the partition."""
         where = f"{self.at.topic}/{self.at.partition}"
         stand = f"readers of {where} stand still at offset {self.at.offset}"
         if not self.transaction:
@@ -76,8 +76,10 @@ class HangingTransaction:
 async def find_holding(
     calls: InternalCalls, context: CallContext, positions: Sequence[Position]
 ) -> HangingTransaction | None:
-    """The transaction that readers at any of `positions` wait for, if it is open for long. Where the caller may not
-    know of it, or nobody answers, there is none."""
+    """Return the long-running transaction that blocks readers at any of `positions`.
+
+    Returns None if there is none, if the caller may not see it, or if a lookup fails.
+    """
     try:
         for position in positions:
             bounds = await calls.call(
@@ -97,7 +99,7 @@ async def find_holding(
 
 
 async def _name(calls: InternalCalls, context: CallContext, at: Position) -> HangingTransaction | None:
-    """The transaction that begins at this offset. None: it is open for a short time, or has ended meanwhile."""
+    """Identify the transaction that starts at `at`. Return None if it is recent or has just ended."""
     producer_id = await _producer(calls, context, at)
     if producer_id is None:
         return None
@@ -108,7 +110,7 @@ async def _name(calls: InternalCalls, context: CallContext, at: Position) -> Han
     )
     named = next((one for one in answer.transactions if one.producer_id == producer_id), None)
     if named is not None:
-        open_ms = named.open_for.ToMilliseconds()  # 0: it is decided, and the partition hears of it in a moment
+        open_ms = named.open_for.ToMilliseconds()  # 0: it is decided, and its marker is on the way
         return HangingTransaction(at, named.id, open_ms) if open_ms >= SHORT_MS else None
     # It may have ended a moment ago: then the producer has none there now.
     return None if await _producer(calls, context, at) is None else HangingTransaction(at, "", 0)

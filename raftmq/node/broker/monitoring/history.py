@@ -1,4 +1,4 @@
-"""The last hour in samples, of one node or of several together."""
+"""The last hour of metric samples, for one node or merged across nodes."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from raftmq.v1 import monitoring_pb2
 
 INTERVAL_MS = 10_000
 SAMPLES = 360
-"""An hour."""
+"""Number of samples kept, which covers one hour."""
 MAXIMA = frozenset({"ack_ms", "lag_ms"})
-"""Series of which the largest value of all nodes counts. Of the others it is the sum."""
+"""Series that are merged across nodes by their maximum. All others are summed."""
 
 
 class History:
@@ -35,7 +35,7 @@ class History:
         return self._samples[-1][1] if self._samples else {}
 
     def to_proto(self) -> monitoring_pb2.History:
-        """Without a value: NaN, as for the time in which the node did not run."""
+        """Convert to a message. Missing samples, such as those while the node was down, are NaN."""
         if not self._samples:
             return monitoring_pb2.History()
         last = self._samples[-1][0]

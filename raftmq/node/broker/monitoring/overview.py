@@ -1,4 +1,4 @@
-"""The health of the cluster, as all nodes together see it: what ``raftmq cluster status`` says, for any program."""
+"""Cluster health merged from all nodes' views: the API equivalent of ``raftmq cluster status``."""
 
 from __future__ import annotations
 
@@ -21,17 +21,19 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.v1 import cluster_pb2, monitoring_pb2
 
 ASK_WITHIN_MS = 2_000
-"""A node that is away must not make everybody wait who looks."""
+"""Timeout per node, so that a node that is down does not delay every caller."""
 SHARE = 0.02
-"""Of a core: what a picture may cost at most, however often somebody asks for it."""
+"""Maximum fraction of a core spent on building snapshots, however often they are requested."""
 KEPT_S = 2.0
 
 LEVELS = {level: monitoring_pb2.HealthLevel.Value(f"HEALTH_LEVEL_{level.name}") for level in Level}
 
 
 class ClusterSnapshots:
-    """Snapshots of the cluster, each kept for as long as its cost asks for. `without_topics`: of the nodes alone,
-    which costs little however many topics there are."""
+    """A cache of cluster snapshots. The more CPU time a snapshot took, the longer it is kept.
+
+    With `without_topics`, snapshots cover only the nodes, which is cheap however many topics there are.
+    """
 
     def __init__(self, nodes: OtherNodes, dispatcher: CallDispatcher, *, without_topics: bool = False) -> None:
         self._without_topics = without_topics
@@ -42,15 +44,15 @@ class ClusterSnapshots:
 
     @property
     def refresh_after_s(self) -> float:
-        """Until a snapshot will be taken anew."""
+        """Seconds until the cached snapshot expires."""
         return max(0.0, self._fresh_until - asyncio.get_running_loop().time())
 
     def expire(self) -> None:
-        """The next one is taken anew, whatever that costs."""
+        """Discard the cached snapshot, whatever the next one costs."""
         self._fresh_until = 0.0
 
     async def get(self) -> Snapshot:
-        """One that is at most a moment old. Callers at the same time share it."""
+        """Return a recent snapshot. Concurrent callers share it."""
         loop = asyncio.get_running_loop()
         if self._taken is None or (self._taken.done() and loop.time() >= self._fresh_until):
             self._fresh_until = loop.time() + KEPT_S
@@ -64,7 +66,7 @@ class ClusterSnapshots:
         silent = [node for node, answer in zip(known, answers, strict=True) if isinstance(answer, str)]
         accepted = await asyncio.gather(*[self._nodes.accepts(node) for node in silent])
         hanging = frozenset(node for node, is_there in zip(silent, accepted, strict=True) if is_there)
-        # Off the loop: with a thousand topics that takes as long as hundreds of records.
+        # Run off the event loop: with a thousand topics this takes as long as handling hundreds of records.
         snapshot, cpu_s = await asyncio.to_thread(_joined, dict(zip(known, answers, strict=True)), hanging)
         self._fresh_until = loop.time() + max(KEPT_S, cpu_s / SHARE)
         return snapshot
@@ -87,7 +89,7 @@ class ClusterSnapshots:
 def _joined(
     answers: dict[NodeId, cluster_pb2.DescribeClusterResponse | str], hanging: frozenset[int]
 ) -> tuple[Snapshot, float]:
-    """Return the snapshot, and the seconds of a core that it took: a busy machine lets it wait for much longer."""
+    """Return the snapshot and the CPU seconds it took. Elapsed time would overstate the cost on a busy machine."""
     began = time.thread_time()
     views: dict[int, ClusterDescription] = {
         node: convert.cluster(answer) for node, answer in answers.items() if not isinstance(answer, str)

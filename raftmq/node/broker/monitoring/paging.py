@@ -1,4 +1,4 @@
-"""Sorts the rows of a list as a request says, and cuts out its page."""
+"""Sorting and pagination of activity lists."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ListRequest = (
 
 
 def check(request: ListRequest, row: type[Message]) -> None:
-    """Raises InvalidArgument. `row`: the class of the list's rows."""
+    """Validate the limit and sort field of a request. `row` is the message class of the list's rows."""
     expect_at_most(ROWS_MAX, request.limit, "limit")
     fields = [field.name for field in row.DESCRIPTOR.fields if not field.is_repeated]
     if request.sort_by and request.sort_by not in fields:
@@ -37,7 +37,7 @@ def cut(request: ListRequest, rows: list[Row]) -> list[Row]:
 def page(
     request: ListRequest, rows: Iterable[Row], name: Callable[[Row], Any], busiest: Callable[[Row], Any]
 ) -> list[Row]:
-    """`name`, `busiest`: what rows are ordered by, in each ``ActivityOrder``."""
+    """Sort `rows` and return the requested page. `name` and `busiest` are the sort keys for each ``ActivityOrder``."""
     ordered = sorted(rows, key=name)
     if request.sort_by:
         ordered.sort(key=lambda row: _column(row, request.sort_by), reverse=request.descending)

@@ -1,4 +1,4 @@
-"""Looks through a range of one partition for records, and joins what was found in several partitions to a page."""
+"""Scans an offset range of one partition for records, and merges the results of several partitions into a page."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from raftmq.v1 import broker_pb2, monitoring_pb2, types_pb2
 NEWEST, NEWEST_MAX = 10_000, 100_000
 LIMIT, LIMIT_MAX = 100, 1_000
 STEP_FIRST, STEP_MAX = 8, 2_000
-"""Records that are looked at in one step. Steps begin small, as nobody knows yet how large records are."""
+"""Number of records scanned per step. Steps start small, because the record size is not yet known."""
 LISTED_BYTES = 8 * 1024 * 1024
-"""A search that every record fits takes no further step after so many bytes: a shorter page costs less."""
+"""Byte budget of a search without a filter. It returns a shorter page rather than read more."""
 
 Read = Callable[[int], Awaitable[broker_pb2.FetchResponse]]
-"""Some plain records of the partition, from an offset on."""
+"""Reads some plain records of the partition, starting at an offset."""
 
 
 class Scan:
     """One search in one partition. Whenever it ends, what it found and `rest` together cover the range."""
 
     def __init__(self, search: monitoring_pb2.SearchRecordsRequest, read: Read, deadline: float) -> None:
-        """`search`: with one range, which has an end. `deadline`: by the event loop's clock."""
+        """`search` must have exactly one range, with an end. `deadline` is in event loop time."""
         self._search = search
         self._read = read
         self._deadline = deadline
@@ -57,7 +57,7 @@ class Scan:
         return response
 
     async def _step(self, offset: int, end: int) -> tuple[list[monitoring_pb2.FoundRecord], int] | None:
-        """What fits, by offset, and how many were looked at. None: the time is over."""
+        """Return the matching records in offset order and the number scanned, or None if time has run out."""
         found: list[monitoring_pb2.FoundRecord] = []
         searched = 0
         while offset < end:
@@ -65,7 +65,7 @@ class Scan:
                 return None
             try:
                 answer = await self._read(offset)
-            except DataLoss as loss:  # bytes that are no records: go on behind them
+            except DataLoss as loss:  # skip the corrupt batch
                 offset = int(loss.metadata.get("next_offset", end))
                 continue
             except OffsetOutOfRange as error:  # removed meanwhile
@@ -80,7 +80,7 @@ class Scan:
                     found.append(self._found(stored))
             if answer.next_offset <= offset:
                 break
-            offset = answer.next_offset  # behind what was left out, too
+            offset = answer.next_offset  # also skips filtered-out records
             await asyncio.sleep(0)
         return found, searched
 
@@ -106,7 +106,7 @@ def has_text(record: types_pb2.Record, text: bytes) -> bool:
 
 
 def preview(record: types_pb2.Record, size: int) -> types_pb2.Record:
-    """The first `size` bytes of key and value, and no headers. 0: `record` itself."""
+    """Return the first `size` bytes of the key and value, without headers. A size of 0 returns `record` whole."""
     if not size:
         return record
     return types_pb2.Record(
@@ -117,7 +117,7 @@ def preview(record: types_pb2.Record, size: int) -> types_pb2.Record:
 
 
 def take_back(scan: monitoring_pb2.ScanPartitionResponse, kept: int, *, oldest_first: bool) -> None:
-    """Leave `kept` records in `scan`: the others belong to its rest again."""
+    """Truncate `scan` to `kept` records, and return the others to its unsearched range."""
     if len(scan.records) > kept:
         if oldest_first:
             scan.rest.first = scan.records[kept].record.offset

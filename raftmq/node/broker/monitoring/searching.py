@@ -2,7 +2,7 @@
 
     SearchRecords ──ListOffsets──> a range of each partition ──ScanPartition, at its leader──> a page, and the rest
 
-Everything is read as the caller, who needs the right to.
+Everything is read as the caller, so the caller's ACLs apply.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ SEARCH_MS = 8_000
 BOUNDS_MS = 3_000
 """A partition without a leader does not keep the others from being searched."""
 PART_BYTES = 256 * 1024
-"""Of one read: what a node decodes at a time while others wait."""
+"""Size of one read, which bounds how much is decoded without yielding to the event loop."""
 TOPICS_AT_ONCE = 4
 KEY_PREVIEW_BYTES = 200
 SCAN, SEARCH = full_name("Monitoring.ScanPartition"), full_name("Monitoring.SearchRecords")
@@ -96,7 +96,7 @@ class SearchMethods:
     async def _ranges(
         self, request: Search, bounds: dict[int, broker_pb2.PartitionOffsets], context: CallContext
     ) -> list[Range]:
-        """Where to look, within `bounds`."""
+        """Return the offset ranges to search, clamped to `bounds`."""
         ranges = {
             number: Range(partition=number, first=part.log_start_offset, end=_end(part))
             for number, part in bounds.items()
@@ -117,7 +117,7 @@ class SearchMethods:
         return list(ranges.values())
 
     async def _scans(self, request: Search, ranges: Sequence[Range], context: CallContext) -> list[Scanned]:
-        """Without the partitions whose leaders do not answer. Raises where none does."""
+        """Scan the ranges, omitting partitions whose leaders do not respond. Raises if none responds."""
         each = Search(
             topic=request.topic, text=request.text, newest=request.newest, limit=request.limit,
             key=request.key if request.HasField("key") else None, oldest_first=request.oldest_first,
@@ -151,7 +151,7 @@ class SearchMethods:
         return Target(self._view.partition(topic, search.ranges[0].partition, "search.ranges").group, SEARCH_MS)
 
     async def scan(self, request: monitoring_pb2.ScanPartitionRequest, context: CallContext) -> Scanned:
-        """By the partition's leader."""
+        """Scan a partition that this node leads."""
         search = request.search
         group = self._view.partition(self._view.topic(search.topic), search.ranges[0].partition).group
 
@@ -228,12 +228,12 @@ def _check(request: Search, prefix: str = "") -> None:
 
 
 def _end(bounds: broker_pb2.PartitionOffsets) -> int:
-    """Behind the last record that readers get now."""
+    """Return the offset after the last record that is visible to readers."""
     return min(bounds.last_stable_offset, bounds.high_watermark)
 
 
 def _has_more(request: Search, response: monitoring_pb2.SearchRecordsResponse, ranges: dict[int, Range]) -> bool:
-    """Whether records are left that the request asks to look at: those beyond `newest` are not."""
+    """Return whether unscanned records remain within the request's `newest` limit."""
     return any(
         ranges[rest.partition].end - ranges[rest.partition].first - (rest.end - rest.first) < (request.newest or NEWEST)
         for rest in response.rest
@@ -241,5 +241,5 @@ def _has_more(request: Search, response: monitoring_pb2.SearchRecordsResponse, r
 
 
 def _deadline(context: CallContext) -> float:
-    """When to stop looking, so that what was found arrives."""
+    """Return when to stop scanning, so that the results still reach the caller in time."""
     return context.deadline - min(1.0, context.remaining_ms / 4_000)

@@ -39,16 +39,16 @@ from raftmq.v1 import cluster_pb2, groups_pb2, monitoring_pb2, queue_pb2, transa
 
 LIMIT_MS = 15_000
 PART_MS = 2_000
-"""For the part of another node: without it the answer has less in it."""
+"""Timeout for another node's part of a response. A late part is omitted."""
 CONCERNS_MAX = 100
 AMQP_GROUP = "amqp"
 """The queue group of a topic that RabbitMQ's clients have declared as a queue."""
 GROUPS_ASKED = 100
-"""Consumer groups that are asked whether they have read a record."""
+"""Maximum number of consumer groups that a trace checks for having read a record."""
 
 
 class MonitoringService:
-    """`dispatcher`: this node's own; some answers are made of those of other methods and nodes."""
+    """Implements ``raftmq.v1.Monitoring``, using `dispatcher` to call other methods and other nodes."""
 
     def __init__(
         self,
@@ -83,14 +83,13 @@ class MonitoringService:
         }
 
     def _asker(self, context: CallContext) -> Caller:
-        """Who asks for what an answer is made of: the caller, whose rights then count there as well."""
+        """Return the identity for sub-requests: the caller if ACLs are enforced, and otherwise this node."""
         return NODE if self._dispatcher.authorizer is None else context.caller
 
     async def _parts(
         self, method: str, request: Message, context: CallContext, asker: Caller | None = None
     ) -> list[Any]:
-        """The answers of all nodes, each for itself. Those that do not answer in time are left out. `asker`: None: see
-        `_asker`."""
+        """Call `method` on every node and return the responses that arrive in time. `asker` defaults to `_asker`."""
         asker = asker or self._asker(context)
 
         async def ask(node: NodeId) -> Any:
@@ -106,7 +105,7 @@ class MonitoringService:
         return [answer for answer in answers if answer is not None]
 
     def _silent(self, parts: Iterable[Any]) -> list[NodeId]:
-        """The nodes that have none of `parts`, and belong to the cluster."""
+        """Return the cluster members that contributed none of `parts`."""
         heard, nodes = {part.header.node_id for part in parts}, self._view.controller.image.nodes
         return [node for node in self._nodes.with_me() if node not in heard and node in nodes]
 
@@ -120,7 +119,7 @@ class MonitoringService:
             self._snapshots.get(),
             self.get_history(monitoring_pb2.GetHistoryRequest(), context),
             self.list_groups(furthest_behind, context),
-            # For a number of the whole cluster, which names nothing.
+            # Called as the node: the result is a cluster-wide total that reveals no names.
             self._parts("Monitoring.ListQueueActivity", monitoring_pb2.ListQueueActivityRequest(), context, NODE),
         )
         response = overview(snapshot, past.usages)
@@ -184,7 +183,8 @@ class MonitoringService:
         return replace(snapshot, cluster=replace(snapshot.cluster, nodes=nodes)), leaderless
 
     async def _snapshot(self) -> Snapshot:
-        """With all partitions. That of many is kept for long, but not beyond a node's death or return."""
+        """Return a snapshot with all partitions. A large one is cached for long, but not after a node fails or returns.
+        """
         snapshot, nodes = await asyncio.gather(self._snapshots.get(), self._node_snapshots.get())
         if nodes.taken > snapshot.taken and nodes.silent.keys() != snapshot.silent.keys():
             self._snapshots.expire()
@@ -197,7 +197,7 @@ class MonitoringService:
         try:
             answer = await self._dispatcher.call(full_name("Transactions.ListTransactions"), request, own)
         except RaftmqError:
-            return ()  # a coordinator has no leader, which is a concern of its own
+            return ()  # a coordinator has no leader, which raises its own alert
         return list(answer.transactions)
 
     async def describe_settings(
@@ -300,7 +300,7 @@ class MonitoringService:
     async def _queues(
         self, request: monitoring_pb2.ListQueueActivityRequest, context: CallContext
     ) -> tuple[list[monitoring_pb2.QueueActivity], list[NodeId]]:
-        """All that the request chooses, and the nodes that did not answer."""
+        """Return the queue groups that match the request, and the nodes that did not respond."""
         wanted, sees = request.name_contains.lower(), self._dispatcher.sees(context.caller)
         image = self._view.controller.image
         topics = {topic.topic_id: topic for name, topic in image.topics.items() if request.topic in ("", name)}
@@ -394,7 +394,7 @@ class MonitoringService:
     async def trace_record(
         self, request: monitoring_pb2.TraceRecordRequest, context: CallContext
     ) -> monitoring_pb2.TraceRecordResponse:
-        """By the partition's leader: it has the log, and knows how each queue group has the record now."""
+        """Trace a record on its partition's leader, which has the log and each queue group's current state."""
         topic, partition = self._partition(request)
         local_partitions, offset = self._view.local_partitions, Offset(request.offset)
         fetched = await local_partitions.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
@@ -437,8 +437,10 @@ class MonitoringService:
     async def _readers(
         self, request: monitoring_pb2.TraceRecordRequest, appended_ms: int, context: CallContext
     ) -> Sequence[monitoring_pb2.RecordEvent]:
-        """The consumer groups that have committed an offset behind the record, as far as the caller may see them. When
-        they read it is not kept: the time of a commit is that of the last one, whatever that was about."""
+        """Return an event for each visible consumer group that has committed an offset past the record.
+
+        The time of reading is unknown, because only the time of a group's latest commit is stored.
+        """
         dispatcher, own = self._dispatcher, CallContext.starting(context.within(PART_MS), context.caller)
         listing = groups_pb2.ListConsumerGroupsRequest()
         wanted = groups_pb2.TopicPartitions(topic=request.topic, partitions=[request.partition])

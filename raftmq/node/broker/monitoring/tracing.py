@@ -1,10 +1,10 @@
-"""What became of one record, read from the log of its partition and from the groups that read it.
+"""Traces the history of one record from its partition's log and from the groups that read it.
 
-    append ──> the record's entry ──> grants and settlements in the entries behind it ──> how each group has it now
+    append ──> the record's entry ──> grants and settlements in later entries ──> current state in each group
 
-The log has every grant with the worker's name and a secret, and every settlement with the same secret and the offsets
-that it is about. So the two are joined by the secret. Which records a grant led to is not in the log: a delivery that
-no worker has settled shows in the group's present state alone.
+The log holds each grant with the worker's name and a secret, and each settlement with the same secret and its offsets,
+so the two are joined on the secret. The log does not say which records a grant delivered, so an unsettled delivery
+shows only in the group's current state.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.v1 import monitoring_pb2, types_pb2
 
 SCAN_S = 3.0
-"""Behind a record from last month there may be millions of entries."""
+"""Time limit for scanning the log. Millions of entries may follow an old record."""
 SCAN_BYTES = 1024 * 1024
-"""Of one read."""
+"""Size of one log read."""
 
 DROPPED = "dropped from the dead letters"
 MOVED = "dropped from the dead letters, or moved to their topic"
@@ -65,14 +65,16 @@ class _Lease:
     worker: str
     granted_ms: int
     ends: int
-    """Log tick."""
+    """The log tick at which the lease expires."""
     reported: bool = False
 
 
 @dataclass(slots=True)
 class RecordTrace:
-    """Collects what entries say of one record. `leases_ms`: how long each queue group's leases last, by its number;
-    groups that are not in it are gone."""
+    """Collects the events of one record from log entries.
+
+    `leases_ms` maps each queue group's id to its lease duration. Groups that are not in it have been deleted.
+    """
 
     offset: int
     leases_ms: Mapping[int, int]
@@ -143,13 +145,13 @@ def _ops(entry: LogEntry) -> Iterator[QueueOp]:
         elif entry.kind is EntryKind.DATA and entry.version == VERDICTS_VERSION:
             yield from read_settles(entry.inline)
     except (PoisonEntry, ValueError):
-        return  # a replica that applies it says so
+        return  # the replica that applies the entry reports the error
 
 
 async def scan(
     copies: LogCopies, group: GroupId, first: LogIndex, machine: PartitionMachine, trace: RecordTrace
 ) -> bool:
-    """Have `trace` read the log from `first` on, for `SCAN_S` at most. Whether it has read all of it."""
+    """Feed `trace` the log from `first` on, for at most `SCAN_S`. Return whether it reached the end."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + SCAN_S
     last = machine.applied_index
@@ -180,13 +182,13 @@ def found_row(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchR
 
 
 def _offsets(row: BatchRow) -> set[int]:
-    """Of a batch with gaps."""
+    """Return the offsets of the records in a batch with gaps."""
     records = open_records(types_pb2.BatchHeader.FromString(row.header), row.payload)
     return {row.base_offset + record.offset_delta for record in records}
 
 
 def state_of(machine: PartitionMachine, queue: QueueId, offset: int, now: tuple[int, int]) -> str:
-    """How a queue group has a record now, for people; empty: the group is not in this partition."""
+    """Describe a record's current state in a queue group, or return "" if the group is not in this partition."""
     group = machine.queues.groups.get(queue)
     if group is None:
         return ""

@@ -1,4 +1,4 @@
-"""What only time tells of queue groups: whether dead letters grow, and since when nobody works."""
+"""Trends of queue groups over time: dead-letter growth, and how long a group has had no workers."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from dataclasses import dataclass, field
 from raftmq.common.frozen import frozen
 
 SAMPLES = 60
-"""Ten minutes."""
+"""Number of samples kept, which covers ten minutes."""
 
 Key = tuple[int, int]
-"""The numbers of a queue group, and of its partition's Raft group."""
+"""The ids of a queue group and of its partition's Raft group."""
 
 
 @frozen
 class QueueSample:
-    """Of one queue group in one partition."""
+    """A sample of one queue group in one partition."""
 
     parked: int
     is_idle: bool
     """Messages are ready, and no worker has any."""
     done: int
     recent: Sequence[int] = ()
-    """Of those parked within `SAMPLES`, how many samples ago: needed only where nothing is known of its past."""
+    """The age, in samples, of each message parked within the last `SAMPLES`. It is needed only without a history."""
 
 
 @dataclass(slots=True)
@@ -35,13 +35,13 @@ class _Past:
 
 
 class QueueTrends:
-    """As far as this node has led the partition: a new leader begins with `QueueSample.recent`."""
+    """Sample history of the queue groups in partitions led here. A new leader starts from `QueueSample.recent`."""
 
     def __init__(self) -> None:
         self._past: dict[Key, _Past] = {}
 
     def add(self, tick: int, samples: Mapping[Key, QueueSample]) -> None:
-        """What is not among `samples` is forgotten."""
+        """Record `samples`, and forget the groups that are not among them."""
         self._past = {key: self._past.get(key) or _Past(sample.done) for key, sample in samples.items()}
         for key, sample in samples.items():
             past = self._past[key]

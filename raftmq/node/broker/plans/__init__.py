@@ -1,9 +1,9 @@
-"""The service Plans: a change is first said in words, and then just that is carried out, or nothing.
+"""The Plans service: preview a change in words, then apply exactly that change or nothing.
 
-    MakePlan ──> topics, queues, groups, exchanges, nodes ──> a Draft: words, calls, a guard ──> the node's memory
-    ApplyPlan ──> the guard ──> the calls, as the caller's own: checked, and in the audit log
+    MakePlan ──> topics, queues, groups, exchanges, nodes ──> a Draft: text, calls, a guard ──> the node's memory
+    ApplyPlan ──> the guard ──> the calls, made as the caller: authorized and audited
 
-A plan names what it changes, not how that was chosen: the offsets of dead letters, the version of a topic. Where a call
-can carry that (``expected_version``, ``parked_before``), it decides together with the change. Otherwise the guard looks
-a moment before.
+A plan pins what it changes, such as dead-letter offsets or a topic version, and not the filter that selected it. If a
+call can carry the condition (``expected_version``, ``parked_before``), it is checked atomically with the change.
+Otherwise the guard checks it just before.
 """

@@ -25,7 +25,7 @@ async def reset_offsets(asking: Asking, request: groups_pb2.ResetOffsetsRequest)
         return offsets
 
     def facts(offsets: Sequence[groups_pb2.ResetOffset]) -> list[object]:
-        """The end moves on, and is pinned instead."""
+        """Return what the guard compares. For "latest" the end keeps moving, so the requests pin it instead."""
         return [(one.partition, one.HasField("before"), one.before, to == "latest" or one.after) for one in offsets]
 
     async def look(asking: Asking) -> list[object]:

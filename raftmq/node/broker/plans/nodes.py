@@ -1,4 +1,4 @@
-"""Plans for what moves replicas and leaderships."""
+"""Plans for operations that move replicas or leadership."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def balance(asking: Asking, request: cluster_pb2.BalanceRequest) -> Draft:
 
 async def _operation(asking: Asking, method: str, request: Any, summary: str, line: str) -> Draft:
     def moved(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:
-        """Where each goes is decided when its turn comes."""
+        """Return the moves without their target nodes, which are chosen only when each move starts."""
         return sorted((move.topic, move.partition, move.from_node_id) for move in plan.moves)
 
     async def look(asking: Asking) -> list[tuple[str, int, int]]:

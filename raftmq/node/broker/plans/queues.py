@@ -207,7 +207,7 @@ def _partition(change: plans_pb2.LettersChange) -> int | None:
 def _pinned(
     kind: type[Any], change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse
 ) -> list[Any]:
-    """Requests for the chosen letters and no others: by offset, and not where one is parked anew by then."""
+    """Return requests for exactly the chosen dead letters: by offset, excluding any that are parked again later."""
     requests = []
     for chosen in counted.chosen:
         for first in range(0, len(chosen.offsets), OFFSETS_MAX):
@@ -234,7 +234,7 @@ async def _still_parked(requests: Sequence[Any], asking: Asking) -> None:
 
 
 def _details(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> list[str]:
-    """`beyond`: letters that fit, and that the plan has no room for."""
+    """Summarize the causes. `beyond` is the number of matching dead letters that exceed the plan's limit."""
     shown = counted.causes[:CAUSES_SHOWN]
     lines = [
         f"{cause.count:,} × {cause.reason or 'no reason'}: {cause.error[:200] or 'no error text'}" for cause in shown
@@ -257,7 +257,7 @@ def _outcome(column: str, done: str, planned: int, answers: Sequence[Any]) -> st
 
 
 def _command(verb: str, change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse) -> str:
-    """Empty where the options of the command cannot say which letters are meant."""
+    """Return the equivalent command line, or "" if its options cannot express the filter."""
     wanted = change.filter
     is_exact = wanted.HasField("error") or (wanted.HasField("reason") and not wanted.reason)
     if is_exact or wanted.HasField("parked_after") or wanted.HasField("parked_before"):

@@ -31,10 +31,10 @@ from raftmq.v1 import plans_pb2
 
 KEPT_S = 15 * 60
 PLANS_MAX = 200
-"""Of one node. The largest, with 100,000 dead letters, takes a megabyte."""
+"""Maximum number of plans stored on a node. The largest, with 100,000 dead letters, takes a megabyte."""
 REQUEST_BYTES_MAX = 128 * 1024
 APPLY_MS = 120_000
-"""A plan that has begun goes on, whether its caller waits or not."""
+"""Time limit for applying a plan. Once started, it continues even if the caller stops waiting."""
 _ID = re.compile(r"([0-9]{1,9})-[0-9a-f]{12}")
 
 MAKERS: Mapping[str, Callable[[Asking, Any], Awaitable[Draft]]] = {
@@ -49,7 +49,7 @@ MAKERS: Mapping[str, Callable[[Asking, Any], Awaitable[Draft]]] = {
         nodes.cancel_operation,
     )
 }  # fmt: skip
-"""By the field of ``MakePlanRequest.change``."""
+"""The plan makers, by field name of ``MakePlanRequest.change``."""
 
 
 @dataclass(slots=True)
@@ -66,7 +66,7 @@ class PlanService:
         self._nodes = nodes
         self._dispatcher = dispatcher
         self._plans: dict[str, _StoredPlan] = {}
-        """The oldest first."""
+        """The stored plans by id, oldest first."""
 
     def entries(self) -> dict[str, MethodHandler]:
         return {
@@ -75,7 +75,7 @@ class PlanService:
         }
 
     def _owner(self, context: CallContext) -> str:
-        """Without permissions everybody is the same."""
+        """Return the owner of the caller's plans. Without ACLs, all callers share one owner."""
         return "" if self._dispatcher.authorizer is None else context.caller.name
 
     async def make(self, request: plans_pb2.MakePlanRequest, context: CallContext) -> plans_pb2.MakePlanResponse:
@@ -96,7 +96,7 @@ class PlanService:
         return plans_pb2.MakePlanResponse(header=self._view.controller_header(), plan=plan)
 
     def _keep(self, draft: Draft, owner: str) -> str:
-        """Its id. Where there is no room, whoever has the most plans loses the oldest."""
+        """Store a plan and return its id. At the limit, evict the oldest plan of the owner who has the most."""
         now = asyncio.get_running_loop().time()
         self._plans = {name: kept for name, kept in self._plans.items() if kept.expires > now}
         if len(self._plans) >= PLANS_MAX:

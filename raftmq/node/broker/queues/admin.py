@@ -1,4 +1,4 @@
-"""What operators do with queues: describe groups, look at messages, redrive, purge, seek, resume, cancel, find keys.
+"""Operator methods of the Queue service: describe groups, peek, redrive, purge, seek, resume, cancel, find keys.
 
 Each partition's leader answers for its own partition; a request for several is split, and the answers are merged.
 """
@@ -48,7 +48,7 @@ OFFSETS_MAX = 10_000
 
 KEYS_MAX = 1_000
 KEYS_BYTES_MAX = 16 * 1024 * 1024
-"""Of the requests to all partitions together, each of which has all the keys."""
+"""Maximum total size of the per-partition requests, each of which carries all the keys."""
 
 STATES = {
     queue_pb2.MessageState.Value(f"MESSAGE_STATE_{state.name}"): state
@@ -87,7 +87,7 @@ class QueueAdminMethods:
     async def describe(
         self, request: queue_pb2.DescribeGroupRequest, context: CallContext
     ) -> queue_pb2.DescribeGroupResponse:
-        """How many records of a partition are in which state."""
+        """Count the messages of one partition by state."""
         partition, record, group = await self._leader(request)
         depth = await group.counted(context.within(LIMIT_MS))
         response = queue_pb2.DescribeGroupResponse(
@@ -172,7 +172,7 @@ class QueueAdminMethods:
         limit_ms: int,
         response_class: type[Message],
     ) -> Responders:
-        """Who answers a request for parked messages that a filter chooses."""
+        """Validate and route a request that selects parked messages by a filter."""
         topic = self._topic(request)
         expect_at_most(REDRIVE_MAX, request.max_messages, "max_messages")
         if request.filter.offsets and not request.HasField("partition"):
@@ -350,14 +350,14 @@ class QueueAdminMethods:
         return self._groups.group(request.topic, request.group)
 
     async def _leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, QueueGroupLeader]:
-        """Of the queue group in the one partition that a request names, or ``_split`` has made it name."""
+        """Return the partition, queue group and group leader for a request that names one partition."""
         topic = self._topic(request)
         number = request.partitions[0] if _has_list(request) else request.partition
         partition, record = self._view.partition(topic, number), self._known_group(request)
         return partition, record, await self._view.queues.group(partition.group, record)
 
     def _merge(self, response_class: type[Any], answers: Answers[SubRequest, Any]) -> Any:
-        """The answers of all partitions; an error stands at its partition."""
+        """Merge the per-partition responses, reporting each error on its partition."""
         merged = response_class(header=self._view.header())
         for part, answer in partial_answers(answers):
             if isinstance(answer, RaftmqError):
@@ -368,7 +368,7 @@ class QueueAdminMethods:
 
 
 def _has_list(request: Message) -> bool:
-    """It has a field `partitions`, and not `partition`."""
+    """Return whether the request type has a `partitions` field instead of `partition`."""
     return "partitions" in request.DESCRIPTOR.fields_by_name
 
 

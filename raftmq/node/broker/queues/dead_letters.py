@@ -1,14 +1,14 @@
-"""Copies of parked messages in other topics, sent by the leaders of the partitions where they are parked.
+"""Dead-letter forwarding: partition leaders copy parked messages to other topics.
 
-    parked ──Produce, under a message id──> dead-letter topic ──acknowledged──> Routed, in the partition's own log
-                                            or the topics of an exchange
+    parked ──Produce, with a message id──> dead-letter topic ──acknowledged──> Routed, in the partition's own log
+                                           or the topics of an exchange
 
-Each group has a task in each partition while there is something to send: its leader says when messages are parked, and
-when a leadership begins with some. They are sent in the order of their offsets (``Copies.runs``).
+A group has one task per partition while it has messages to send. The leader wakes it when messages are parked, and on
+election if some already are. Messages are sent in offset order (``Copies.runs``).
 
-At least once: if a leader dies in between, its successor sends the copy again, under the same id. A message that cannot
-be copied stays parked and is tried again, and later ones do not wait for it; it is logged, and counted by DescribeGroup
-as `unrouted`.
+Delivery is at least once: if a leader fails midway, its successor sends the copy again with the same id. A message that
+cannot be copied stays parked and is retried without blocking later ones. It is logged, and DescribeGroup counts it as
+`unrouted`.
 """
 
 from __future__ import annotations
@@ -41,19 +41,20 @@ from raftmq.node.replica.queues.peek import Peeked, PeekRequest
 
 INTERVAL_S = 1.0
 STUCK_S = 0.000_5
-"""For each message that could not be copied, the next attempt comes so much later: there may be a million."""
+"""Extra retry delay per message that could not be copied, since there may be a million of them."""
 BATCH = 1_000
-"""Most messages that are copied at once, of one partition and group."""
+"""Maximum number of messages copied at once per partition and group."""
 CALLS_MAX = 100
-"""Of those that go by themselves, how many are under way at once."""
+"""Maximum number of single-message copies in flight at once."""
 REMOVE_STEP = 1_000
-"""Messages of one entry that are removed, because they were copied before ``dead_letter_remove`` was set."""
+"""Number of messages removed per log entry, of those copied before ``dead_letter_remove`` was set."""
 LIMIT_MS = 10_000
 LOG_INTERVAL_S = 10.0
 
 Carrier = Callable[[Sequence[DeadLetter]], Awaitable[Sequence[bool]]]
-"""Sends copies of messages of one partition, in their order, and tells of each whether it is safe. One that is not is
-offered again later. May raise RaftmqError: then none is."""
+"""Sends copies of one partition's messages in order, and returns for each whether it was delivered. The others are
+offered again later. Raising RaftmqError means that none was delivered.
+"""
 
 _log = structlog.get_logger(__name__)
 
@@ -64,15 +65,15 @@ class DeadLetters:
         self._dispatcher = dispatcher
         self._router = Router({})
         self._woken: dict[tuple[GroupId, QueueId], asyncio.Event] = {}
-        """Of those that have a task, or are about to: set while there may be messages that it has not looked at."""
+        """One event per running or pending task. It is set while there may be messages that the task has not seen."""
         self._new: asyncio.Queue[tuple[GroupId, QueueId]] = asyncio.Queue()
         self._logged_at: dict[int, float] = {}
         self.carrier: Callable[[TopicRecord, QueueGroupRecord], Carrier | None] | None = None
-        """Asked for each group with a ``dead_letter_exchange``: who sends its copies, instead of this node's way."""
+        """Returns a carrier that replaces the default delivery for a group with a ``dead_letter_exchange``, or None."""
         self.interval_s = INTERVAL_S
-        """Between two attempts to copy a message."""
+        """Pause between attempts to copy a message."""
         self.limit_ms = LIMIT_MS
-        """Of the call that produces a copy, and of the one that records it."""
+        """Timeout for producing a copy, and for recording that it was made."""
         view.queues.on_parked = self.wake
 
     def wake(self, partition: GroupId, queue: QueueId) -> None:
@@ -82,14 +83,14 @@ class DeadLetters:
         self._woken.setdefault((partition, queue), asyncio.Event()).set()
 
     async def run(self) -> None:
-        """Until cancelled. A topic that does not answer delays no other group."""
+        """Run until cancelled. An unresponsive topic does not delay other groups."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 partition, queue = await self._new.get()
                 tasks.create_task(self._copy_all(partition, queue), name=f"dead-letters-{queue}")
 
     async def _copy_all(self, partition: GroupId, queue: QueueId) -> None:
-        """Until nothing is left to be copied, or the partition is not led here."""
+        """Copy until nothing is left or this node no longer leads the partition."""
         loop, woken = asyncio.get_running_loop(), self._woken[partition, queue]
         stuck, stuck_since = OffsetSet(), None
         try:
@@ -111,8 +112,11 @@ class DeadLetters:
             del self._woken[partition, queue]
 
     async def copy(self, partition: GroupId, queue: QueueId, stuck: OffsetSet) -> bool | None:
-        """Copy what is parked now, but for the offsets in `stuck`; those that fail are added to it. False: the
-        partition has failed to do its part. None: it is not led here, or the group sends no dead letters."""
+        """Copy the parked messages except those in `stuck`, adding failures to `stuck`.
+
+        Returns True when done, False if the source partition failed, and None if it is not led here or the group does
+        not forward dead letters.
+        """
         while True:
             image = self._view.controller.image
             group, found = image.queue_groups.get(queue), image.partition(partition)
@@ -130,7 +134,7 @@ class DeadLetters:
     async def _copy_batch(
         self, topic: TopicRecord, partition: PartitionRecord, group: QueueGroupRecord, stuck: OffsetSet
     ) -> bool:
-        """Returns whether there are further ones."""
+        """Copy one batch and return whether more remain."""
         leader = await self._view.queues.group(partition.group, group)
         found, following = await leader.peek(PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck))
         letters = [_letter(partition, group, parked) for parked in found if parked.record is not None]
@@ -142,12 +146,12 @@ class DeadLetters:
         for offset in {parked.offset for parked in found}.difference(offsets):
             stuck.add(offset)
         if copied:
-            # A message that was redriven and parked again meanwhile needs another copy: the ticks tell.
+            # A message that was redriven and parked again meanwhile needs another copy. The ticks detect that.
             has_ticks = self._view.controller.image.cluster_version >= PARKINGS_NAMED
             ticks = [letter.parked_tick for letter in copied] if has_ticks else []
             await leader.execute(Routed(leader.queue, offsets, group.settings.dead_letter_remove, ticks), self.limit_ms)
         else:
-            await asyncio.sleep(0)  # nothing may have been waited for, and a million others may follow
+            await asyncio.sleep(0)  # yield, since nothing may have awaited and a million more may follow
         if group.settings.dead_letter_remove:
             await self._remove_copied(leader)
         return following is not None
@@ -162,7 +166,7 @@ class DeadLetters:
             await leader.execute(Routed(leader.queue, offsets, remove=True, parked_ticks=ticks), self.limit_ms)
 
     async def _carry(self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]) -> Sequence[bool]:
-        """Whether the copy of each is safe."""
+        """Send the copies and return for each whether it was delivered."""
         carrier = self.carrier(topic, group) if self.carrier and group.settings.dead_letter_exchange else None
         if carrier is None:
             return await self._produce(topic, group, letters)
@@ -193,9 +197,11 @@ class DeadLetters:
     async def _send_all(
         self, group: QueueGroupRecord, copies: Copies, names: Sequence[str], letters: list[DeadLetter]
     ) -> set[int]:
-        """The offsets of those that all of these topics have acknowledged. Runs go one after the other, and none
-        overtakes one that may get through later; those of messages that go by themselves, side by side,
-        but for those of one key in a group that keeps their order."""
+        """Send copies to all of the topics `names`, and return the offsets that every topic acknowledged.
+
+        Runs are sent in order, and none overtakes one that may succeed on retry. Single-message copies are sent
+        concurrently, except for messages with the same key in a group ordered by key.
+        """
         topics, safe = self._view.controller.image.topics, set[int]()
         limit = min((topics[name].settings.max_batch_bytes for name in names if name in topics), default=0)
         for in_order, together in groupby(copies.runs(letters, limit), lambda run: copies.shares(run[0])):
@@ -211,7 +217,7 @@ class DeadLetters:
     async def _send(
         self, group: QueueGroupRecord, copies: Copies, name: str, run: Sequence[DeadLetter]
     ) -> RaftmqError | None:
-        """Why the topic has not acknowledged all of these copies; None: it has."""
+        """Send one run to a topic. Return the error, or None if all of it was acknowledged."""
         for request in copies.requests(name, self._view.controller.image.topics.get(name), run):
             try:
                 await self._dispatcher.call(PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
@@ -229,7 +235,7 @@ class DeadLetters:
 
 
 def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
-    """`runs` in their order, up to `most` at a time; `by_key`: none together with an earlier one of its key."""
+    """Yield `runs` in order, up to `most` at a time. With `by_key`, no step has two runs that share a key."""
     step: list[list[DeadLetter]] = []
     keys: set[bytes] = set()
     for run in runs:

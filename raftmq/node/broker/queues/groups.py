@@ -1,4 +1,4 @@
-"""SetGroup, DeleteGroup, ListGroups; and the settings of queue groups in the API."""
+"""SetGroup, DeleteGroup and ListGroups, and the conversion of queue group settings to and from protobuf."""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
-"""Dead letters as records of other topics: where each goes, and what its copy looks like.
+"""Routing and format of the dead-letter copies that are appended to other topics.
 
-A message that one topic took fits into every dead-letter topic with the same limit: a copy that is too large is
-compressed, then loses some of the headers that describe it, and in the end its id.
+A message that one topic accepted always fits a dead-letter topic with the same size limit. A copy that is too large is
+compressed, then loses some or all of its dead-letter headers, and finally its message id.
 
-Circles end: the copy of a message that expired or overflowed names the topics where that has happened to it since a
-worker last gave it up (``PATH``), and is sent to none of them. Each round needs a worker, or a further topic.
+Cycles are broken as follows. The copy of an expired or overflowed message lists the topics in which that has happened
+since a worker last failed it (``PATH``), and is sent to none of them. Every further hop therefore needs a worker or a
+new topic.
 """
 
 from __future__ import annotations
@@ -34,28 +35,28 @@ from raftmq.v1 import broker_pb2, types_pb2
 
 PREFIX = "raftmq-dead-letter-"
 PATH = PREFIX + "path"
-"""Names of topics, with commas between them."""
+"""The header with the comma-separated names of the topics visited."""
 ROUTING_KEY = "raftmq-routing-key"
 PLAIN_ROOM = 1_024
 """An upper limit for how much larger a batch is than the request with its plain records."""
 ABOUT_BYTES = 2_048
-"""An upper limit for what a copy has more than its message and the text of its error."""
+"""An upper limit for the bytes that a copy adds to its message and error text."""
 
 Headers = Sequence[tuple[str, object]]
 ORIGIN_HEADERS = 4
-"""The first ones: topic, partition, offset and group."""
+"""Number of leading headers that identify the origin: topic, partition, offset and group."""
 
 
 @frozen
 class DeadLetter:
-    """A parked message on its way."""
+    """A parked message that is to be copied."""
 
     record: types_pb2.Record
-    """As it was appended."""
+    """The original record."""
     reason: str
     """The word given to Park, or EXPIRED, OVERFLOWED, TOO_MANY_DELIVERIES, TOO_MANY_FAILURES, LEASE_EXPIRED."""
     message_id: str
-    """The same whenever this parking is sent, by whichever leader. A message that is parked again gets another."""
+    """The deduplication id, which is the same on every leader. A message that is parked again gets a new one."""
     partition: int = 0
     offset: int = 0
     error: str = ""
@@ -64,11 +65,11 @@ class DeadLetter:
     parked_ms: int = 0
     """When it was parked, in milliseconds since the Unix epoch."""
     parked_tick: int = 0
-    """The same by the partition's log tick."""
+    """When it was parked, as a log tick of the partition."""
 
 
 class Copies:
-    """Of the dead letters of one group. `router`: of the exchanges as they are now."""
+    """Builds and routes the dead-letter copies of one queue group. `router` reflects the current exchanges."""
 
     def __init__(self, topic: TopicRecord, group: QueueGroupRecord, router: Router) -> None:
         self._topic = topic.name
@@ -77,8 +78,11 @@ class Copies:
         self._router = router
 
     def targets(self, letter: DeadLetter) -> tuple[str, ...]:
-        """The topics that get a copy, at least one. Raises UnknownExchange, Unroutable, InvalidArgument for a routing
-        key that is no text, and PreconditionFailed where it would go round in a circle or to one of SNS's filters."""
+        """Return the topics that get a copy, at least one.
+
+        Raises UnknownExchange, Unroutable, InvalidArgument if the routing key is not text, or PreconditionFailed if the
+        route is a cycle or reaches an SNS filter.
+        """
         settings, topics = self._settings, tuple[str, ...]((self._settings.dead_letter_topic,))
         if exchange := settings.dead_letter_exchange:
             headers = [(header.name, header.value) for header in letter.record.headers]
@@ -101,14 +105,19 @@ class Copies:
         return [*filter(None, before.decode(errors="replace").split(",")), self._topic]
 
     def shares(self, letter: DeadLetter) -> bool:
-        """Whether it may share a request. What a worker gave up goes to a dead-letter topic by itself: then its id
-        makes it once, whatever becomes of others."""
+        """Return whether the copy may share a request with others.
+
+        A message that a worker failed goes to a dead-letter topic alone, so its own id deduplicates it whatever happens
+        to the others.
+        """
         return bool(self._settings.dead_letter_exchange) or letter.reason in UNWORKED
 
     def runs(self, letters: Sequence[DeadLetter], batch_bytes: int) -> Iterator[list[DeadLetter]]:
-        """`letters`, which go to the same topics, as they share requests: those that were parked at one moment, up to
-        `batch_bytes`. Sent again, they are the same runs under the same ids, unless some of a run have been redriven or
-        dropped since, or further ones were parked in the same millisecond."""
+        """Split `letters`, which go to the same topics, into runs that share a request.
+
+        A run holds messages parked at the same moment, up to `batch_bytes`. A retry produces the same runs with the
+        same ids, unless some messages were redriven or dropped since, or more were parked in the same millisecond.
+        """
         for (_, shares), together in groupby(letters, lambda letter: (letter.parked_tick, self.shares(letter))):
             run, size = list[DeadLetter](), PLAIN_ROOM
             for letter in together:
@@ -139,7 +148,7 @@ class Copies:
         ]
 
     def _alone(self, name: str, topic: TopicRecord | None, letter: DeadLetter) -> broker_pb2.ProduceRequest:
-        """With as many of the headers as fit."""
+        """Return the request for a single copy, with as many dead-letter headers as fit."""
         message_id = letter.message_id
         plain = broker_pb2.ProduceRequest(
             topic=name, records=[self._copy(letter, self._about(letter))], message_id=message_id
@@ -172,8 +181,10 @@ class Copies:
         )
 
     def _copy(self, letter: DeadLetter, about: Headers) -> types_pb2.Record:
-        """The record with these headers, and without its schedule and expiry. By an exchange a message may come round
-        any number of times: it keeps the headers of its last parking only."""
+        """Return the record with the `about` headers and without its schedule and expiry.
+
+        A message can pass through an exchange any number of times, so it keeps only the headers of its last parking.
+        """
         original, settings = letter.record, self._settings
         # The content of batches is not checked when they are appended: values out of range must not prevent the copy.
         timestamp_ms = original.timestamp_ms if 0 <= original.timestamp_ms <= TIMESTAMP_MAX_MS else 0

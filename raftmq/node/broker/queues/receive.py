@@ -1,11 +1,11 @@
-"""Receive: messages of one partition, or of whichever partition of a topic has some; and their delivery tokens.
+"""Receive: leases messages from one partition, or from any partition of a topic, and issues delivery tokens.
 
-For a request that names no partition, the node that was asked polls the partitions one after the other, beginning with
-another one each time. Where none has a message it waits at all of them at once, and answers with what comes first.
-Messages that another partition leases at that very moment are released. With ``fill``, the other partitions that
-the node leads add what is ready there, side by side: each is asked for its share, so that nothing is given back.
+If the request names no partition, the receiving node polls the partitions in turn, starting with a different one each
+time. If none has a message, it waits on all of them and returns the first result. Messages that another partition
+leased at the same moment are released. With ``fill``, the other partitions that the node leads add their ready messages
+concurrently. Each is asked only for its share, so nothing has to be released.
 
-A delivery token is opaque to clients, and worth nothing without the secret of its lease:
+A delivery token is opaque to clients, and useless without the secret of its lease:
 
     version (1)  partition (4)  lease (8)  offset (8)  secret (16)      big-endian
 
@@ -54,16 +54,16 @@ ATTEMPT_ID_BYTES_MAX = 256
 ACKS_MAX = 1_000
 TURNS_MAX = 10_000
 LIMIT_MS = 10_000
-"""For everything but the wait for messages."""
+"""Time limit for everything except the wait for messages."""
 FILL_MS = 1_000
-"""How long messages that are leased wait for those of other partitions, at most."""
+"""Maximum time that leased messages are held back while other partitions fill the response."""
 
 TOKEN_VERSION = 1
 _TOKEN = struct.Struct(f">BIQQ{SECRET_BYTES}s")
 _PARTITION = struct.Struct(">BI")
 _CONTENT = struct.Struct(f">{_PARTITION.size}xQQ{SECRET_BYTES}s")
 _SUCCESS = frozenset({Status.OK, Status.DUPLICATE})
-"""Of these a response says nothing."""
+"""Statuses that a response does not list."""
 
 
 def pack_token(partition: int, lease: int, offset: int, secret: bytes) -> bytes:
@@ -90,7 +90,7 @@ def unpack_tokens(tokens: Sequence[bytes]) -> list[DeliveryToken]:
 
 
 def common_partition(tokens: Sequence[bytes]) -> PartitionId | None:
-    """The partition of `tokens`, if there are some, and all are tokens of the same: the usual case, found at once."""
+    """Return the partition of `tokens` if they all have the same one, else None. This is the fast, common case."""
     copied = tokens[:]
     if set(map(len, copied)) != {_TOKEN.size} or len(set(map(itemgetter(slice(_PARTITION.size)), copied))) != 1:
         return None
@@ -99,7 +99,7 @@ def common_partition(tokens: Sequence[bytes]) -> PartitionId | None:
 
 
 def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
-    """What became of the tokens of a request, by position, in its response."""
+    """Add the statuses of a request's tokens to its response, by position."""
     if _SUCCESS.issuperset(statuses):
         return
     expired = grpc_status.to_message(LeaseExpired("the lease is over: another worker may have the message"))
@@ -127,7 +127,8 @@ class ReceiveMethod:
         return {"Queue.Receive": MethodHandler(self.receive, reads=False, target=self.target)}
 
     def target(self, request: queue_pb2.ReceiveRequest) -> Target | None:
-        """The partition's leader; None, this node, where `request` leaves the partition open. All of it is checked."""
+        """Validate `request` and route it to the partition leader. Return None (handle here) if any partition will do.
+        """
         topic = self._view.topic(request.topic)
         check_group_name(request.group)
         check(request)
@@ -182,7 +183,7 @@ class ReceiveMethod:
         else:
             received = await leader.receive(asked)
             if not (received.deliveries or asked.wait_ms or asked.leaves):
-                # A leader that was deposed without knowing it would say that there is nothing.
+                # A deposed leader that does not know it yet would wrongly report an empty queue.
                 await self._view.local_partitions.barrier(partition.group, limit_ms)
         response = self._answer(request.partition, received, self._view.header(partition.group))
         response.single_active_worker = group.settings.single_active_worker
@@ -192,7 +193,7 @@ class ReceiveMethod:
         return response
 
     async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord | None:
-        """Made if it is new; None: it is not, for a worker that leaves."""
+        """Return the queue group, creating it if needed. Return None if it is missing and the worker is leaving."""
         if request.only_existing_group:
             return self._groups.group(request.topic, request.group)
         groups = self._view.controller.queue_groups
@@ -220,7 +221,7 @@ class ReceiveMethod:
     async def _from_any(
         self, topic: TopicRecord, request: queue_pb2.ReceiveRequest, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
-        """From the first partition that has messages. Raises an error of the partitions if none answers."""
+        """Receive from the first partition that has messages. If all partitions fail, raise one of their errors."""
         wait_ms = 0 if request.leave else context.wait_ms(max_wait_ms(request))
         if len(self._turns) >= TURNS_MAX:
             self._turns.clear()  # clients may name any number of groups
@@ -283,7 +284,7 @@ class ReceiveMethod:
                 response.lease.FromMilliseconds(min(response.lease.ToMilliseconds(), answer.lease.ToMilliseconds()))
 
     def _shares(self, topic: TopicRecord, name: str, first: int, room: int) -> dict[int, int]:
-        """How many of `room` messages the partitions that are led here seem to have, in turn from behind `first`."""
+        """Divide `room` messages among the partitions led here by their ready counts, starting after `first`."""
         group, shares = self._view.controller.queue_groups.known(topic.name, name), dict[int, int]()
         for partition in (*topic.partitions[first + 1 :], *topic.partitions[:first]):
             if group is not None and room > 0 and (ready := self._view.queues.ready(partition.group, group)):
@@ -342,11 +343,11 @@ def _has_messages(answer: queue_pb2.ReceiveResponse | RaftmqError) -> bool:
 
 
 _background: set[asyncio.Task[None]] = set()
-"""The event loop keeps no task alive by itself."""
+"""Keeps background tasks alive, since the event loop holds only weak references to them."""
 
 
 def in_background(work: Callable[[], Awaitable[object]]) -> None:
-    """Do what time would do as well, only later: errors do not matter."""
+    """Run `work` in the background and ignore its errors. A timeout would have the same effect later anyway."""
 
     async def attempt() -> None:
         with suppress(RaftmqError):
@@ -360,8 +361,10 @@ def in_background(work: Callable[[], Awaitable[object]]) -> None:
 def release_unused(
     dispatcher: CallDispatcher, request: queue_pb2.ReceiveRequest, answer: queue_pb2.ReceiveResponse | None
 ) -> None:
-    """Release messages that the client does not get, so that they are not leased for nothing. `answer` None: `request`
-    was cancelled, and is repeated to find out which messages it got."""
+    """Release leased messages that the client will not get.
+
+    If `answer` is None, `request` was cancelled, and it is repeated to find out which messages it leased.
+    """
 
     async def release() -> None:
         context = CallContext.starting(LIMIT_MS, NODE)
@@ -385,7 +388,7 @@ def _ended(request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveRequest:
 
 
 def check(request: queue_pb2.ReceiveRequest) -> None:
-    """All fields but topic, group and partition. Raises InvalidArgument."""
+    """Validate all fields except the topic, group and partition."""
     expect_at_most(MESSAGES_MAX, request.max_messages, "max_messages")
     expect_at_most(MESSAGES_MAX, request.key_run_max, "key_run_max")
     expect_at_most(BYTES_MAX, request.max_bytes, "max_bytes")
@@ -398,7 +401,7 @@ def check(request: queue_pb2.ReceiveRequest) -> None:
 
 
 def _check_acks(request: queue_pb2.ReceiveRequest) -> None:
-    """Raises InvalidArgument."""
+    """Validate the acknowledgements that are attached to a Receive."""
     if len(request.acks) > ACKS_MAX:
         raise InvalidArgument(f"{len(request.acks)} tokens, at most {ACKS_MAX}", field="acks")
     if common_partition(request.acks) == request.partition:

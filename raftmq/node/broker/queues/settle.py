@@ -1,13 +1,13 @@
-"""Ack, Release, Retry, Park, Extend and AckAndPublish: what workers do with the messages that they hold.
+"""Ack, Release, Retry, Park, Extend and AckAndPublish: settling and extending leased messages.
 
 A token names its partition. A request with tokens of several partitions is split into one for each, which succeeds or
-fails by itself; a token whose lease is over fails alone.
+fails independently; a token whose lease is over fails alone.
 
-An Ack in a transaction reserves the messages: its end, which is in the log of the same partition, acknowledges them or
-gives them back.
+An Ack in a transaction reserves the messages: the transaction's marker in the same partition then acknowledges or
+releases them.
 
 AckAndPublish acknowledges messages of one partition and appends records to it, as one entry of its log. The batch gets
-a message id that follows from the tokens: so a repeated call is a duplicate whatever has become of the leases since.
+a message id derived from the tokens, so a repeated call is a duplicate whatever has happened to the leases since.
 Neither can be guessed from the other.
 """
 
@@ -46,10 +46,10 @@ from raftmq.settings import DELAY_MS_MAX
 from raftmq.v1 import queue_pb2, types_pb2
 
 LIMIT_MS = 10_000
-"""Of a call that names no time."""
+"""Time limit for a call that sets no timeout."""
 TOKENS_MAX = 10_000
 PUBLISH_TOKENS_MAX = 1_000
-"""They are stored in the header of the batch, which is read whole wherever the batch is."""
+"""Maximum number of tokens in AckAndPublish. They are stored in the batch header, which every read loads whole."""
 REASON_BYTES_MAX = 128
 ERROR_BYTES_MAX = 1024
 
@@ -83,7 +83,7 @@ class SettleMethods:
     # -- settle and extend -------------------------------------------------------------------------------------------
 
     def target(self, request: Request) -> Responders:
-        """Where `request` goes; all of it is checked. Tokens of several partitions make several parts."""
+        """Validate and route `request`, splitting it if its tokens belong to several partitions."""
         topic = self._view.topic(request.topic)
         expect_named(request, group="group")
         _check(request)
@@ -108,7 +108,7 @@ class SettleMethods:
         return FanOut(parts, self._merge, LIMIT_MS)
 
     async def settle(self, request: Request, context: CallContext) -> Any:
-        """As the leader of the partition of all tokens; `target` has passed."""
+        """Settle or extend as the leader of the tokens' partition. The request has already passed `target`."""
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]").group
         record = self._groups.group(request.topic, request.group)
@@ -138,7 +138,7 @@ class SettleMethods:
         tokens: Sequence[DeliveryToken],
         context: CallContext,
     ) -> list[Status]:
-        """Acknowledge in a transaction, whose coordinator knows first that it has a part in the partition."""
+        """Acknowledge within a transaction, first enlisting the partition with the coordinator if needed."""
         local_partitions, producer_id = self._view.local_partitions, ProducerId(transaction.producer_id)
         epoch = transaction.producer_epoch
         reserve = ReserveRequest(tokens, producer_id, epoch, context.within(LIMIT_MS))
@@ -149,7 +149,7 @@ class SettleMethods:
             return await group.reserve(replace(reserve, enlistment=enlistment, timeout_ms=context.within(LIMIT_MS)))
 
     def _merge(self, answers: Answers[SubRequest, Any]) -> Any:
-        """One response, by the positions of the whole request."""
+        """Merge the responses, translating positions back to those of the original request."""
         answers = partial(answers)
         merged = _RESPONSES[type(answers[0][0].request)](header=self._view.header())
         failures: list[tuple[int, Any]] = []
@@ -173,7 +173,7 @@ class SettleMethods:
     # -- acknowledge and publish -------------------------------------------------------------------------------------
 
     def _publish_target(self, request: queue_pb2.AckAndPublishRequest) -> Target:
-        """Where `request` goes; all of it but the records is checked."""
+        """Validate everything in `request` except its records, and route it."""
         topic = self._view.topic(request.topic)
         expect_named(request, group="group")
         _check_publish(request)
@@ -189,7 +189,7 @@ class SettleMethods:
     async def ack_and_publish(
         self, request: queue_pb2.AckAndPublishRequest, context: CallContext
     ) -> queue_pb2.AckAndPublishResponse:
-        """As the leader of the partition of all tokens; `_publish_target` has passed."""
+        """Acknowledge and append as the leader of the tokens' partition. The request has passed `_publish_target`."""
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]")
         record = self._groups.group(request.topic, request.group)
@@ -252,7 +252,7 @@ def _delay_ms(request: queue_pb2.RetryRequest) -> int | None:
 
 
 def _batch_of(request: queue_pb2.AckAndPublishRequest, max_batch_bytes: int) -> CheckedBatch:
-    """The records, under an id that the same tokens always have."""
+    """Return the records as a batch whose message id is derived from the tokens."""
     message_id = f"ack-{sha256(b''.join(request.tokens)).hexdigest()[:32]}"
     batch = make_batch(request.records, message_id=message_id)
     return check_batch(batch, max_batch_bytes=max_batch_bytes, field="records")

@@ -1,4 +1,4 @@
-"""ListTemporaryQueues: the queues that RabbitMQ's clients keep in the memory of nodes. Each node tells of its own."""
+"""ListTemporaryQueues: the in-memory queues of AMQP clients. Each node reports its own."""
 
 from __future__ import annotations
 

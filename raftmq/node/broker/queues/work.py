@@ -1,11 +1,13 @@
-"""Work: Receive and all ways to settle messages in one stream. Each request is routed by itself, so any node serves it.
+"""Work: Receive and all ways to settle messages in one stream. Each request is routed separately, so any node serves
+it.
 
     reader ──> credit ──> pull: Receive in a loop ──────────────┐
        └─────> a task for each request that settles ── result ──┴──> client
 
-A refusal is a result like any other. The stream ends when the client has closed its side and has every result, or with
-the error of Receive; messages stay leased until their lease runs out. AckAndPublish may wait for room in the partition,
-so it is limited by itself: the next request is read meanwhile, because it may make the room.
+An error in settling is returned as a result. The stream ends when the client has half-closed it and received every
+result, or when Receive fails. Messages stay leased until their lease expires. AckAndPublish may wait for capacity in
+the partition, so it has its own limit and does not block reading: the next request may be the one that frees that
+capacity.
 """
 
 from __future__ import annotations
@@ -27,12 +29,12 @@ from raftmq.v1 import queue_pb2
 POLL_MS = 20_000
 """How long one Receive waits; the client notices nothing of the next one."""
 MESSAGES_MAX = 1_000
-"""Of one answer."""
+"""Maximum number of messages in one response."""
 SETTLING_MAX = 64
 """Requests in flight that settle messages. Beyond that the stream is not read."""
 PUBLISHED_MAX = 64
 PUBLISHED_BYTES_MAX = 16 * 1024 * 1024
-"""Of AckAndPublish requests in flight; a single one may be larger."""
+"""Maximum total size of the AckAndPublish requests in flight. A single request may be larger."""
 RETRY_MS = 100
 LEAVE_MS = 2_000
 _PUBLISHING = "ack_and_publish"
@@ -88,7 +90,7 @@ class _Worker:
         """The group has one active worker."""
 
     async def check(self) -> None:
-        """Raises what is wrong with the subscription."""
+        """Validate the subscription."""
         for field in ("attempt_id", "acks", "leave"):
             if getattr(self._subscription, field):
                 raise InvalidArgument("is for one call, and this is many", field=f"subscription.{field}")
@@ -140,12 +142,12 @@ class _Worker:
             raise
 
     def leave(self) -> None:
-        """The client has gone: records that wait for room are not published."""
+        """Cancel the publishes that wait for capacity, because the client has gone."""
         for task in self._published:
             task.cancel()
 
     def give_way(self) -> None:
-        """The stream has ended: where only one worker is active, the next need not wait for this one."""
+        """Leave a single-active-worker group when the stream ends, so that the next worker can take over at once."""
         if self._is_single and self._subscription.worker:
             request = self._request(0)
             request.leave = True
@@ -192,7 +194,8 @@ class _Worker:
             if which == _PUBLISHING and answer.HasField("receipt"):
                 result.receipt.CopyFrom(answer.receipt)
         if which == _PUBLISHING and (task := asyncio.current_task()) is not None:
-            # A client that has this result may publish again at once: it must not find its own request in the way.
+            # A client may publish again as soon as it has this result, so this request must no longer count towards the
+            # limit.
             del self._published[task]
             self._settling.add(task)
             task.add_done_callback(self._settling.discard)

@@ -1,7 +1,7 @@
-"""What ``permissions:`` would refuse, on a node that asks for certificates and has no permissions yet.
+"""ACL dry run: records what ``permissions:`` would deny on a node that requires certificates but has no ACLs yet.
 
-Each call is looked at as ``authorizer`` would look at it, and goes on whatever that finds. What is missing is
-remembered by user and name, not by call: it takes as long as with permissions, and no more memory than `MISSING_MAX`.
+Each call is checked as ``authorizer`` would check it, and then proceeds regardless. Missing permissions are stored per
+user and resource, not per call, so the check takes as long as real enforcement and memory is bounded by `MISSING_MAX`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from raftmq.errors import InvalidArgument, Unauthenticated
 from raftmq.node.broker.security.authorizer import checks_by_method
 
 ADMINISTRATORS = ("admin",)
-"""As in the section that ``raftmq init --tls`` writes."""
+"""The administrators in the section that ``raftmq init --tls`` writes."""
 USERS_KEPT_S = 86_400.0
-"""So that a job is known that runs each night."""
+"""How long a missing permission is remembered. A full day covers nightly jobs."""
 HOSTS_KEPT_S = 3_600.0
 MISSING_MAX = 200
 HOSTS_MAX = 100
@@ -39,7 +39,7 @@ class AclDryRun:
         clock: Callable[[], float] = time.monotonic,
         image: Callable[[], MetadataImage] = MetadataImage,
     ) -> None:
-        """`rules`: those of the moment. `clock`: seconds. `image`: what this node knows of the cluster now."""
+        """`rules` and `image` return the current ACL rules and metadata. `clock` returns seconds."""
         self._rules = rules
         self._image = image
         self._clock = clock
@@ -49,7 +49,7 @@ class AclDryRun:
         self._nameless: OrderedDict[str, float] = OrderedDict()
 
     def look(self, method: str, request: Any, caller: Caller) -> None:
-        """Note what `caller` lacks for this call. Never raises."""
+        """Record the permissions that `caller` lacks for this call. Never raises."""
         checks = self._checks.get(method)
         if checks is None or caller.kind is CallerKind.NODE:
             return
@@ -65,7 +65,7 @@ class AclDryRun:
                         missing = caller.name, need.resource, name[:NAME_CHARACTERS], bit
                         self._note(self._missing, missing, MISSING_MAX)
             except (InvalidArgument, Unauthenticated):
-                pass  # more names than any method takes: it says so itself. Or a login that is too old for this call
+                pass  # too many names, which the method rejects anyway, or a login too old for this call
 
     def _note(self, seen: OrderedDict[KeyT, float], what: KeyT, most: int) -> None:
         seen[what] = self._clock()
@@ -79,8 +79,10 @@ class AclDryRun:
         return sorted(host for host, at in self._nameless.items() if at >= since)
 
     def missing_rules(self) -> list[Rule]:
-        """Rules by which users could go on with what they do. Left out is what rules allow by now, and what they deny:
-        then it is meant to be refused."""
+        """Return the rules that users would need to keep working.
+
+        Operations that current rules allow are omitted, as are those that they explicitly deny.
+        """
         since, rules = self._clock() - USERS_KEPT_S, self._rules()
         found: dict[tuple[str, Resource, str], int] = {}
         for (user, resource, name, bit), at in self._missing.items():
@@ -90,5 +92,5 @@ class AclDryRun:
             if not has and not is_denied(rules, user, resource, name, bit):
                 key = user, resource, name or ANY_NAME
                 found[key] = found.get(key, 0) | bit
-        describe = Operation.DESCRIBE.value  # comes with any other right
+        describe = Operation.DESCRIBE.value  # implied by any other permission
         return [Rule(*key, allow=operations & ~describe or describe) for key, operations in sorted(found.items())]

@@ -1,12 +1,12 @@
-"""Who is let in at all: the one rule for all ports of a node, whatever they speak.
+"""Admission: the single policy for which callers a node serves, on every listener and protocol.
 
-    open cluster         anybody who reaches a port
-    ``tls:``             whoever shows a certificate of the cluster's authority, unless clients need none
-    ``permissions:``     users, by a certificate, a password or a token
+    unsecured cluster    anyone who can reach a port
+    ``tls:``             clients with a certificate from the cluster's CA, unless client certificates are optional
+    ``permissions:``     users, authenticated by certificate, password or token
 
-Ports find out who is calling, and no more: every call passes ``CallDispatcher``, which asks here. A port that finds
-nobody has its calls refused, so a new one is closed on the day it is made. What costs something before there is a call,
-such as reading a large request, a port does for those alone whom ``CallDispatcher.admits``.
+Listeners only identify the caller. Every call passes through ``CallDispatcher``, which applies this policy. Calls from
+a listener that identifies no one are rejected, so a new listener is secure by default. Before costly work that precedes
+a call, such as reading a large request, a listener checks ``CallDispatcher.admits``.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.authorizer import ANYBODY, NEEDS, Authorizer, full_name
 
 Check = Callable[[str, Any, Caller], None]
-"""(method, request, caller); raises the RaftmqError by which the call is refused."""
+"""Takes (method, request, caller) and raises a RaftmqError if the call is denied."""
 
 UNAUTHENTICATED_METHODS = frozenset(full_name(name) for name, needs in NEEDS.items() if needs is ANYBODY)
-"""Methods by which somebody becomes known."""
+"""The methods that are allowed before authentication."""
 _STREAMS = {
     full_name("Broker.ProduceStream"): (Resource.TOPIC, Operation.WRITE),
     full_name("Broker.Subscribe"): (Resource.TOPIC, Operation.READ),
@@ -37,13 +37,14 @@ class Admission:
     def __init__(
         self, authorizer: Authorizer | None = None, *, is_closed: bool = False, acl_dry_run: AclDryRun | None = None
     ) -> None:
-        """`authorizer`: None: whoever is let in may do everything. `is_closed`: then those are let in who show a
-        certificate; else everybody is. `acl_dry_run`: notes what an authorizer would refuse."""
+        """Without an `authorizer`, admitted callers may do everything, and `is_closed` says whether admission needs a
+        certificate. `acl_dry_run` records what an authorizer would deny.
+        """
         self.authorizer = authorizer
         self._is_closed = is_closed
         self._acl_dry_run = acl_dry_run
         self.check: Check | None = self._check if is_closed or acl_dry_run is not None else None
-        """None: everybody may do everything."""
+        """The check to run on each call, or None if everything is allowed."""
         if authorizer is not None:
             self.check = authorizer.check
 
@@ -54,8 +55,7 @@ class Admission:
         return not self._is_closed or caller.kind is not CallerKind.ANONYMOUS
 
     def trusts(self, stream: str, caller: Caller) -> bool:
-        """Whether `caller` could do anything by a `stream`, whatever it names: those who could not get no room in a
-        node's memory by it."""
+        """Return whether `caller` could use `stream` on any resource. If not, it gets no memory through that stream."""
         if stream in UNAUTHENTICATED_METHODS:
             return False
         use = _STREAMS.get(stream)

@@ -1,8 +1,8 @@
-"""Who may call which method, with which names in the request.
+"""Authorization: the ACL checks for each method and for the resources that its request names.
 
-``NEEDS`` has a row for every method, and a method without a row is refused to everybody but this cluster itself. A test
-compares the rows with the services. Names are looked at, never what they stand for: a thing that the caller may not
-describe gets the same answer as a missing one, and neither takes longer.
+``NEEDS`` has a row for every method, and a test compares the rows with the services. A method without a row is denied
+to everyone except the cluster itself. Checks use only names and never look the resources up, so a resource that the
+caller may not describe gets the same error as a missing one, in the same time.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from raftmq.v1.access_pb2 import CreateAccessKeyResponse
 T = TypeVar("T")
 EVERY_NAME = "*"
 NAMES_MAX = 10_000
-"""In one field of a request: no method takes more, and looking at all of them would keep others waiting."""
+"""Maximum number of names in one request field. No method accepts more, and checking more would block other calls."""
 NAME_SHOWN = 100
-"""Characters of a name from a request that an error repeats."""
+"""Maximum number of characters of a requested name that an error message quotes."""
 
 
 @frozen
@@ -52,13 +52,14 @@ class Need:
     operation: Operation
     resource: Resource
     field: str = ""
-    """Where the request has the names: "topic", "topics[]" or "offsets[].topic". An empty one needs nothing: the method
-    itself refuses it, or means all by it, and leaves out what may not be described. "*": needed for all names. For the
-    cluster: none."""
+    """The path of the resource names in the request, such as "topic", "topics[]" or "offsets[].topic". "*" requires the
+    operation on all names, and the path is empty for the cluster. An empty name needs no permission: the method either
+    rejects it, or takes it to mean all and omits what the caller may not describe.
+    """
     missing: type[NotFound] | None = None
-    """The error of the method where there is no such thing. None: the method makes it."""
+    """The method's error for a missing resource, or None if the method creates the resource."""
     unless: Callable[[Any, Caller, MetadataImage], bool] | None = None
-    """Whether this request of this caller does not need it, as the cluster is now."""
+    """Returns True if this request is exempt, given the caller and the current metadata."""
     purpose: str = ""
     """What it is needed for, where the method's name does not say it."""
 
@@ -67,12 +68,12 @@ READ, WRITE, CREATE, ALTER, DELETE, DESCRIBE = Operation
 TOPIC, GROUP, EXCHANGE, CLUSTER = Resource
 
 ANYBODY = None
-"""Also callers who have not signed in."""
+"""Marks a method that unauthenticated callers may use."""
 SIGNED_IN: tuple[Need, ...] = ()
 
 
 def _is_of_one_group(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """The message stays in the log, for others."""
+    """Return whether the request affects only one group and the message stays in the log for the others."""
     return bool(request.group) and removal.passes_nothing_over(request, caller, image)
 
 
@@ -93,14 +94,17 @@ def _is_about_caller(request: Any, caller: Caller, _image: MetadataImage) -> boo
 
 
 def _names_a_thing(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
-    """Whether it is about something with a name, which has rights of its own."""
+    """Return whether the subject is a named resource, which has its own ACLs."""
     return request.WhichOneof("subject") in ("partition", "group", "queue")
 
 
 def _is_own_password(request: Any, caller: Caller, _image: MetadataImage) -> bool:
-    """A user changes the own password. To add one is something else: whoever has a certificate or token for some time
-    could stay for ever. So could who has copied a session: raises Unauthenticated unless the user was there just now.
-    Clients sign in anew then, and repeat the call."""
+    """Return whether a user is replacing their own password.
+
+    Adding a first password does not count, because it would turn a temporary certificate or token into permanent
+    access. So would a stolen session, so this raises Unauthenticated unless the user authenticated moments ago. Clients
+    then log in again and retry.
+    """
     if not request.replace or request.name != caller.name:
         return False
     if time.time() > caller.proven_until_s:
@@ -113,7 +117,7 @@ def _topic(operation: Operation, field: str = "topic") -> Need:
 
 
 def _removal(unless: Callable[[Any, Caller, MetadataImage], bool], field: str = "topic") -> Need:
-    """What removes records takes the right to delete them, whatever it is called. `unless`: it removes none."""
+    """Require DELETE on the topic for any request that removes records. `unless` says that it removes none."""
     return Need(DELETE, TOPIC, field, UnknownTopic, unless, "records would be removed by this")
 
 
@@ -124,10 +128,10 @@ def _exchange(operation: Operation, field: str = "exchange") -> Need:
 _SEE_CLUSTER = (Need(DESCRIBE, CLUSTER),)
 _OPERATE = (Need(ALTER, CLUSTER),)
 _ADMINISTER = (Need(WRITE, CLUSTER),)
-"""Whoever changes users and rules can become anybody. Backups hold all records, and what passwords are checked by."""
+"""Changing users and rules lets a caller become anyone, and backups hold all records and password verifiers."""
 _WORK = (Need(READ, GROUP, "group", UnknownQueueGroup), _topic(READ))
 _ALTER_QUEUE = (Need(ALTER, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE))
-"""Queue groups of different topics may have the same name: whoever changes one needs its topic, too."""
+"""Queue groups of different topics may share a name, so changing one also needs access to its topic."""
 
 NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Broker.Produce": (_topic(WRITE),),
@@ -139,7 +143,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Broker.InitProducer": SIGNED_IN,
     "Broker.GetMetadata": SIGNED_IN,
     "Broker.GetServerInfo": SIGNED_IN,
-    # Its queue groups take what SetGroup takes, but for removal: whoever creates a topic says what it keeps.
+    # Its queue groups need what SetGroup needs, except DELETE: the creator of a topic decides its retention.
     "Admin.CreateTopic": (
         Need(CREATE, TOPIC, "name"), Need(ALTER, GROUP, "queue_groups[].name"),
         Need(READ, TOPIC, "name", unless=_has_no_groups), _topic(WRITE, "queue_groups[].settings.dead_letter_topic"),
@@ -173,7 +177,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
         Need(CREATE, EXCHANGE, "name", unless=_relabels), _exchange(WRITE, "alternate_exchange"),
         Need(ALTER, EXCHANGE, "name", UnknownExchange, lambda *asked: not _relabels(*asked)),
     ),
-    # By force, it is taken out of any other exchange that leads to it.
+    # With force, it is also unbound from every other exchange.
     "Exchanges.DeleteExchange": (_exchange(DELETE, "name"), Need(ALTER, EXCHANGE, EVERY_NAME, unless=_is_gentle)),
     "Exchanges.Bind": (_exchange(ALTER), _topic(WRITE, "binding.topic"), _exchange(WRITE, "binding.exchange")),
     "Exchanges.Unbind": (_exchange(ALTER),),
@@ -203,7 +207,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Queue.Purge": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
     "Queue.SeekGroup": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
     "Queue.ResumeGroup": _ALTER_QUEUE,
-    # Without a group the message is taken from all of them. Whoever may write may also take back.
+    # Without a group, the message is cancelled for all groups. Permission to write includes cancelling.
     "Queue.CancelScheduled": (*_ALTER_QUEUE, Need(WRITE, TOPIC, "topic", UnknownTopic, _is_of_one_group)),
     "Groups.Heartbeat": (Need(READ, GROUP, "group"), _topic(READ, "topics[]")),
     "Groups.Poll": (Need(READ, GROUP, "group", UnknownGroup), _topic(READ, "positions[].topic")),
@@ -220,7 +224,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
         _removal(removal.resets_nothing_kept, "topic.topic"),
     ),
     "Groups.DeleteConsumerGroup": (Need(DELETE, GROUP, "group", UnknownGroup),),
-    # An id is its user's own, as producer ids are.
+    # A transactional id belongs to its user, like a producer id.
     "Transactions.BeginTransaction": SIGNED_IN,
     "Transactions.EndTransaction": SIGNED_IN,
     "Transactions.Enlist": (_topic(WRITE, "partitions[].topic"), Need(READ, GROUP, "groups[]")),
@@ -233,7 +237,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Access.SetUser": (Need(WRITE, CLUSTER, unless=_is_own_password),),
     "Access.DeleteUser": _ADMINISTER,
     "Access.ListUsers": _SEE_CLUSTER,
-    # Not even one's own: whoever has a certificate or a token for some time could stay for ever.
+    # Not even for oneself: it would turn a temporary certificate or token into permanent access.
     "Access.CreateAccessKey": _ADMINISTER,
     "Access.DeleteAccessKey": _ADMINISTER,
     "Access.ListAccessKeys": (Need(DESCRIBE, CLUSTER, unless=_is_about_caller),),
@@ -264,10 +268,10 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Access.RemoveRules": _ADMINISTER,
     "Access.ListRules": (Need(DESCRIBE, CLUSTER, unless=_is_about_caller),),
 }  # fmt: skip
-"""By ``Service.Method``. The needs are checked in their order."""
+"""The required permissions by ``Service.Method``, checked in order."""
 
 ITSELF = ""
-"""In place of a row's field: the row is a name."""
+"""Used in place of a field name when the list element is itself the name."""
 LISTS: Mapping[str, Mapping[str, Mapping[str, Resource]]] = {
     "Broker.GetMetadata": {"topics": {"name": TOPIC}},
     "Admin.ListTopics": {"topics": {"name": TOPIC}},
@@ -284,11 +288,12 @@ LISTS: Mapping[str, Mapping[str, Mapping[str, Resource]]] = {
     "Monitoring.ListQueueActivity": {"queues": {"group": GROUP, "topic": TOPIC}},
     "Monitoring.TraceRecord": {"events": {"group": GROUP}},
 }  # fmt: skip
-"""Methods whose answers leave out what the caller may not describe: the fields with rows, and what a row names. Whoever
-counts rows, or cuts them into pages, has to choose them by ``Authorizer.sees`` before."""
+"""Methods whose responses omit what the caller may not describe, with their list fields and the resources that each
+element names. Code that counts or paginates rows must first filter them with ``Authorizer.sees``.
+"""
 
 WAITING = frozenset({"Broker.Fetch", "Queue.Receive", "Groups.Heartbeat", "Groups.Poll"})
-"""Methods that may wait for a minute: the right to an answer may be gone by then."""
+"""Long-polling methods, during which the caller's permission may be revoked."""
 
 
 PRODUCE, INIT_PRODUCER = "/raftmq.v1.Broker/Produce", "/raftmq.v1.Broker/InitProducer"
@@ -299,7 +304,7 @@ TRANSACTIONAL = frozenset(
         "/raftmq.v1.Transactions/Enlist",
     }
 )  # fmt: skip
-"""Methods whose requests may belong to a transaction, in their field of this name."""
+"""Methods whose requests have a `transaction` field."""
 
 
 class Authorizer:
@@ -309,7 +314,7 @@ class Authorizer:
         owners: ProducerOwners | None = None,
         image: Callable[[], MetadataImage] = MetadataImage,
     ) -> None:
-        """`owners`: None: producer ids belong to nobody. `image`: what this node knows of the cluster now."""
+        """Without `owners`, producer ids are not tied to users. `image` returns the current metadata."""
         self.permissions = permissions
         self._image = image
         self._owners = owners
@@ -328,7 +333,7 @@ class Authorizer:
         }  # fmt: skip
         """Methods whose answers have to pass ``answer``."""
         self._waiting: dict[asyncio.Timeout, Callable[[], None]] = {}
-        """Calls under way, with their checks."""
+        """The waiting calls, each with the check to repeat when rules change."""
 
     def check(self, method: str, request: Any, caller: Caller) -> None:
         """Raises Unauthenticated, PermissionDenied, or the NotFound that a missing thing would get."""
@@ -352,7 +357,7 @@ class Authorizer:
             self._owners.check(caller, producer_id, field)
 
     async def own(self, caller: Caller, producer_id: int) -> int:
-        """A new producer id, or the first of some in a row, as those of `caller`."""
+        """Bind a new producer id, or the first of a range, to `caller`, and return the id to use."""
         return (
             producer_id
             if self._owners is None or caller.kind is CallerKind.NODE
@@ -388,12 +393,15 @@ class Authorizer:
             self.audit.refused(AuditEvent(caller, _short(method), resources, reason))
 
     def notes(self, method: str, *, forwarded: bool) -> bool:
-        """Whether a call has a line in this node's audit log. Its client's node writes that. Who changes users and
-        rules is also noted where it is decided: the other node may keep no log, or not belong to the cluster."""
+        """Return whether this node audits the call.
+
+        Normally the node that the client called does. Changes to users and rules are also audited where they are
+        decided, because the forwarding node may keep no audit log or may not belong to the cluster.
+        """
         return method in (self._of_access if forwarded else self.administrative)
 
     async def noted(self, method: str, request: Any, caller: Caller, answer: Awaitable[T]) -> T:
-        """`answer` to an administrative call; what became of it is in the log then."""
+        """Await the `answer` to an administrative call, and write its outcome to the audit log."""
         try:
             response = await answer
         except RaftmqError as error:
@@ -417,7 +425,8 @@ class Authorizer:
 
     async def answer(self, method: str, request: Any, caller: Caller, answer: Awaitable[Any]) -> Any:
         """`answer`, the response to `request`, without rows that `caller` may not describe. Raises PermissionDenied if
-        it takes so long that the rights are gone meanwhile."""
+        it takes so long that the permission is revoked meanwhile.
+        """
         if caller.kind is CallerKind.NODE:
             return await answer
         if method in self._waiting_methods:
@@ -441,7 +450,7 @@ class Authorizer:
         return everything if caller.kind is CallerKind.NODE else partial(self.permissions.may_describe, caller)
 
     async def serve_stream(self, method: str, caller: Caller, serving: Awaitable[None]) -> None:
-        """Wait for a stream's end. Raises PermissionDenied if the right to it is gone before."""
+        """Wait for a stream to end. Raises PermissionDenied if the caller loses permission first."""
         await self._while_allowed(lambda: self.check(method, None, caller), caller, serving)
 
     async def _while_allowed(self, check: Callable[[], None], caller: Caller, answer: Awaitable[T]) -> T:
@@ -458,7 +467,7 @@ class Authorizer:
             raise PermissionDenied(f"{caller} has lost the right to go on with this call") from None
 
     def rules_changed(self) -> None:
-        """End the calls that wait for something which their callers may not have any more."""
+        """End the waiting calls whose callers no longer have permission."""
         for waiting, check in list(self._waiting.items()):
             try:
                 check()
@@ -487,7 +496,7 @@ def _is_seen(row: Any, field: str, resource: Resource, sees: Sees) -> bool:
 
 
 def _denial(caller: Caller, need: Need, field: str, name: str, *, is_known: bool) -> RaftmqError:
-    """`is_known`: the caller may know, or has known, whether there is a `name`."""
+    """Build the denial. `is_known` says that the caller may know, or once knew, whether `name` exists."""
     resource, shown = need.resource.name.lower(), name[:NAME_SHOWN]
     if need.missing is not None and not is_known:
         return need.missing(f"there is no {resource} {shown!r} that {caller} may see", field=field)
@@ -509,7 +518,7 @@ def _changes(needs: tuple[Need, ...] | None) -> bool:
 
 
 def _keys_changed(method: str, request: Any, response: Any) -> tuple[str, ...]:
-    """For the audit log. `response`: a message, or its bytes."""
+    """Return the access keys that a call changed, for the audit log. `response` is a message or its bytes."""
     if method == full_name("Access.CreateAccessKey"):
         key = (CreateAccessKeyResponse.FromString(response) if isinstance(response, bytes) else response).key
         return f"user {key.user}", f"access key {key.key_id}"
@@ -521,7 +530,7 @@ def _thing(need: Need, name: str) -> str:
 
 
 def full_name(method: str) -> str:
-    """Of ``Service.Method``, as gRPC has it."""
+    """Convert ``Service.Method`` to its gRPC path."""
     return f"/raftmq.v1.{method.replace('.', '/')}"
 
 
@@ -537,7 +546,7 @@ Check = tuple[Need, int, Names]
 
 
 def checks_by_method() -> dict[str, list[Check] | None]:
-    """``NEEDS``, ready for use. None: anybody may call the method."""
+    """Compile ``NEEDS`` by gRPC path. A value of None means that anyone may call the method."""
     return {
         full_name(name): None if needs is None else [(need, need.operation.value, _names(need)) for need in needs]
         for name, needs in NEEDS.items()

@@ -1,6 +1,6 @@
-"""Who makes the calls that arrive at the client port: what gRPC knows of a call, for ``raftmq.common.auth``.
+"""Identifies the callers of the gRPC client port, by passing their credentials to ``raftmq.common.auth``.
 
-In this order: the metadata ``authorization``, the client certificate, nobody.
+The ``authorization`` metadata takes precedence over the client certificate. Without either, the caller is anonymous.
 """
 
 from __future__ import annotations
@@ -22,23 +22,22 @@ _OWN = f"Bearer {PREFIX}"
 
 @frozen
 class Client:
-    """Where a call comes from."""
+    """The identity and address of a call's client."""
 
     caller: Caller
     quota: str
-    """Whose quota the call uses: the user's, else that of the client id or address."""
+    """The quota principal: the user, or else the client id or address."""
     address: str
-    """Without the port."""
+    """The client's host, without the port."""
     authorization: str = ""
-    """By which the caller is known; empty: by the connection."""
+    """The credential that identifies the caller, or empty if the connection does."""
 
 
 class Identification:
-    """Finds the client of each call.
+    """Identifies the client of each call.
 
-    `has_tls`: the port speaks TLS. `enforced`: there are permissions. Without them a credential that is not of this
-    cluster is ignored, as it was before there were users, and quotas go by client ids of callers that have not signed
-    in.
+    `has_tls` says that the port uses TLS, and `enforced` that ACLs are on. Without ACLs, credentials that this cluster
+    did not issue are ignored for compatibility, and callers that have not logged in are charged by client id.
     """
 
     def __init__(self, authenticator: Authenticator, *, has_tls: bool, enforced: bool = False) -> None:
@@ -48,8 +47,7 @@ class Identification:
         self._by_certificate: dict[bytes, Caller] = {}
 
     async def client(self, context: Context) -> Client:
-        """Raises Unauthenticated where there is a credential and it does not count; see ``Authenticator``. Raises
-        InvalidArgument for a client id that is none."""
+        """Identify the client. Raises Unauthenticated for a bad credential, or InvalidArgument for a bad client id."""
         metadata, peer = context.invocation_metadata() or (), origin(context.peer())
         quota, address = client_of(metadata, peer), address_of(peer)
         client_address.set(address)
@@ -64,7 +62,7 @@ class Identification:
         return Client(caller, caller.name if self._enforced and caller.name else quota, address)
 
     async def check(self, client: Client) -> Caller:
-        """The caller of a call that lasts, if it is still known by what it has shown. Raises as ``client``."""
+        """Recheck the credential of a long-running call and return its caller. Raises like ``client``."""
         if not client.authorization:
             return client.caller
         return await self._authenticator.identify(client.authorization, client.address, is_encrypted=self._has_tls)
@@ -83,7 +81,8 @@ class Identification:
 
 
 def _check_encryption(context: Context) -> None:
-    """A password is for TLS only, and a port may accept both. Raises Unauthenticated."""
+    """Raise Unauthenticated unless the connection uses TLS. Passwords need it, and a port may also accept plain text.
+    """
     if context.auth_context().get("transport_security_type") != [b"ssl"]:
         raise Unauthenticated("a password is accepted over TLS only")
 

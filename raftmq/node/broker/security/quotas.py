@@ -1,15 +1,15 @@
-"""Quotas of clients, as one node enforces them: token buckets that may go below zero.
+"""Client quotas on one node, enforced with token buckets that can go negative.
 
-    request ──> any debt? ── yes ──> QUOTA_EXCEEDED, with the time that paying it off takes
-                  │ no
-                  └──> taken: one request, its bytes ──> served ──> the answer's bytes are a debt for the next
+    request ──> in debt? ── yes ──> QUOTA_EXCEEDED, with the time until the debt is repaid
+                   │ no
+                   └──> charge one request and its bytes ──> serve ──> charge the response's bytes
 
-Every bucket holds a second's worth at most. Since a debt is paid before anything else is taken, a request of any size
-passes at some time, and the rate holds all the same. The quota is the cluster's; a node grants its share of it, one of
-as many as there are nodes up, so that no node has to ask another. Who talks to one node only gets that node's share.
+A bucket holds at most one second of tokens. Debt is repaid before anything else is admitted, so a request of any size
+passes eventually and the rate still holds. Quotas are cluster-wide, but each live node grants an equal share so that
+nodes need not coordinate. A client that uses only one node gets only that node's share.
 
-A call is counted at the node that was asked, not again where it is handed on to. Calls of Admin and Cluster are free:
-operators, who set quotas, cannot be locked out. While none is set, none of this runs.
+A call is charged on the node that received it, and not again if it is forwarded. Access, Admin and Cluster calls are
+free, so operators cannot be locked out. None of this code runs while no quota is set.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftmq.node.replica.resources import MemoryBudget
 
 CLIENT_ID_METADATA = "raftmq-client-id"
 CLIENTS_MAX = 10_000
-"""Clients whose buckets are kept; of more, those that were heard longest ago begin anew."""
+"""Maximum number of clients with buckets. Beyond it, the least recently seen clients' buckets are reset."""
 PRODUCING = frozenset(
     {
         "/raftmq.v1.Broker/Produce",
@@ -49,11 +49,11 @@ FETCHING = frozenset(
     }
 )
 FREE = ("/raftmq.v1.Access/", "/raftmq.v1.Admin/", "/raftmq.v1.Cluster/")
-"""What operators need is not held up, by quotas or by memory; nor are logins."""
+"""Services exempt from quotas and the memory budget, so that operators and logins are never blocked."""
 
 
 class Bucket:
-    """Tokens that come at a rate, up to a second's worth. Pure; times in seconds, by a clock that does not go back."""
+    """A token bucket that holds up to one second of tokens. It does no IO; times are monotonic seconds."""
 
     __slots__ = ("_at", "_tokens")
 
@@ -62,18 +62,18 @@ class Bucket:
         self._at = now
 
     def wait_s(self, rate: float, now: float) -> float:
-        """How long until there is something in it; 0: there is now. `rate` in tokens a second, above 0."""
+        """Return the seconds until the balance is positive, or 0 if it is. `rate` is in tokens per second, above 0."""
         self._tokens = min(max(1.0, rate), self._tokens + (now - self._at) * rate)
         self._at = now
         return 0.0 if self._tokens > 0 else max(0.001, -self._tokens / rate)
 
     def take(self, amount: float) -> None:
-        """Whether there is so much or not."""
+        """Take `amount` tokens, going into debt if necessary."""
         self._tokens -= amount
 
 
 class Quotas:
-    """See the module docstring. ``now``: seconds, monotonic."""
+    """Tracks and enforces the quotas of all clients on this node. ``now`` returns monotonic seconds."""
 
     def __init__(self, controller: Controller, now: Callable[[], float]) -> None:
         self.refused: Counter[str] = Counter()
@@ -158,7 +158,7 @@ class Quotas:
             self._charge(client, "produce_bytes_per_s", size)
 
     def _worst(self, client: str, method: str, names: Sequence[str]) -> tuple[str, float]:
-        """(quota, seconds) of the one that takes longest to be paid off."""
+        """Return the (quota name, seconds) of the debt that takes longest to repay."""
         quota = self._quota_of(client)
         if quota is None or method.startswith(FREE):
             return "", 0.0
@@ -190,7 +190,7 @@ class Quotas:
         return 1 / max(1, sum(not node.fenced for node in nodes))
 
     def _buckets_of(self, client: str, quota: ClientQuotaSet) -> dict[str, Bucket]:
-        """A debt ends with the quota under which it was made: one that is set, even the same again, begins anew."""
+        """Return the client's buckets. Setting its quota, even to the same values, resets them and clears any debt."""
         known = self._buckets.get(client)
         if known is None or known[0] is not quota:
             known = self._buckets[client] = quota, {}
@@ -201,7 +201,7 @@ class Quotas:
 
 
 class Allowance:
-    """What the requests of one stream take, where it is not slowed down: see ``StreamHandler.refuses``."""
+    """Quota and memory accounting for a stream that rejects excess requests; see ``StreamHandler.refuses``."""
 
     def __init__(self, quotas: Quotas, budget: MemoryBudget, client: str, method: str) -> None:
         self._quotas = quotas
@@ -211,7 +211,7 @@ class Allowance:
         self._taken = 0
 
     def take(self, size: int) -> None:
-        """A request of `size` bytes is under way. Raises QuotaExceeded or MemoryPressure: then it is not."""
+        """Account for a new in-flight request of `size` bytes, or raise QuotaExceeded or MemoryPressure."""
         self._budget.check(size)
         if self._quotas.active:
             self._quotas.admit(self._client, self._method, size)
@@ -224,14 +224,14 @@ class Allowance:
         self._taken -= size
 
     def end(self) -> None:
-        """The stream is over: give back what is still under way."""
+        """Release the memory of all requests still in flight, because the stream has ended."""
         self.give_back(self._taken)
 
 
 def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> str:
-    """Who calls: the name in the call's metadata, else "@" and `peer`, as gRPC writes it, without its port.
+    """Return the client id in the call's metadata, or else "@" and the gRPC `peer` without its port.
 
-    Raises InvalidArgument for a name that is none.
+    Raises InvalidArgument for a malformed client id.
     """
     for name, value in metadata or ():
         if name == CLIENT_ID_METADATA:
@@ -244,12 +244,12 @@ def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> 
 
 
 def client_at(host: str) -> str:
-    """What ``client_of`` calls a nameless client at this address: it has the same quota at every port."""
+    """Return the name that ``client_of`` gives an unnamed client at `host`, so that all listeners share its quota."""
     return f"@{peer_host(host)}"
 
 
 def _other_names(client: str) -> tuple[str, ...]:
-    """Under which a quota for the address of `client` may be stored, too: some ports have called it so."""
+    """Return the legacy spellings of an address-based client name, under which its quota may be stored."""
     if not client.startswith(("@ipv4:", "@ipv6:")):
         return ()
     host = client[len("@ipv4:") :].removeprefix("%5B").removesuffix("%5D")
@@ -257,7 +257,7 @@ def _other_names(client: str) -> tuple[str, ...]:
 
 
 def _asked_of_request(method: str) -> tuple[str, ...]:
-    """Verdicts of a worker do not wait until its messages are paid for: their leases would run out meanwhile."""
+    """Return the quotas that gate `method`. Settlements ignore fetch debt, or their leases would expire meanwhile."""
     if method in PRODUCING:
         return "requests_per_s", "produce_bytes_per_s"
     if method in FETCHING:

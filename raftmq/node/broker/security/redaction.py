@@ -1,4 +1,4 @@
-"""Refusals that name a group: a producer is told who holds it back, if it may see who that is."""
+"""Redaction of back-pressure errors: a producer learns which group blocks it only if it may see that group."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def redacted(error: QueueFull, sees: Sees) -> QueueFull:
 
 
 def _groups(error: QueueFull) -> Iterator[tuple[str, str]]:
-    """The metadata that name a group, and how the text has it."""
+    """Yield each metadata key that names a group, with the matching phrase in the error text."""
     if queue := error.metadata.get("queue_group"):
         yield "queue_group", f"queue group {queue}"
     if behind := error.metadata.get("behind"):  # "consumer group billing"
@@ -33,7 +33,7 @@ def _groups(error: QueueFull) -> Iterator[tuple[str, str]]:
 
 
 def retelling(settle: Respond, sees: Sees) -> Respond:
-    """`settle`, given refusals that are `redacted`."""
+    """Wrap `settle` so that its errors are `redacted`."""
 
     def outcome(made: Callable[[], Any]) -> Any:
         try:
@@ -45,7 +45,7 @@ def retelling(settle: Respond, sees: Sees) -> Respond:
 
 
 def retell_results(response: exchanges_pb2.PublishResponse, sees: Sees) -> None:
-    """Of a publication, whose topics are written to by this cluster and not by its publisher."""
+    """Redact the errors in a Publish response, whose appends were made as the cluster and not as the publisher."""
     for result in response.results:
         parts: tuple[Any, ...] = (result, *result.partitions)
         for part in parts:

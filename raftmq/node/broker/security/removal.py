@@ -1,9 +1,9 @@
-"""Which requests have records removed that would stay without them, though they do not say so: a shorter retention, a
-topic that is to keep only the newest record of each key, or to end when unused, and messages that a queue passes over
-where the log keeps nothing that its queue groups are done with.
+"""Detects requests that remove records as a side effect, so that they can require the DELETE permission.
 
-Whoever may alter a topic or a group may not delete for that. Each function tells of one kind of request, by what the
-cluster's metadata says now, that it removes nothing.
+Examples are shortening retention, enabling log compaction, making a topic expire when unused, and skipping queue
+messages when the log drops what its queue groups have finished. Permission to alter a topic or group must not imply
+permission to delete. Each public function returns True if one kind of request removes nothing, given the current
+metadata.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftmq.settings import (
 )
 
 KEEPS_LOG = QueueSettings().retention
-"""What groups are done with stays for as long as the topic's own retention says."""
+"""The queue retention mode in which finished messages stay for the topic's own retention."""
 
 
 def alters_no_retention(request: Any, _caller: Caller, image: MetadataImage) -> bool:
@@ -45,13 +45,13 @@ def creates_what_stays(request: Any, _caller: Caller, _image: MetadataImage) -> 
 
 
 def _keeps_as_much(present: TopicSettings, wanted: TopicSettings) -> bool:
-    """By age and size, and of what newer records have replaced."""
+    """Return whether `wanted` retains at least as much as `present`, by age, size and compaction."""
     after, before = _limits(wanted), _limits(present)
     return all(limit >= former for limit, former in zip(after, before, strict=True))
 
 
 def _limits(settings: TopicSettings) -> tuple[float, ...]:
-    """For how long, and how many bytes, records stay at least; replaced ones, deletions, and an unused topic, too."""
+    """Return the retention limits: age, bytes, compaction lag, tombstone retention and idle time."""
     kept = (settings.retention_ms or inf, settings.retention_bytes or inf) if settings.deletes else (inf, inf)
     replaced = (settings.min_compaction_lag_ms, settings.delete_retention_ms) if settings.compacts else (inf, inf)
     return (*kept, *replaced, settings.unused_ms or inf)
@@ -81,7 +81,7 @@ def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
 
 
 def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
-    """Whether a group is done with messages without a worker's word that it kept before: sooner, or without parking."""
+    """Return whether `wanted` discards unprocessed messages sooner than `present`, or drops instead of parking."""
     if any(
         getattr(wanted, name) == "drop" != getattr(present, name) for name in ("at_end", "at_expiry", "at_overflow")
     ):
@@ -91,12 +91,12 @@ def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
 
 
 def passes_nothing_over(request: Any, _caller: Caller, image: MetadataImage) -> bool:
-    """Requests after which a queue group is done with messages that no worker has had: the log keeps them."""
+    """Return whether the log keeps the messages that a queue group of the request's topic skips."""
     return all(group.settings.retention == KEEPS_LOG for group in _groups(image, request.topic))
 
 
 def resets_nothing_kept(request: Any, _caller: Caller, image: MetadataImage) -> bool:
-    """Requests that move or forget the offsets of a consumer group: no queue group has records removed by them."""
+    """Return whether moving or deleting a consumer group's offsets cannot cause queue retention to remove records."""
     return all(group.settings.retention != "all_groups" for group in _groups(image, request.topic.topic))
 
 
