@@ -226,7 +226,7 @@ class ClusterService:
         )
 
     def _own_view(self) -> cluster_pb2.NodeView:
-        """What only this node can know."""
+        """Return the state that only this node can report."""
         around, controller = self._around, self._view.controller
         acl_dry_run = around.acl_dry_run
         gone, expires_s = removed_nodes(controller.image), around.security.expires_s()

@@ -54,11 +54,11 @@ from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 PUBLISH = "/raftmq.v1.Exchanges/Publish"
 
 TOPICS_MAX = 1_000
-"""Most topics that one publish reaches."""
+"""Maximum number of topics that one publish reaches."""
 RECORDS_MAX = 100_000
-"""Most records that one publish appends, over all topics: each is looked at once a topic."""
+"""Maximum number of records that one publish appends over all topics. Each is processed once per topic."""
 BYTES_MAX = 64 * 1024 * 1024
-"""Most bytes that one publish appends, over all topics."""
+"""Maximum number of bytes that one publish appends over all topics."""
 VERSION_WAIT_MS = 2_000
 """How long to wait for a metadata version that other nodes already have."""
 MARGIN_MS = 40
@@ -216,8 +216,7 @@ class PublishMethod:
 
 
 def _check(request: exchanges_pb2.PublishRequest) -> None:
-    """Run the checks that do not depend on the topic, so that errors name the original field and nothing is appended.
-    """
+    """Run the topic-independent checks first, so that errors name the original field and nothing is appended."""
     if request.acks not in types_pb2.Acks.values():
         raise InvalidArgument(f"acks {request.acks} is not known here", field="acks")
     if request.HasField("batch"):

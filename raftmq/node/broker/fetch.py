@@ -131,8 +131,7 @@ async def _breathe(number: int) -> None:
 
 
 def _add(response: broker_pb2.FetchResponse, row: BatchRow, *, kafka_batches: bool) -> None:
-    """Add a batch to the response, copying its bytes once. `kafka_batches` says that the caller reads Kafka's format.
-    """
+    """Add a batch to the response, copying its bytes once. With `kafka_batches`, Kafka's format is kept."""
     stored = response.batches.add(
         base_offset=row.base_offset, leader_epoch=row.term, append_time_ms=row.wall_ms, records=row.payload
     )

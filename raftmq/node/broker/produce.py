@@ -59,7 +59,7 @@ from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
 TIMEOUT_MAX_MS = 300_000
 PLAIN_RECORDS_MAX = 10_000
-"""Most plain records in a request: the server spends microseconds on each, and serves no other call meanwhile."""
+"""Maximum number of plain records in a request. Each blocks the event loop for microseconds."""
 
 _ACKS = {
     types_pb2.ACKS_UNSPECIFIED: Acks.ALL,

@@ -267,8 +267,8 @@ class TransactionClient:
         self._view = view
         self._dispatcher = dispatcher
         self._turns: dict[tuple[GroupId, int, int], _Turns] = {}
-        """By partition and producer, while the first batch of a transaction waits for its coordinator, or others wait
-        behind it."""
+        """The append locks by partition and producer, held while a transaction's first batch waits for its coordinator.
+        """
 
     async def enlist(
         self,

@@ -110,8 +110,9 @@ class MetadataView:
     def partitions(
         self, topic: TopicRecord, numbers: Sequence[int], field: str = "partitions"
     ) -> list[PartitionRecord]:
-        """Those that a request names in `field`, each once, ascending; all of `topic` where it names none.
-        Raises InvalidArgument, UnknownPartition."""
+        """Return the partitions that a request names in `field`, each once, ascending; all of `topic` where it names
+        none. Raises InvalidArgument, UnknownPartition.
+        """
         if len(numbers) > PARTITIONS_MAX:
             raise InvalidArgument(f"{len(numbers)} of them, at most {PARTITIONS_MAX}", field=field)
         for position, number in enumerate(numbers):
@@ -128,7 +129,7 @@ class MetadataView:
         return list(found.values())
 
     def append_limits(self, topic: TopicRecord) -> TopicLimits:
-        """What `topic` and its queue groups that apply back-pressure ask of each append."""
+        """Return the limits that `topic` and its back-pressure queue groups impose on each append."""
         groups = self.controller.image.queue_groups_of(topic.topic_id)
         return TopicLimits(
             topic.settings.min_in_sync_replicas,

@@ -35,7 +35,7 @@ class CallContext:
     """The deadline, caller and routing state of a call."""
 
     deadline: float
-    """By the event loop's clock, in seconds: answer by then. The margin is already taken off."""
+    """The time by which to respond, in seconds of event loop time. The margin is already subtracted."""
     caller: Caller
     """The caller's identity. It has no default, so that no call can omit it by accident."""
     forwarded: bool = False
@@ -52,7 +52,7 @@ class CallContext:
 
     @property
     def remaining_ms(self) -> int:
-        """What is left, at least 0."""
+        """The time left until the deadline, at least 0."""
         return max(0, int((self.deadline - asyncio.get_running_loop().time()) * 1000))
 
     def within(self, limit_ms: int) -> int:

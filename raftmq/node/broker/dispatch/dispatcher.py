@@ -146,8 +146,7 @@ class CallDispatcher:
         context: CallContext,
         retry: LeaderRetry | None = None,
     ) -> Answer:
-        """Get the response to `request`, retrying while its leader moves. A sub-request is given its parent's `retry`.
-        """
+        """Get the response to `request`, retrying while its leader moves. Sub-requests may share a `retry`."""
         while True:
             if responders is None:
                 return await self._handle(method, request, context)
@@ -299,8 +298,9 @@ class CallDispatcher:
         return None if target is None else target(request)
 
     async def target(self, name: str, request: Message, context: CallContext) -> Responders:
-        """As ``find``, but wait a little for a topic or group that is not known here: it may have been created through
-        another node a moment ago."""
+        """Like ``find``, but wait a little for a topic or group that is not known here: it may have been created
+        through another node a moment ago.
+        """
         retry: LeaderRetry | None = None
         allowed = False
         while True:
@@ -405,7 +405,7 @@ class CallDispatcher:
         return response
 
     async def answer(self, name: str, request: Message, responders: Responders, context: CallContext) -> Any:
-        """As ``call``, where ``find`` or ``target`` has said who answers."""
+        """Like ``call``, for a request that ``find`` or ``target`` has already routed."""
         method = self.methods[name]
         answer = await _in_time(method, context, self._answer(method, request, None, responders, context))
         return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer

@@ -19,7 +19,7 @@ Default = TypeVar("Default")
 OFFSET_MAX = 2**63 - 1
 TIMESTAMP_SECONDS_MIN = -62_135_596_800
 TIMESTAMP_SECONDS_MAX = 253_402_300_799
-"""What google.protobuf.Timestamp allows."""
+"""The range that google.protobuf.Timestamp allows."""
 
 
 def expect_set(request: Any, *fields: str) -> None:

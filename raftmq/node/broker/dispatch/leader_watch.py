@@ -24,8 +24,7 @@ class LeaderWatch:
         self._waiting: dict[asyncio.Timeout, tuple[GroupId, tuple[NodeId, Term] | None]] = {}
 
     async def unless_replaced(self, group: GroupId, answer: Awaitable[T]) -> T:
-        """Await `answer` from the leader of `group`. Raises Unavailable (outcome unknown) if that leader is replaced.
-        """
+        """Await `answer` from the leader of `group`. Raises Unavailable (outcome unknown) if it is replaced."""
         try:
             async with asyncio.timeout(None) as waiting:
                 self._waiting[waiting] = group, self._local_partitions.leader_of(group)

@@ -65,7 +65,7 @@ class SubRequest:
 
     request: Any
     about: Any = None
-    """What ``FanOut.merge`` needs to know of it."""
+    """Context that ``FanOut.merge`` needs for this request."""
     target: Responders = None
     """Where to route it. With None, ``CallDispatcher`` routes it like any other request."""
 
@@ -162,7 +162,7 @@ class Method:
     """A unary method in the method table."""
 
     name: str
-    """As on the wire: ``/raftmq.v1.Broker/Produce``."""
+    """The gRPC path, such as ``/raftmq.v1.Broker/Produce``."""
     request_class: type[Message]
     response_class: type[Message]
     entry: MethodHandler

@@ -55,7 +55,7 @@ class Stream:
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def requests(self) -> AsyncIterator[Any]:
-        """What the client says, until it closes its side. For one reader. Raises as ``parse`` does."""
+        """Yield the client's requests until it half-closes the stream. Only one task may read. Bad requests raise."""
         async for data in self._requests:
             request = parse_request(self._request_class, data)
             del data

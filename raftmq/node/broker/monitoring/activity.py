@@ -96,7 +96,7 @@ class Activity:
         self._latencies: Sequence[int] = ()
         self._sampled_at = clock.tick()
         self.rates: Mapping[str, Rates] = {}
-        """By topic, over the last interval; topics without traffic are left out."""
+        """Traffic by topic over the last interval, omitting idle topics."""
 
     async def run(self) -> None:
         """Take a sample at the end of each interval."""

@@ -183,8 +183,7 @@ class MonitoringService:
         return replace(snapshot, cluster=replace(snapshot.cluster, nodes=nodes)), leaderless
 
     async def _snapshot(self) -> Snapshot:
-        """Return a snapshot with all partitions. A large one is cached for long, but not after a node fails or returns.
-        """
+        """Return a snapshot with all partitions. It is refreshed early if a node has failed or returned."""
         snapshot, nodes = await asyncio.gather(self._snapshots.get(), self._node_snapshots.get())
         if nodes.taken > snapshot.taken and nodes.silent.keys() != snapshot.silent.keys():
             self._snapshots.expire()

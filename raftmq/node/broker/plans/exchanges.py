@@ -74,7 +74,7 @@ def _records(request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -
 
 
 def _command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
-    """Empty for a binding with a label, which the command cannot name."""
+    """Return the equivalent command line, or "" for a binding with a label, which the command cannot name."""
     binding = request.binding
     return "" if binding.label else command(
         f"exchange {verb}", request.exchange, topic=binding.topic, to_exchange=binding.exchange,

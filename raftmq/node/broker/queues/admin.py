@@ -338,7 +338,7 @@ class QueueAdminMethods:
     # -- requests ----------------------------------------------------------------------------------------------------
 
     def _topic(self, request: Any) -> TopicRecord:
-        """Raises UnknownTopic if the request has a `topic_id`, and another topic has the name now."""
+        """Return the request's topic. Raise UnknownTopic if it has a `topic_id` and the topic was recreated since."""
         return self._view.topic(request.topic, topic_id=getattr(request, "topic_id", 0))
 
     def _partition(self, request: Any) -> PartitionRecord:

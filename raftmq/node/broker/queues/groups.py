@@ -44,7 +44,7 @@ class QueueGroupMethods:
         return found
 
     def expect_sweeps(self) -> None:
-        """Raises ClusterTooOld where some nodes may be unable to purge, or to give a message a lease of its own."""
+        """Raise ClusterTooOld unless all nodes support purging and per-message leases."""
         self._view.expect_version(SWEEPS)
 
     def info(self, topic: str, group: QueueGroupRecord) -> queue_pb2.QueueGroupInfo:

@@ -132,8 +132,7 @@ class Copies:
     def requests(
         self, name: str, topic: TopicRecord | None, run: Sequence[DeadLetter]
     ) -> list[broker_pb2.ProduceRequest]:
-        """What appends copies of one of the ``runs`` to the topic `name`. Several go as batches, which nodes need not
-        take apart."""
+        """Return the requests that append a run to the topic `name`. Several copies go as prebuilt batches."""
         if len(run) == 1:
             return [self._alone(name, topic, run[0])]
         digest = blake2b(repr([letter.offset for letter in run]).encode(), digest_size=8).hexdigest()
@@ -214,7 +213,7 @@ class Copies:
 
 
 def _batch(copies: Sequence[types_pb2.Record], message_id: str) -> types_pb2.RecordBatch:
-    """As ``make_batch``, of records that are within all limits."""
+    """Like ``make_batch``, for records that are known to be within all limits."""
     header = types_pb2.BatchHeader(
         count=len(copies),
         first_timestamp_ms=copies[0].timestamp_ms,

@@ -85,7 +85,7 @@ def unpack_token(token: bytes) -> DeliveryToken:
 
 
 def unpack_tokens(tokens: Sequence[bytes]) -> list[DeliveryToken]:
-    """As ``unpack_token``, without a call of a Python function for each."""
+    """Like ``unpack_token`` for many tokens, without a Python function call for each."""
     return list(map(partial(tuple.__new__, DeliveryToken), _CONTENT.iter_unpack(b"".join(tokens))))
 
 
@@ -127,8 +127,7 @@ class ReceiveMethod:
         return {"Queue.Receive": MethodHandler(self.receive, reads=False, target=self.target)}
 
     def target(self, request: queue_pb2.ReceiveRequest) -> Target | None:
-        """Validate `request` and route it to the partition leader. Return None (handle here) if any partition will do.
-        """
+        """Validate `request` and route it to the partition leader. Return None if any partition will do."""
         topic = self._view.topic(request.topic)
         check_group_name(request.group)
         check(request)

@@ -30,7 +30,7 @@ _STREAMS = {
     full_name("Broker.Subscribe"): (Resource.TOPIC, Operation.READ),
     full_name("Queue.Work"): (Resource.GROUP, Operation.READ),
 }
-"""What each message of a stream needs at least."""
+"""The minimum permission that each message of a stream needs."""
 
 
 class Admission:

@@ -61,7 +61,7 @@ class Need:
     unless: Callable[[Any, Caller, MetadataImage], bool] | None = None
     """Returns True if this request is exempt, given the caller and the current metadata."""
     purpose: str = ""
-    """What it is needed for, where the method's name does not say it."""
+    """Why the permission is needed, if the method's name does not make that clear."""
 
 
 READ, WRITE, CREATE, ALTER, DELETE, DESCRIBE = Operation
@@ -336,7 +336,7 @@ class Authorizer:
         """The waiting calls, each with the check to repeat when rules change."""
 
     def check(self, method: str, request: Any, caller: Caller) -> None:
-        """Raises Unauthenticated, PermissionDenied, or the NotFound that a missing thing would get."""
+        """Authorize a request. Raises Unauthenticated, PermissionDenied, or the NotFound of a missing resource."""
         if caller.kind is CallerKind.NODE:
             return
         for need, bit, names in self._needed(method, caller):
@@ -352,7 +352,7 @@ class Authorizer:
             self.expect_owner(caller, request.transaction.producer_id, "transaction.producer_id")
 
     def expect_owner(self, caller: Caller, producer_id: int, field: str) -> None:
-        """Raises PermissionDenied if the producer, and with it its transactions, belongs to another user."""
+        """Raise PermissionDenied if the producer, and thus its transactions, belongs to another user."""
         if self._owners is not None and caller.kind is not CallerKind.NODE:
             self._owners.check(caller, producer_id, field)
 
@@ -365,7 +365,7 @@ class Authorizer:
         )
 
     def check_stream(self, method: str, caller: Caller) -> None:
-        """As ``check``, for a stream that begins. Its requests are calls of their own, so it has no names."""
+        """Like ``check``, for the start of a stream. Its requests are checked separately."""
         try:
             self.check(method, None, caller)
         except RaftmqError as error:
@@ -542,7 +542,7 @@ def _short(method: str) -> str:
 
 Names = Callable[[Any], "Iterator[tuple[str, str]] | tuple[tuple[str, str], ...]"]
 Check = tuple[Need, int, Names]
-"""What is needed, its operation as a bit, and what finds (field, name) in a request."""
+"""A required permission, its operation as a bit, and a function that yields a request's (field, name) pairs."""
 
 
 def checks_by_method() -> dict[str, list[Check] | None]:

@@ -81,8 +81,7 @@ class Identification:
 
 
 def _check_encryption(context: Context) -> None:
-    """Raise Unauthenticated unless the connection uses TLS. Passwords need it, and a port may also accept plain text.
-    """
+    """Raise Unauthenticated unless the connection uses TLS, which a password requires."""
     if context.auth_context().get("transport_security_type") != [b"ssl"]:
         raise Unauthenticated("a password is accepted over TLS only")
 

@@ -109,7 +109,7 @@ class Quotas:
             self._charge(client, "fetch_bytes_per_s", size)
 
     async def until_admitted(self, client: str, method: str, size: int) -> None:
-        """As ``admit``, but wait instead."""
+        """Like ``admit``, but wait instead of raising."""
         await self._wait_for_quota(client, method, _asked_of_request(method))
         self._take(client, method, size)
 
