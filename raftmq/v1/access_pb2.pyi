@@ -27,11 +27,13 @@ class LoginRequest(_message.Message):
     MECHANISM_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     mechanism: _builtins.str
-    """Of the first message: SCRAM-SHA-256, SCRAM-SHA-512 or CERTIFICATE."""
+    """Set in the first message: SCRAM-SHA-256, SCRAM-SHA-512 or CERTIFICATE."""
     data: _builtins.bytes
-    """SCRAM (RFC 5802): client-first-message, without channel binding, then client-final-message.
-    CERTIFICATE: empty, then a JSON web token that is signed by the certificate's key. Its header `x5c` has the certificate;
-    its claims are `aud`, "raftmq login"; `nonce`, what the node has answered; and `exp`, at most a minute from now.
+    """For SCRAM (RFC 5802): client-first-message, without channel binding, then client-final-message.
+
+    For CERTIFICATE: empty, then a JWT signed with the certificate's key. Its `x5c` header holds
+    the certificate. Its claims are `aud` ("raftmq login"), `nonce` (from the node's response) and
+    `exp` (at most a minute from now).
     """
     def __init__(
         self,
@@ -54,12 +56,12 @@ class LoginResponse(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
-    """SCRAM: server-first-message, then server-final-message, by which the client knows that it is the right server.
+    """For SCRAM: server-first-message, then server-final-message, which authenticates the server. For
     CERTIFICATE: the nonce, then nothing.
     """
     @_builtins.property
     def session(self) -> Global___Session:
-        """Of the last message."""
+        """Set in the last message."""
 
     def __init__(
         self,
@@ -84,7 +86,7 @@ class Session(_message.Message):
     EXPIRES_AT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     token: _builtins.str
-    """For `authorization: Bearer TOKEN`, at every node of the cluster. Secret."""
+    """The secret token to send as `authorization: Bearer TOKEN`. It is valid on every node."""
     @_builtins.property
     def expires_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -108,7 +110,7 @@ class LogoutRequest(_message.Message):
 
     TOKEN_FIELD_NUMBER: _builtins.int
     token: _builtins.str
-    """That of a Session."""
+    """The token of the session to end."""
     def __init__(
         self,
         *,
@@ -164,7 +166,7 @@ class WhoAmIResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """Empty: nobody who is known."""
+    """Empty if the caller is anonymous."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     def __init__(
@@ -191,10 +193,12 @@ class SetUserRequest(_message.Message):
     name: _builtins.str
     """1 to 128 of a-z, A-Z, 0-9 and "._@+-"."""
     replace: _builtins.bool
-    """The user exists, and gets another password. Otherwise there must not be such a user."""
+    """If true, change the password of an existing user. If false, the user must not exist."""
     @_builtins.property
     def verifiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScramVerifier]:
-        """One for each mechanism of SCRAM: the client makes them from the password, which it does not send."""
+        """One verifier per SCRAM mechanism. The client derives them from the password, which it does not
+        send.
+        """
 
     def __init__(
         self,
@@ -331,7 +335,7 @@ class ListUsersResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
-        """By name."""
+        """Sorted by name."""
 
     def __init__(
         self,
@@ -377,7 +381,9 @@ class AccessKey(_message.Message):
     key_id: _builtins.str
     user: _builtins.str
     seed: _builtins.int
-    """Where its seed stands in the asked node's file, from 1. 0: it is not there, and that node cannot check the key."""
+    """Position of the key's seed in this node's seed file, from 1. If 0, the seed is missing and this
+    node cannot verify the key.
+    """
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -402,7 +408,7 @@ class CreateAccessKeyRequest(_message.Message):
 
     USER_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """As SetUserRequest.name."""
+    """A user name, as in SetUserRequest.name."""
     def __init__(
         self,
         *,
@@ -488,7 +494,7 @@ class ListAccessKeysRequest(_message.Message):
 
     USER_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """Empty: of all users."""
+    """The user whose keys to list. Empty lists the keys of all users."""
     def __init__(
         self,
         *,
@@ -512,7 +518,7 @@ class ListAccessKeysResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessKey]:
-        """By user, the oldest first."""
+        """Sorted by user, then oldest first."""
 
     def __init__(
         self,

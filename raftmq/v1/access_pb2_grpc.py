@@ -27,13 +27,13 @@ if _version_not_supported:
 
 
 class AccessStub:
-    """Who calls. A caller is known by the metadata `authorization` of its call:
+    """Authentication, users and ACL rules. A caller is identified by the `authorization` metadata:
 
-    Bearer TOKEN   a session, as Login answers it, or a JSON web token of an issuer in the nodes' configuration
-    Basic BASE64   NAME:PASSWORD, over TLS only: for programs that cannot do more
+    Bearer TOKEN   a session token from Login, or a JWT from an issuer that the nodes trust
+    Basic BASE64   NAME:PASSWORD, over TLS only, for clients that cannot use Login
 
-    and without it by the common name of its client certificate. A credential that does not count ends the call with
-    UNAUTHENTICATED; nothing has been done then. Sign in anew, once, and repeat the call.
+    Without it, the common name of the client certificate is used. An invalid credential fails the
+    call with UNAUTHENTICATED before anything is applied. Log in again once, and retry the call.
     """
 
     def __init__(self, channel):
@@ -105,99 +105,102 @@ class AccessStub:
 
 
 class AccessServicer:
-    """Who calls. A caller is known by the metadata `authorization` of its call:
+    """Authentication, users and ACL rules. A caller is identified by the `authorization` metadata:
 
-    Bearer TOKEN   a session, as Login answers it, or a JSON web token of an issuer in the nodes' configuration
-    Basic BASE64   NAME:PASSWORD, over TLS only: for programs that cannot do more
+    Bearer TOKEN   a session token from Login, or a JWT from an issuer that the nodes trust
+    Basic BASE64   NAME:PASSWORD, over TLS only, for clients that cannot use Login
 
-    and without it by the common name of its client certificate. A credential that does not count ends the call with
-    UNAUTHENTICATED; nothing has been done then. Sign in anew, once, and repeat the call.
+    Without it, the common name of the client certificate is used. An invalid credential fails the
+    call with UNAUTHENTICATED before anything is applied. Log in again once, and retry the call.
     """
 
     def Login(self, request_iterator, context):
-        """A login by SCRAM, in which the password never leaves the client, or by a certificate that the TLS handshake did not ask
-        for. Client and node take turns: two messages each. See LoginRequest.
+        """Logs in with SCRAM, which never sends the password, or with a certificate that was not
+        requested in the TLS handshake. Client and node alternate, with two messages each. See
+        LoginRequest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Logout(self, request, context):
-        """Ends a session before it expires: within moments no node accepts its token any more.
+        """Ends a session before it expires. All nodes reject its token within moments.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WhoAmI(self, request, context):
-        """As whom the asked node knows the caller.
+        """Returns the user as whom this node identifies the caller.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetUser(self, request, context):
-        """A new user, or another password for a known one, whose sessions end then. To change their own password, users who are
-        no administrators show that they know the old one: by a session that Login has answered within the last two minutes, or
-        by `Basic`. A certificate that the TLS handshake asked for is enough, too. Otherwise the status is UNAUTHENTICATED: sign in
-        anew, as for any other call.
+        """Creates a user, or changes a user's password and ends their sessions. To change their own
+        password, non-administrators must prove that they know the old one, with a session from a Login
+        in the last two minutes or with `Basic`. A certificate from the TLS handshake is also enough.
+        Otherwise the call fails with UNAUTHENTICATED; log in again, as for any other call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteUser(self, request, context):
-        """The sessions and the access keys of the user end.
+        """Deletes a user, with their sessions and access keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListUsers(self, request, context):
-        """All who have a password or an access key, as the asked node knows them.
+        """Lists the users that have a password or an access key, from this node's metadata.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateAccessKey(self, request, context):
-        """A key by which clients of SQS and SNS sign as a user, who needs no password for it. Its secret is in this answer, and in
-        no other. A call that is repeated makes another key. Needs cluster version 12.
+        """Creates a key with which SQS and SNS clients sign requests as a user. The user needs no
+        password. The secret is returned only in this response. A retry creates another key. Needs
+        cluster version 12.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteAccessKey(self, request, context):
-        """Within moments no node accepts it any more, and requests that wait end.
+        """Revokes an access key. Within moments all nodes reject it, and waiting requests end.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAccessKeys(self, request, context):
-        """As the asked node knows them. Everybody may list their own.
+        """Lists access keys from this node's metadata. Any user may list their own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddRules(self, request, context):
-        """The controller's leader decides, and any node takes the call. The rules hold on all nodes within moments.
+        """Adds ACL rules. Any node accepts the call, and the controller leader decides. The rules apply
+        on all nodes within moments.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveRules(self, request, context):
-        """Calls that wait for records, and streams, end where they are not allowed any more.
+        """Removes ACL rules. Long polls and streams that are no longer allowed are ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListRules(self, request, context):
-        """As the asked node knows them. Everybody may list the rules about themselves.
+        """Lists ACL rules from this node's metadata. Any user may list the rules that apply to them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -275,13 +278,13 @@ def add_AccessServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Access:
-    """Who calls. A caller is known by the metadata `authorization` of its call:
+    """Authentication, users and ACL rules. A caller is identified by the `authorization` metadata:
 
-    Bearer TOKEN   a session, as Login answers it, or a JSON web token of an issuer in the nodes' configuration
-    Basic BASE64   NAME:PASSWORD, over TLS only: for programs that cannot do more
+    Bearer TOKEN   a session token from Login, or a JWT from an issuer that the nodes trust
+    Basic BASE64   NAME:PASSWORD, over TLS only, for clients that cannot use Login
 
-    and without it by the common name of its client certificate. A credential that does not count ends the call with
-    UNAUTHENTICATED; nothing has been done then. Sign in anew, once, and repeat the call.
+    Without it, the common name of the client certificate is used. An invalid credential fails the
+    call with UNAUTHENTICATED before anything is applied. Log in again once, and retry the call.
     """
 
     @staticmethod

@@ -28,13 +28,13 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AccessStub:
-    """Who calls. A caller is known by the metadata `authorization` of its call:
+    """Authentication, users and ACL rules. A caller is identified by the `authorization` metadata:
 
-      Bearer TOKEN   a session, as Login answers it, or a JSON web token of an issuer in the nodes' configuration
-      Basic BASE64   NAME:PASSWORD, over TLS only: for programs that cannot do more
+      Bearer TOKEN   a session token from Login, or a JWT from an issuer that the nodes trust
+      Basic BASE64   NAME:PASSWORD, over TLS only, for clients that cannot use Login
 
-    and without it by the common name of its client certificate. A credential that does not count ends the call with
-    UNAUTHENTICATED; nothing has been done then. Sign in anew, once, and repeat the call.
+    Without it, the common name of the client certificate is used. An invalid credential fails the
+    call with UNAUTHENTICATED before anything is applied. Log in again once, and retry the call.
     """
 
     @_typing.overload
@@ -42,91 +42,99 @@ class AccessStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AccessAsyncStub: ...
     Login: _grpc.StreamStreamMultiCallable[_access_pb2.LoginRequest, _access_pb2.LoginResponse]
-    """A login by SCRAM, in which the password never leaves the client, or by a certificate that the TLS handshake did not ask
-    for. Client and node take turns: two messages each. See LoginRequest.
+    """Logs in with SCRAM, which never sends the password, or with a certificate that was not
+    requested in the TLS handshake. Client and node alternate, with two messages each. See
+    LoginRequest.
     """
     Logout: _grpc.UnaryUnaryMultiCallable[_access_pb2.LogoutRequest, _access_pb2.LogoutResponse]
-    """Ends a session before it expires: within moments no node accepts its token any more."""
+    """Ends a session before it expires. All nodes reject its token within moments."""
     WhoAmI: _grpc.UnaryUnaryMultiCallable[_access_pb2.WhoAmIRequest, _access_pb2.WhoAmIResponse]
-    """As whom the asked node knows the caller."""
+    """Returns the user as whom this node identifies the caller."""
     SetUser: _grpc.UnaryUnaryMultiCallable[_access_pb2.SetUserRequest, _access_pb2.SetUserResponse]
-    """A new user, or another password for a known one, whose sessions end then. To change their own password, users who are
-    no administrators show that they know the old one: by a session that Login has answered within the last two minutes, or
-    by `Basic`. A certificate that the TLS handshake asked for is enough, too. Otherwise the status is UNAUTHENTICATED: sign in
-    anew, as for any other call.
+    """Creates a user, or changes a user's password and ends their sessions. To change their own
+    password, non-administrators must prove that they know the old one, with a session from a Login
+    in the last two minutes or with `Basic`. A certificate from the TLS handshake is also enough.
+    Otherwise the call fails with UNAUTHENTICATED; log in again, as for any other call.
     """
     DeleteUser: _grpc.UnaryUnaryMultiCallable[_access_pb2.DeleteUserRequest, _access_pb2.DeleteUserResponse]
-    """The sessions and the access keys of the user end."""
+    """Deletes a user, with their sessions and access keys."""
     ListUsers: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListUsersRequest, _access_pb2.ListUsersResponse]
-    """All who have a password or an access key, as the asked node knows them."""
+    """Lists the users that have a password or an access key, from this node's metadata."""
     CreateAccessKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.CreateAccessKeyRequest, _access_pb2.CreateAccessKeyResponse]
-    """A key by which clients of SQS and SNS sign as a user, who needs no password for it. Its secret is in this answer, and in
-    no other. A call that is repeated makes another key. Needs cluster version 12.
+    """Creates a key with which SQS and SNS clients sign requests as a user. The user needs no
+    password. The secret is returned only in this response. A retry creates another key. Needs
+    cluster version 12.
     """
     DeleteAccessKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.DeleteAccessKeyRequest, _access_pb2.DeleteAccessKeyResponse]
-    """Within moments no node accepts it any more, and requests that wait end."""
+    """Revokes an access key. Within moments all nodes reject it, and waiting requests end."""
     ListAccessKeys: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListAccessKeysRequest, _access_pb2.ListAccessKeysResponse]
-    """As the asked node knows them. Everybody may list their own."""
+    """Lists access keys from this node's metadata. Any user may list their own."""
     AddRules: _grpc.UnaryUnaryMultiCallable[_rules_pb2.AddRulesRequest, _rules_pb2.AddRulesResponse]
-    """The controller's leader decides, and any node takes the call. The rules hold on all nodes within moments."""
+    """Adds ACL rules. Any node accepts the call, and the controller leader decides. The rules apply
+    on all nodes within moments.
+    """
     RemoveRules: _grpc.UnaryUnaryMultiCallable[_rules_pb2.RemoveRulesRequest, _rules_pb2.RemoveRulesResponse]
-    """Calls that wait for records, and streams, end where they are not allowed any more."""
+    """Removes ACL rules. Long polls and streams that are no longer allowed are ended."""
     ListRules: _grpc.UnaryUnaryMultiCallable[_rules_pb2.ListRulesRequest, _rules_pb2.ListRulesResponse]
-    """As the asked node knows them. Everybody may list the rules about themselves."""
+    """Lists ACL rules from this node's metadata. Any user may list the rules that apply to them."""
 
 @_typing.type_check_only
 class AccessAsyncStub(AccessStub):
-    """Who calls. A caller is known by the metadata `authorization` of its call:
+    """Authentication, users and ACL rules. A caller is identified by the `authorization` metadata:
 
-      Bearer TOKEN   a session, as Login answers it, or a JSON web token of an issuer in the nodes' configuration
-      Basic BASE64   NAME:PASSWORD, over TLS only: for programs that cannot do more
+      Bearer TOKEN   a session token from Login, or a JWT from an issuer that the nodes trust
+      Basic BASE64   NAME:PASSWORD, over TLS only, for clients that cannot use Login
 
-    and without it by the common name of its client certificate. A credential that does not count ends the call with
-    UNAUTHENTICATED; nothing has been done then. Sign in anew, once, and repeat the call.
+    Without it, the common name of the client certificate is used. An invalid credential fails the
+    call with UNAUTHENTICATED before anything is applied. Log in again once, and retry the call.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Login: _aio.StreamStreamMultiCallable[_access_pb2.LoginRequest, _access_pb2.LoginResponse]  # type: ignore[assignment]
-    """A login by SCRAM, in which the password never leaves the client, or by a certificate that the TLS handshake did not ask
-    for. Client and node take turns: two messages each. See LoginRequest.
+    """Logs in with SCRAM, which never sends the password, or with a certificate that was not
+    requested in the TLS handshake. Client and node alternate, with two messages each. See
+    LoginRequest.
     """
     Logout: _aio.UnaryUnaryMultiCallable[_access_pb2.LogoutRequest, _access_pb2.LogoutResponse]  # type: ignore[assignment]
-    """Ends a session before it expires: within moments no node accepts its token any more."""
+    """Ends a session before it expires. All nodes reject its token within moments."""
     WhoAmI: _aio.UnaryUnaryMultiCallable[_access_pb2.WhoAmIRequest, _access_pb2.WhoAmIResponse]  # type: ignore[assignment]
-    """As whom the asked node knows the caller."""
+    """Returns the user as whom this node identifies the caller."""
     SetUser: _aio.UnaryUnaryMultiCallable[_access_pb2.SetUserRequest, _access_pb2.SetUserResponse]  # type: ignore[assignment]
-    """A new user, or another password for a known one, whose sessions end then. To change their own password, users who are
-    no administrators show that they know the old one: by a session that Login has answered within the last two minutes, or
-    by `Basic`. A certificate that the TLS handshake asked for is enough, too. Otherwise the status is UNAUTHENTICATED: sign in
-    anew, as for any other call.
+    """Creates a user, or changes a user's password and ends their sessions. To change their own
+    password, non-administrators must prove that they know the old one, with a session from a Login
+    in the last two minutes or with `Basic`. A certificate from the TLS handshake is also enough.
+    Otherwise the call fails with UNAUTHENTICATED; log in again, as for any other call.
     """
     DeleteUser: _aio.UnaryUnaryMultiCallable[_access_pb2.DeleteUserRequest, _access_pb2.DeleteUserResponse]  # type: ignore[assignment]
-    """The sessions and the access keys of the user end."""
+    """Deletes a user, with their sessions and access keys."""
     ListUsers: _aio.UnaryUnaryMultiCallable[_access_pb2.ListUsersRequest, _access_pb2.ListUsersResponse]  # type: ignore[assignment]
-    """All who have a password or an access key, as the asked node knows them."""
+    """Lists the users that have a password or an access key, from this node's metadata."""
     CreateAccessKey: _aio.UnaryUnaryMultiCallable[_access_pb2.CreateAccessKeyRequest, _access_pb2.CreateAccessKeyResponse]  # type: ignore[assignment]
-    """A key by which clients of SQS and SNS sign as a user, who needs no password for it. Its secret is in this answer, and in
-    no other. A call that is repeated makes another key. Needs cluster version 12.
+    """Creates a key with which SQS and SNS clients sign requests as a user. The user needs no
+    password. The secret is returned only in this response. A retry creates another key. Needs
+    cluster version 12.
     """
     DeleteAccessKey: _aio.UnaryUnaryMultiCallable[_access_pb2.DeleteAccessKeyRequest, _access_pb2.DeleteAccessKeyResponse]  # type: ignore[assignment]
-    """Within moments no node accepts it any more, and requests that wait end."""
+    """Revokes an access key. Within moments all nodes reject it, and waiting requests end."""
     ListAccessKeys: _aio.UnaryUnaryMultiCallable[_access_pb2.ListAccessKeysRequest, _access_pb2.ListAccessKeysResponse]  # type: ignore[assignment]
-    """As the asked node knows them. Everybody may list their own."""
+    """Lists access keys from this node's metadata. Any user may list their own."""
     AddRules: _aio.UnaryUnaryMultiCallable[_rules_pb2.AddRulesRequest, _rules_pb2.AddRulesResponse]  # type: ignore[assignment]
-    """The controller's leader decides, and any node takes the call. The rules hold on all nodes within moments."""
+    """Adds ACL rules. Any node accepts the call, and the controller leader decides. The rules apply
+    on all nodes within moments.
+    """
     RemoveRules: _aio.UnaryUnaryMultiCallable[_rules_pb2.RemoveRulesRequest, _rules_pb2.RemoveRulesResponse]  # type: ignore[assignment]
-    """Calls that wait for records, and streams, end where they are not allowed any more."""
+    """Removes ACL rules. Long polls and streams that are no longer allowed are ended."""
     ListRules: _aio.UnaryUnaryMultiCallable[_rules_pb2.ListRulesRequest, _rules_pb2.ListRulesResponse]  # type: ignore[assignment]
-    """As the asked node knows them. Everybody may list the rules about themselves."""
+    """Lists ACL rules from this node's metadata. Any user may list the rules that apply to them."""
 
 class AccessServicer(metaclass=_abc_1.ABCMeta):
-    """Who calls. A caller is known by the metadata `authorization` of its call:
+    """Authentication, users and ACL rules. A caller is identified by the `authorization` metadata:
 
-      Bearer TOKEN   a session, as Login answers it, or a JSON web token of an issuer in the nodes' configuration
-      Basic BASE64   NAME:PASSWORD, over TLS only: for programs that cannot do more
+      Bearer TOKEN   a session token from Login, or a JWT from an issuer that the nodes trust
+      Basic BASE64   NAME:PASSWORD, over TLS only, for clients that cannot use Login
 
-    and without it by the common name of its client certificate. A credential that does not count ends the call with
-    UNAUTHENTICATED; nothing has been done then. Sign in anew, once, and repeat the call.
+    Without it, the common name of the client certificate is used. An invalid credential fails the
+    call with UNAUTHENTICATED before anything is applied. Log in again once, and retry the call.
     """
 
     @_abc_1.abstractmethod
@@ -135,8 +143,9 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_access_pb2.LoginRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_access_pb2.LoginResponse], _abc.AsyncIterator[_access_pb2.LoginResponse]]:
-        """A login by SCRAM, in which the password never leaves the client, or by a certificate that the TLS handshake did not ask
-        for. Client and node take turns: two messages each. See LoginRequest.
+        """Logs in with SCRAM, which never sends the password, or with a certificate that was not
+        requested in the TLS handshake. Client and node alternate, with two messages each. See
+        LoginRequest.
         """
 
     @_abc_1.abstractmethod
@@ -145,7 +154,7 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.LogoutRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.LogoutResponse, _abc.Awaitable[_access_pb2.LogoutResponse]]:
-        """Ends a session before it expires: within moments no node accepts its token any more."""
+        """Ends a session before it expires. All nodes reject its token within moments."""
 
     @_abc_1.abstractmethod
     def WhoAmI(
@@ -153,7 +162,7 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.WhoAmIRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.WhoAmIResponse, _abc.Awaitable[_access_pb2.WhoAmIResponse]]:
-        """As whom the asked node knows the caller."""
+        """Returns the user as whom this node identifies the caller."""
 
     @_abc_1.abstractmethod
     def SetUser(
@@ -161,10 +170,10 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.SetUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.SetUserResponse, _abc.Awaitable[_access_pb2.SetUserResponse]]:
-        """A new user, or another password for a known one, whose sessions end then. To change their own password, users who are
-        no administrators show that they know the old one: by a session that Login has answered within the last two minutes, or
-        by `Basic`. A certificate that the TLS handshake asked for is enough, too. Otherwise the status is UNAUTHENTICATED: sign in
-        anew, as for any other call.
+        """Creates a user, or changes a user's password and ends their sessions. To change their own
+        password, non-administrators must prove that they know the old one, with a session from a Login
+        in the last two minutes or with `Basic`. A certificate from the TLS handshake is also enough.
+        Otherwise the call fails with UNAUTHENTICATED; log in again, as for any other call.
         """
 
     @_abc_1.abstractmethod
@@ -173,7 +182,7 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.DeleteUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.DeleteUserResponse, _abc.Awaitable[_access_pb2.DeleteUserResponse]]:
-        """The sessions and the access keys of the user end."""
+        """Deletes a user, with their sessions and access keys."""
 
     @_abc_1.abstractmethod
     def ListUsers(
@@ -181,7 +190,7 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.ListUsersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.ListUsersResponse, _abc.Awaitable[_access_pb2.ListUsersResponse]]:
-        """All who have a password or an access key, as the asked node knows them."""
+        """Lists the users that have a password or an access key, from this node's metadata."""
 
     @_abc_1.abstractmethod
     def CreateAccessKey(
@@ -189,8 +198,9 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.CreateAccessKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.CreateAccessKeyResponse, _abc.Awaitable[_access_pb2.CreateAccessKeyResponse]]:
-        """A key by which clients of SQS and SNS sign as a user, who needs no password for it. Its secret is in this answer, and in
-        no other. A call that is repeated makes another key. Needs cluster version 12.
+        """Creates a key with which SQS and SNS clients sign requests as a user. The user needs no
+        password. The secret is returned only in this response. A retry creates another key. Needs
+        cluster version 12.
         """
 
     @_abc_1.abstractmethod
@@ -199,7 +209,7 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.DeleteAccessKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.DeleteAccessKeyResponse, _abc.Awaitable[_access_pb2.DeleteAccessKeyResponse]]:
-        """Within moments no node accepts it any more, and requests that wait end."""
+        """Revokes an access key. Within moments all nodes reject it, and waiting requests end."""
 
     @_abc_1.abstractmethod
     def ListAccessKeys(
@@ -207,7 +217,7 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.ListAccessKeysRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.ListAccessKeysResponse, _abc.Awaitable[_access_pb2.ListAccessKeysResponse]]:
-        """As the asked node knows them. Everybody may list their own."""
+        """Lists access keys from this node's metadata. Any user may list their own."""
 
     @_abc_1.abstractmethod
     def AddRules(
@@ -215,7 +225,9 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _rules_pb2.AddRulesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_rules_pb2.AddRulesResponse, _abc.Awaitable[_rules_pb2.AddRulesResponse]]:
-        """The controller's leader decides, and any node takes the call. The rules hold on all nodes within moments."""
+        """Adds ACL rules. Any node accepts the call, and the controller leader decides. The rules apply
+        on all nodes within moments.
+        """
 
     @_abc_1.abstractmethod
     def RemoveRules(
@@ -223,7 +235,7 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _rules_pb2.RemoveRulesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_rules_pb2.RemoveRulesResponse, _abc.Awaitable[_rules_pb2.RemoveRulesResponse]]:
-        """Calls that wait for records, and streams, end where they are not allowed any more."""
+        """Removes ACL rules. Long polls and streams that are no longer allowed are ended."""
 
     @_abc_1.abstractmethod
     def ListRules(
@@ -231,6 +243,6 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _rules_pb2.ListRulesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_rules_pb2.ListRulesResponse, _abc.Awaitable[_rules_pb2.ListRulesResponse]]:
-        """As the asked node knows them. Everybody may list the rules about themselves."""
+        """Lists ACL rules from this node's metadata. Any user may list the rules that apply to them."""
 
 def add_AccessServicer_to_server(servicer: AccessServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

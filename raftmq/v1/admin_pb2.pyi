@@ -51,34 +51,50 @@ class CreateTopicRequest(_message.Message):
     LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
     DESPITE_ABSENT_NODES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """1 to 249 of a-z, A-Z, 0-9, '.', '_', '-'; not "." or ".."; "__groups" and names that begin with "__raftmq" are taken."""
+    """1 to 249 of a-z, A-Z, 0-9, '.', '_', '-'; not "." or ".."; "__groups" and names that begin with
+    "__raftmq" are reserved.
+    """
     partitions: _builtins.int
-    """0: the cluster's default."""
+    """Number of partitions. 0 uses the cluster's default."""
     replication_factor: _builtins.int
-    """0: the cluster's default. At most the number of nodes."""
+    """Number of replicas per partition, at most the number of nodes. 0 uses the cluster's default."""
     min_in_sync_replicas: _builtins.int
-    """0: the majority. Otherwise from the majority to the replication factor."""
+    """Minimum ISR size, from a majority up to the replication factor. 0 uses the majority."""
     max_batch_bytes: _builtins.int
-    """0: the cluster's default. At most 8 MiB; gRPC clients take answers of up to 4 MiB, unless they are told otherwise."""
+    """Maximum batch size, at most 8 MiB. 0 uses the cluster's default. Note that gRPC clients accept
+    responses of up to 4 MiB unless configured otherwise.
+    """
     validate_only: _builtins.bool
     """Check only; nothing is created."""
     retention_bytes: _builtins.int
-    """A partition's oldest records may be removed while so many bytes of newer ones stay; 0: kept without limit."""
+    """A partition's oldest records may be removed while this many bytes of newer ones remain. 0 means
+    no limit.
+    """
     message_id_window_count: _builtins.int
-    """And at most so many of them, the newest; 0: the cluster's default. At most 1,000,000; memory is used for each."""
+    """Maximum number of message ids remembered, newest first, at most 1,000,000. Each uses memory. 0
+    uses the cluster's default.
+    """
     kafka_settings: _builtins.str
-    """Settings of Kafka's, as NAME=VALUE with spaces between, at most 4,096 characters: told to its tools again."""
+    """Kafka topic settings as space-separated NAME=VALUE pairs, at most 4,096 characters. They are
+    reported back to Kafka tools.
+    """
     cleanup_policy: _broker_pb2.CleanupPolicy.ValueType
-    """What becomes of records in time. Unset: DELETE."""
+    """Whether old records are deleted, compacted or both. The default is DELETE."""
     min_dirty_percent: _builtins.int
-    """Compacted topics: how many percent of a partition's bytes have to be new before it is compacted again; unset: 50."""
+    """For compacted topics, the percentage of a partition's bytes that must be new before it is
+    compacted again. The default is 50.
+    """
     amqp_settings: _builtins.str
-    """What RabbitMQ's clients have declared a queue with, at most 8,192 characters: kept for the AMQP port, read by no other."""
+    """The arguments with which an AMQP client declared the queue, at most 8,192 characters. They are
+    stored for the AMQP listener.
+    """
     sqs_settings: _builtins.str
-    """Attributes, tags and move tasks of a queue of SQS's clients, at most 65,536 characters: kept for the SQS port, read by no other."""
+    """The attributes, tags and move tasks of an SQS queue, at most 65,536 characters. They are stored
+    for the SQS listener.
+    """
     leader_node_id: _builtins.int
-    """The node that is to lead all partitions, for a topic whose clients talk to one node. A wish: it is passed over where that node
-    is away or drained. 0: leaders are spread over the nodes.
+    """The preferred leader of all partitions, for a topic whose clients use one node. It is ignored
+    if that node is down or drained. 0 spreads leaders over the nodes.
     """
     despite_absent_nodes: _builtins.bool
     """Has no effect from API level 14 on: a topic is always created if a majority of its replicas can be placed on nodes that are up,
@@ -90,43 +106,48 @@ class CreateTopicRequest(_message.Message):
 
     @_builtins.property
     def retention(self) -> _duration_pb2.Duration:
-        """Records older than this may be removed, by the time at which they were appended; unset or 0: kept for ever."""
+        """Records may be removed this long after they were appended. Unset or 0 keeps them forever."""
 
     @_builtins.property
     def message_id_window(self) -> _duration_pb2.Duration:
-        """How long each partition remembers message ids (ProduceRequest.message_id), by time while it is led; unset or 0: the
-        cluster's default. 1 s to 7 days.
+        """How long each partition remembers message ids (ProduceRequest.message_id) for deduplication,
+        from 1 s to 7 days. Only time with a leader counts. Unset or 0 uses the cluster's default.
         """
 
     @_builtins.property
     def delete_retention(self) -> _duration_pb2.Duration:
-        """Compacted topics: how long a deletion (a record without a value) stays at least, so that all who read the key before
-        can meet it; unset: one day.
+        """For compacted topics, the minimum time that a tombstone (a record without a value) is kept, so
+        that consumers that read the key earlier can see it. The default is one day.
         """
 
     @_builtins.property
     def min_compaction_lag(self) -> _duration_pb2.Duration:
-        """Compacted topics: for so long at least every record stays, replaced or not; unset or 0: no such time."""
+        """For compacted topics, the minimum time before a record can be compacted away. Unset or 0 means
+        no minimum.
+        """
 
     @_builtins.property
     def max_compaction_lag(self) -> _duration_pb2.Duration:
-        """Compacted topics: after so long replaced records are removed, however few they are; unset or 0: no such time. At least
-        min_compaction_lag.
+        """For compacted topics, the time after which superseded records are removed, however few there
+        are. It must be at least min_compaction_lag. Unset or 0 means no maximum.
         """
 
     @_builtins.property
     def unused(self) -> _duration_pb2.Duration:
-        """The topic is deleted, with its records, once nobody has read it for so long; unset or 0: never. Reading is: a fetch, a
-        Receive (also while they wait), a lease, and DescribeTopic with `touch`. Needs the right to delete the topic.
+        """Delete the topic and its records once it has been unused for this long. Unset or 0 means never.
+        A fetch or Receive (including while it waits), a lease, and DescribeTopic with `touch` count as
+        use. Setting this needs permission to delete the topic.
         """
 
     @_builtins.property
     def depth(self) -> _broker_pb2.DepthLimit:
-        """How much each partition may hold, and what becomes of records beyond it; unset: without limit."""
+        """How much each partition may hold, and what happens to records beyond that. Unset means no
+        limit.
+        """
 
     @_builtins.property
     def queue_groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewQueueGroup]:
-        """Created with the topic, all or nothing: nobody finds the topic without them. At most 100."""
+        """Queue groups to create atomically with the topic, at most 100."""
 
     def __init__(
         self,
@@ -168,7 +189,7 @@ Global___CreateTopicRequest: _TypeAlias = CreateTopicRequest  # noqa: Y015
 
 @_typing.final
 class NewQueueGroup(_message.Message):
-    """As in SetGroupRequest."""
+    """A queue group to create with its topic. The fields are as in SetGroupRequest."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -199,7 +220,7 @@ class CreateTopicResponse(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     METADATA_VERSION_FIELD_NUMBER: _builtins.int
     metadata_version: _builtins.int
-    """Metadata of this version or a later one knows of it; 0: the node does not say."""
+    """The metadata version from which the change is visible, or 0 if the node does not report it."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -279,7 +300,9 @@ class CreateTopicsResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___CreateTopicResult]:
-        """In the order of the request. The call succeeds even where no topic was created: look."""
+        """One result per topic, in request order. Check each: the call succeeds even if no topic was
+        created.
+        """
 
     def __init__(
         self,
@@ -297,7 +320,7 @@ Global___CreateTopicsResponse: _TypeAlias = CreateTopicsResponse  # noqa: Y015
 
 @_typing.final
 class AlterTopicRequest(_message.Message):
-    """What is unset stays as it is; a zero means what it means in CreateTopicRequest."""
+    """Unset fields stay unchanged. Zero has the same meaning as in CreateTopicRequest."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -329,21 +352,22 @@ class AlterTopicRequest(_message.Message):
     retention_bytes: _builtins.int
     message_id_window_count: _builtins.int
     partitions: _builtins.int
-    """How many partitions the topic is to have: at least as many as it has, INVALID_ARGUMENT otherwise. The records that are
-    there stay where they are. Keys are spread over all partitions from then on: most keys' new records go to another
-    partition than those before, and are in order only among themselves. Needs cluster version 8.
+    """The new partition count. A decrease fails with INVALID_ARGUMENT. Existing records stay where
+    they are, and keys are spread over all partitions from then on. For most keys, new records
+    therefore go to a different partition and are not ordered with the old ones. Needs cluster
+    version 8.
     """
     replication_factor: _builtins.int
-    """Not to be changed: INVALID_ARGUMENT unless it is what the topic has."""
+    """This cannot be changed. Any value other than the current one fails with INVALID_ARGUMENT."""
     expected_version: _builtins.int
-    """Only if the topic is of this version (TopicInfo.version), else UNEXPECTED_VERSION (ABORTED), which tells the present
-    one; 0: whatever it is.
+    """Alter the topic only if it has this TopicInfo.version. Otherwise the call fails with
+    UNEXPECTED_VERSION (ABORTED), which reports the current version. 0 skips the check.
     """
     validate_only: _builtins.bool
     """Check only; nothing is altered."""
     kafka_settings: _builtins.str
     cleanup_policy: _broker_pb2.CleanupPolicy.ValueType
-    """From COMPACT to DELETE, what is kept of earlier records stays, until it is too old for the topic's retention."""
+    """After a change from COMPACT to DELETE, compacted records stay until they exceed the retention."""
     min_dirty_percent: _builtins.int
     amqp_settings: _builtins.str
     sqs_settings: _builtins.str
@@ -353,7 +377,7 @@ class AlterTopicRequest(_message.Message):
 
     @_builtins.property
     def message_id_window(self) -> _duration_pb2.Duration:
-        """A narrower window forgets at once, a wider one brings nothing back."""
+        """Shrinking the window forgets ids immediately. Widening it does not restore them."""
 
     @_builtins.property
     def delete_retention(self) -> _duration_pb2.Duration: ...
@@ -363,11 +387,11 @@ class AlterTopicRequest(_message.Message):
     def max_compaction_lag(self) -> _duration_pb2.Duration: ...
     @_builtins.property
     def unused(self) -> _duration_pb2.Duration:
-        """Whatever is altered, this time begins anew."""
+        """Any change to the topic restarts this timer."""
 
     @_builtins.property
     def depth(self) -> _broker_pb2.DepthLimit:
-        """What is deeper than a new limit stays: only what comes after it is refused (or drops the oldest)."""
+        """Records already beyond a new limit stay. Only later appends are rejected, or drop the oldest."""
 
     def __init__(
         self,
@@ -514,15 +538,16 @@ Global___DeleteTopicResponse: _TypeAlias = DeleteTopicResponse  # noqa: Y015
 
 @_typing.final
 class ListTopicsRequest(_message.Message):
-    """Any node answers from its own copy of the metadata. What was created through another node may be missing for a moment,
-    but no node tells less than it told before, nor less than was committed when it started: until it knows, NOT_READY.
+    """Any node answers from its own copy of the metadata, so a topic created through another node may
+    be missing for a moment. A node's view never goes back, and includes everything committed before
+    it started. Until it has caught up, it returns NOT_READY.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     INCLUDE_INTERNAL_FIELD_NUMBER: _builtins.int
     include_internal: _builtins.bool
-    """Also those in which raftmq keeps its own state."""
+    """Include raftmq's internal topics."""
     def __init__(
         self,
         *,
@@ -568,7 +593,7 @@ class DescribeTopicRequest(_message.Message):
     TOUCH_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     touch: _builtins.bool
-    """Count this as a use of the topic: with `unused`, its time begins anew."""
+    """Count this call as a use of the topic, which restarts its `unused` timer."""
     def __init__(
         self,
         *,
@@ -619,12 +644,14 @@ class DeleteRecordsRequest(_message.Message):
     partition: _builtins.int
     """Required."""
     before_offset: _builtins.int
-    """The first offset that stays; at most the partition's high watermark (else OFFSET_OUT_OF_RANGE). Required: any default
-    could delete too much.
+    """The first offset to keep. Beyond the high watermark, the call fails with OFFSET_OUT_OF_RANGE.
+    It is required, because any default could delete too much.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """How long to wait for queue groups, whose messages under way are put aside first; unset: 10 s."""
+        """How long to wait for queue groups, which first set their in-flight messages aside. The default
+        is 10 s.
+        """
 
     def __init__(
         self,
@@ -656,7 +683,7 @@ class DeleteRecordsResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
     log_start_offset: _builtins.int
-    """Where the partition begins now: later than asked for if it began there before."""
+    """The new log start offset. It is higher than requested if the log already started later."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     def __init__(
@@ -675,9 +702,10 @@ Global___DeleteRecordsResponse: _TypeAlias = DeleteRecordsResponse  # noqa: Y015
 
 @_typing.final
 class Quota(_message.Message):
-    """What a client may do in a second, over all nodes: each node allows its share, the same for each that is up. Who asks for
-    more is answered QUOTA_EXCEEDED (RESOURCE_EXHAUSTED), with a time to wait, and so is each request on a
-    ProduceStream; other streams are slowed down instead. Calls of Admin and Cluster are not counted. 0: without limit.
+    """A client's per-second limits for the whole cluster. Each live node allows an equal share. Calls
+    over the limit, and requests on a ProduceStream, fail with QUOTA_EXCEEDED (RESOURCE_EXHAUSTED)
+    and a time to wait. Other streams are slowed down instead. Admin and Cluster calls are not
+    counted. A limit of 0 means unlimited.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -687,18 +715,18 @@ class Quota(_message.Message):
     FETCH_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     REQUESTS_PER_S_FIELD_NUMBER: _builtins.int
     client_id: _builtins.str
-    """Who is meant: what clients send as metadata `raftmq-client-id`, 1 to 128 printable characters of ASCII. Those that send
-    none are told apart by their address, the same at every port: `@ipv4:10.0.0.7`. Empty: the default, of each client that has
-    no quota of its own.
+    """The client, as named in its `raftmq-client-id` metadata: 1 to 128 printable ASCII characters.
+    Clients that send none are identified by address, on every listener: `@ipv4:10.0.0.7`. Empty
+    sets the default for each client without a quota of its own.
     """
     produce_bytes_per_s: _builtins.int
-    """Of requests to Produce, ProduceStream, Publish, AckAndPublish and Work."""
+    """Request bytes per second for Produce, ProduceStream, Publish, AckAndPublish and Work."""
     fetch_bytes_per_s: _builtins.int
-    """Of answers to Fetch, Subscribe, Receive and Work. They are counted when they are known: the next request pays, and the
-    next answer of a stream.
+    """Response bytes per second for Fetch, Subscribe, Receive and Work. They are charged once their
+    size is known, so any excess throttles the next request or the stream's next response.
     """
     requests_per_s: _builtins.int
-    """Calls of whatever kind, and messages that are sent in streams; those of Admin and Cluster are free."""
+    """Calls and stream messages per second. Admin and Cluster calls are free."""
     def __init__(
         self,
         *,
@@ -819,7 +847,7 @@ class ListQuotasResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quota]:
-        """By client id."""
+        """Sorted by client id."""
 
     def __init__(
         self,

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AdminStub:
-    """Topics.
+    """Manages topics and client quotas.
     """
 
     def __init__(self, channel):
@@ -88,34 +88,36 @@ class AdminStub:
 
 
 class AdminServicer:
-    """Topics.
+    """Manages topics and client quotas.
     """
 
     def CreateTopic(self, request, context):
-        """Answers when the topic is committed and every partition has a leader, or says what it still waits for.
+        """Creates a topic. Returns once it is committed and every partition has a leader, or reports what
+        it is still waiting for.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateTopics(self, request, context):
-        """Several at once, in little more time than one. NOT all or nothing: each is a CreateTopic, and has a result of its own.
+        """Creates several topics in little more time than one. This is not atomic: each topic is a
+        separate CreateTopic with its own result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AlterTopic(self, request, context):
-        """Other settings for a topic, or more partitions. Each node goes by them as soon as it has heard of them, which may be
-        a moment after the answer, and needs no restart. New partitions have a leader by then, or the answer says which ones
-        still wait for theirs.
+        """Changes a topic's settings or adds partitions, without a restart. Each node applies the change
+        when it learns of it, which may be a moment after the response. New partitions have leaders by
+        then, or the response says which do not.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteTopic(self, request, context):
-        """The records of the topic are gone afterwards.
+        """Deletes a topic and all of its records.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -134,28 +136,29 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRecords(self, request, context):
-        """Moves the start of a partition, as retention does: the records before it can no longer be read.
+        """Advances the log start offset of a partition, as retention does. Earlier records can no longer
+        be read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetQuota(self, request, context):
-        """How much a client may ask of the cluster, from the moment that it is committed.
+        """Sets a client's quota. It applies as soon as it is committed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteQuota(self, request, context):
-        """The client has what the default allows from then on.
+        """Deletes a client's quota, so that the default quota applies to it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListQuotas(self, request, context):
-        """As the asked node knows them.
+        """Lists quotas from this node's metadata.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -223,7 +226,7 @@ def add_AdminServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Admin:
-    """Topics.
+    """Manages topics and client quotas.
     """
 
     @staticmethod

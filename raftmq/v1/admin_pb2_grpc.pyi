@@ -27,63 +27,75 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AdminStub:
-    """Topics."""
+    """Manages topics and client quotas."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AdminAsyncStub: ...
     CreateTopic: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateTopicRequest, _admin_pb2.CreateTopicResponse]
-    """Answers when the topic is committed and every partition has a leader, or says what it still waits for."""
+    """Creates a topic. Returns once it is committed and every partition has a leader, or reports what
+    it is still waiting for.
+    """
     CreateTopics: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateTopicsRequest, _admin_pb2.CreateTopicsResponse]
-    """Several at once, in little more time than one. NOT all or nothing: each is a CreateTopic, and has a result of its own."""
+    """Creates several topics in little more time than one. This is not atomic: each topic is a
+    separate CreateTopic with its own result.
+    """
     AlterTopic: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AlterTopicRequest, _admin_pb2.AlterTopicResponse]
-    """Other settings for a topic, or more partitions. Each node goes by them as soon as it has heard of them, which may be
-    a moment after the answer, and needs no restart. New partitions have a leader by then, or the answer says which ones
-    still wait for theirs.
+    """Changes a topic's settings or adds partitions, without a restart. Each node applies the change
+    when it learns of it, which may be a moment after the response. New partitions have leaders by
+    then, or the response says which do not.
     """
     DeleteTopic: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteTopicRequest, _admin_pb2.DeleteTopicResponse]
-    """The records of the topic are gone afterwards."""
+    """Deletes a topic and all of its records."""
     ListTopics: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListTopicsRequest, _admin_pb2.ListTopicsResponse]
     DescribeTopic: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribeTopicRequest, _admin_pb2.DescribeTopicResponse]
     DeleteRecords: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteRecordsRequest, _admin_pb2.DeleteRecordsResponse]
-    """Moves the start of a partition, as retention does: the records before it can no longer be read."""
+    """Advances the log start offset of a partition, as retention does. Earlier records can no longer
+    be read.
+    """
     SetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.SetQuotaResponse]
-    """How much a client may ask of the cluster, from the moment that it is committed."""
+    """Sets a client's quota. It applies as soon as it is committed."""
     DeleteQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteQuotaRequest, _admin_pb2.DeleteQuotaResponse]
-    """The client has what the default allows from then on."""
+    """Deletes a client's quota, so that the default quota applies to it."""
     ListQuotas: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.ListQuotasResponse]
-    """As the asked node knows them."""
+    """Lists quotas from this node's metadata."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
-    """Topics."""
+    """Manages topics and client quotas."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateTopic: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateTopicRequest, _admin_pb2.CreateTopicResponse]  # type: ignore[assignment]
-    """Answers when the topic is committed and every partition has a leader, or says what it still waits for."""
+    """Creates a topic. Returns once it is committed and every partition has a leader, or reports what
+    it is still waiting for.
+    """
     CreateTopics: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateTopicsRequest, _admin_pb2.CreateTopicsResponse]  # type: ignore[assignment]
-    """Several at once, in little more time than one. NOT all or nothing: each is a CreateTopic, and has a result of its own."""
+    """Creates several topics in little more time than one. This is not atomic: each topic is a
+    separate CreateTopic with its own result.
+    """
     AlterTopic: _aio.UnaryUnaryMultiCallable[_admin_pb2.AlterTopicRequest, _admin_pb2.AlterTopicResponse]  # type: ignore[assignment]
-    """Other settings for a topic, or more partitions. Each node goes by them as soon as it has heard of them, which may be
-    a moment after the answer, and needs no restart. New partitions have a leader by then, or the answer says which ones
-    still wait for theirs.
+    """Changes a topic's settings or adds partitions, without a restart. Each node applies the change
+    when it learns of it, which may be a moment after the response. New partitions have leaders by
+    then, or the response says which do not.
     """
     DeleteTopic: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteTopicRequest, _admin_pb2.DeleteTopicResponse]  # type: ignore[assignment]
-    """The records of the topic are gone afterwards."""
+    """Deletes a topic and all of its records."""
     ListTopics: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListTopicsRequest, _admin_pb2.ListTopicsResponse]  # type: ignore[assignment]
     DescribeTopic: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribeTopicRequest, _admin_pb2.DescribeTopicResponse]  # type: ignore[assignment]
     DeleteRecords: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteRecordsRequest, _admin_pb2.DeleteRecordsResponse]  # type: ignore[assignment]
-    """Moves the start of a partition, as retention does: the records before it can no longer be read."""
+    """Advances the log start offset of a partition, as retention does. Earlier records can no longer
+    be read.
+    """
     SetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.SetQuotaResponse]  # type: ignore[assignment]
-    """How much a client may ask of the cluster, from the moment that it is committed."""
+    """Sets a client's quota. It applies as soon as it is committed."""
     DeleteQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteQuotaRequest, _admin_pb2.DeleteQuotaResponse]  # type: ignore[assignment]
-    """The client has what the default allows from then on."""
+    """Deletes a client's quota, so that the default quota applies to it."""
     ListQuotas: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.ListQuotasResponse]  # type: ignore[assignment]
-    """As the asked node knows them."""
+    """Lists quotas from this node's metadata."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
-    """Topics."""
+    """Manages topics and client quotas."""
 
     @_abc_1.abstractmethod
     def CreateTopic(
@@ -91,7 +103,9 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.CreateTopicRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.CreateTopicResponse, _abc.Awaitable[_admin_pb2.CreateTopicResponse]]:
-        """Answers when the topic is committed and every partition has a leader, or says what it still waits for."""
+        """Creates a topic. Returns once it is committed and every partition has a leader, or reports what
+        it is still waiting for.
+        """
 
     @_abc_1.abstractmethod
     def CreateTopics(
@@ -99,7 +113,9 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.CreateTopicsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.CreateTopicsResponse, _abc.Awaitable[_admin_pb2.CreateTopicsResponse]]:
-        """Several at once, in little more time than one. NOT all or nothing: each is a CreateTopic, and has a result of its own."""
+        """Creates several topics in little more time than one. This is not atomic: each topic is a
+        separate CreateTopic with its own result.
+        """
 
     @_abc_1.abstractmethod
     def AlterTopic(
@@ -107,9 +123,9 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.AlterTopicRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.AlterTopicResponse, _abc.Awaitable[_admin_pb2.AlterTopicResponse]]:
-        """Other settings for a topic, or more partitions. Each node goes by them as soon as it has heard of them, which may be
-        a moment after the answer, and needs no restart. New partitions have a leader by then, or the answer says which ones
-        still wait for theirs.
+        """Changes a topic's settings or adds partitions, without a restart. Each node applies the change
+        when it learns of it, which may be a moment after the response. New partitions have leaders by
+        then, or the response says which do not.
         """
 
     @_abc_1.abstractmethod
@@ -118,7 +134,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.DeleteTopicRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.DeleteTopicResponse, _abc.Awaitable[_admin_pb2.DeleteTopicResponse]]:
-        """The records of the topic are gone afterwards."""
+        """Deletes a topic and all of its records."""
 
     @_abc_1.abstractmethod
     def ListTopics(
@@ -140,7 +156,9 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.DeleteRecordsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.DeleteRecordsResponse, _abc.Awaitable[_admin_pb2.DeleteRecordsResponse]]:
-        """Moves the start of a partition, as retention does: the records before it can no longer be read."""
+        """Advances the log start offset of a partition, as retention does. Earlier records can no longer
+        be read.
+        """
 
     @_abc_1.abstractmethod
     def SetQuota(
@@ -148,7 +166,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.SetQuotaRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SetQuotaResponse, _abc.Awaitable[_admin_pb2.SetQuotaResponse]]:
-        """How much a client may ask of the cluster, from the moment that it is committed."""
+        """Sets a client's quota. It applies as soon as it is committed."""
 
     @_abc_1.abstractmethod
     def DeleteQuota(
@@ -156,7 +174,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.DeleteQuotaRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.DeleteQuotaResponse, _abc.Awaitable[_admin_pb2.DeleteQuotaResponse]]:
-        """The client has what the default allows from then on."""
+        """Deletes a client's quota, so that the default quota applies to it."""
 
     @_abc_1.abstractmethod
     def ListQuotas(
@@ -164,6 +182,6 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListQuotasRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListQuotasResponse, _abc.Awaitable[_admin_pb2.ListQuotasResponse]]:
-        """As the asked node knows them."""
+        """Lists quotas from this node's metadata."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

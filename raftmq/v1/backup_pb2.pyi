@@ -23,7 +23,7 @@ class GetLogEndRequest(_message.Message):
 
     GROUP_ID_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
-    """PartitionInfo.group_id; 0: the controller's."""
+    """A PartitionInfo.group_id, or 0 for the controller's group."""
     def __init__(
         self,
         *,
@@ -70,11 +70,11 @@ class ReadLogRequest(_message.Message):
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     first_index: _builtins.int
-    """From 1."""
+    """The first entry to read. Indexes start at 1."""
     last_index: _builtins.int
-    """Must be committed."""
+    """The last entry to read. It must be committed."""
     max_bytes: _builtins.int
-    """Soft, one entry at least; 0: 1 MiB, at most 8 MiB."""
+    """Soft size limit, at most 8 MiB; at least one entry is returned. 0 means 1 MiB."""
     def __init__(
         self,
         *,
@@ -127,7 +127,7 @@ class ReadStateRequest(_message.Message):
     MIN_INDEX_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     min_index: _builtins.int
-    """The state has to be of this entry or a later one: see GetLogEnd."""
+    """The snapshot must include at least this log entry. See GetLogEnd."""
     def __init__(
         self,
         *,

@@ -26,10 +26,10 @@ if _version_not_supported:
 
 
 class BackupStub:
-    """What a backup is made of: of each partition the log, and its state at one moment. `raftmq backup` puts it together, and
-    keeps the parts as they are; what is in them may change with raftmq's version, and is no API.
+    """Reads the parts of a backup: each partition's log and a snapshot of its state. `raftmq backup`
+    stores the parts unchanged. Their format may change between releases and is not an API.
 
-    Whoever may call this reads everything that the cluster holds. Nothing is changed by it.
+    These methods are read-only, but they expose all data in the cluster.
     """
 
     def __init__(self, channel):
@@ -56,29 +56,29 @@ class BackupStub:
 
 
 class BackupServicer:
-    """What a backup is made of: of each partition the log, and its state at one moment. `raftmq backup` puts it together, and
-    keeps the parts as they are; what is in them may change with raftmq's version, and is no API.
+    """Reads the parts of a backup: each partition's log and a snapshot of its state. `raftmq backup`
+    stores the parts unchanged. Their format may change between releases and is not an API.
 
-    Whoever may call this reads everything that the cluster holds. Nothing is changed by it.
+    These methods are read-only, but they expose all data in the cluster.
     """
 
     def GetLogEnd(self, request, context):
-        """Where a log ends: everything that was acknowledged before the call lies at or before that entry.
+        """Returns the end of a log. Everything acknowledged before the call is at or before that entry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadLog(self, request, context):
-        """Committed entries of a log. Any replica that is in sync answers; all have the same.
+        """Reads committed log entries from any in-sync replica.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadState(self, request_iterator, context):
-        """The state that goes with a log, at one moment: producers, message ids, queues, consumers' offsets. The asked node must
-        hold a replica. One request.
+        """Streams a snapshot of a log's state: producers, message ids, queues and consumer offsets. Send
+        one request, to a node that holds a replica.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -111,10 +111,10 @@ def add_BackupServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Backup:
-    """What a backup is made of: of each partition the log, and its state at one moment. `raftmq backup` puts it together, and
-    keeps the parts as they are; what is in them may change with raftmq's version, and is no API.
+    """Reads the parts of a backup: each partition's log and a snapshot of its state. `raftmq backup`
+    stores the parts unchanged. Their format may change between releases and is not an API.
 
-    Whoever may call this reads everything that the cluster holds. Nothing is changed by it.
+    These methods are read-only, but they expose all data in the cluster.
     """
 
     @staticmethod

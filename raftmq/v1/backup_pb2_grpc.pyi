@@ -27,10 +27,10 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BackupStub:
-    """What a backup is made of: of each partition the log, and its state at one moment. `raftmq backup` puts it together, and
-    keeps the parts as they are; what is in them may change with raftmq's version, and is no API.
+    """Reads the parts of a backup: each partition's log and a snapshot of its state. `raftmq backup`
+    stores the parts unchanged. Their format may change between releases and is not an API.
 
-    Whoever may call this reads everything that the cluster holds. Nothing is changed by it.
+    These methods are read-only, but they expose all data in the cluster.
     """
 
     @_typing.overload
@@ -38,37 +38,37 @@ class BackupStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BackupAsyncStub: ...
     GetLogEnd: _grpc.UnaryUnaryMultiCallable[_backup_pb2.GetLogEndRequest, _backup_pb2.GetLogEndResponse]
-    """Where a log ends: everything that was acknowledged before the call lies at or before that entry."""
+    """Returns the end of a log. Everything acknowledged before the call is at or before that entry."""
     ReadLog: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ReadLogRequest, _backup_pb2.ReadLogResponse]
-    """Committed entries of a log. Any replica that is in sync answers; all have the same."""
+    """Reads committed log entries from any in-sync replica."""
     ReadState: _grpc.StreamStreamMultiCallable[_backup_pb2.ReadStateRequest, _backup_pb2.ReadStateResponse]
-    """The state that goes with a log, at one moment: producers, message ids, queues, consumers' offsets. The asked node must
-    hold a replica. One request.
+    """Streams a snapshot of a log's state: producers, message ids, queues and consumer offsets. Send
+    one request, to a node that holds a replica.
     """
 
 @_typing.type_check_only
 class BackupAsyncStub(BackupStub):
-    """What a backup is made of: of each partition the log, and its state at one moment. `raftmq backup` puts it together, and
-    keeps the parts as they are; what is in them may change with raftmq's version, and is no API.
+    """Reads the parts of a backup: each partition's log and a snapshot of its state. `raftmq backup`
+    stores the parts unchanged. Their format may change between releases and is not an API.
 
-    Whoever may call this reads everything that the cluster holds. Nothing is changed by it.
+    These methods are read-only, but they expose all data in the cluster.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetLogEnd: _aio.UnaryUnaryMultiCallable[_backup_pb2.GetLogEndRequest, _backup_pb2.GetLogEndResponse]  # type: ignore[assignment]
-    """Where a log ends: everything that was acknowledged before the call lies at or before that entry."""
+    """Returns the end of a log. Everything acknowledged before the call is at or before that entry."""
     ReadLog: _aio.UnaryUnaryMultiCallable[_backup_pb2.ReadLogRequest, _backup_pb2.ReadLogResponse]  # type: ignore[assignment]
-    """Committed entries of a log. Any replica that is in sync answers; all have the same."""
+    """Reads committed log entries from any in-sync replica."""
     ReadState: _aio.StreamStreamMultiCallable[_backup_pb2.ReadStateRequest, _backup_pb2.ReadStateResponse]  # type: ignore[assignment]
-    """The state that goes with a log, at one moment: producers, message ids, queues, consumers' offsets. The asked node must
-    hold a replica. One request.
+    """Streams a snapshot of a log's state: producers, message ids, queues and consumer offsets. Send
+    one request, to a node that holds a replica.
     """
 
 class BackupServicer(metaclass=_abc_1.ABCMeta):
-    """What a backup is made of: of each partition the log, and its state at one moment. `raftmq backup` puts it together, and
-    keeps the parts as they are; what is in them may change with raftmq's version, and is no API.
+    """Reads the parts of a backup: each partition's log and a snapshot of its state. `raftmq backup`
+    stores the parts unchanged. Their format may change between releases and is not an API.
 
-    Whoever may call this reads everything that the cluster holds. Nothing is changed by it.
+    These methods are read-only, but they expose all data in the cluster.
     """
 
     @_abc_1.abstractmethod
@@ -77,7 +77,7 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_pb2.GetLogEndRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.GetLogEndResponse, _abc.Awaitable[_backup_pb2.GetLogEndResponse]]:
-        """Where a log ends: everything that was acknowledged before the call lies at or before that entry."""
+        """Returns the end of a log. Everything acknowledged before the call is at or before that entry."""
 
     @_abc_1.abstractmethod
     def ReadLog(
@@ -85,7 +85,7 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_pb2.ReadLogRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.ReadLogResponse, _abc.Awaitable[_backup_pb2.ReadLogResponse]]:
-        """Committed entries of a log. Any replica that is in sync answers; all have the same."""
+        """Reads committed log entries from any in-sync replica."""
 
     @_abc_1.abstractmethod
     def ReadState(
@@ -93,8 +93,8 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_backup_pb2.ReadStateRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_backup_pb2.ReadStateResponse], _abc.AsyncIterator[_backup_pb2.ReadStateResponse]]:
-        """The state that goes with a log, at one moment: producers, message ids, queues, consumers' offsets. The asked node must
-        hold a replica. One request.
+        """Streams a snapshot of a log's state: producers, message ids, queues and consumer offsets. Send
+        one request, to a node that holds a replica.
         """
 
 def add_BackupServicer_to_server(servicer: BackupServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

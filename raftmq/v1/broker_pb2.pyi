@@ -29,29 +29,35 @@ class _CleanupPolicy:
 class _CleanupPolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CleanupPolicy.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CLEANUP_POLICY_UNSPECIFIED: _CleanupPolicy.ValueType  # 0
-    """As CLEANUP_POLICY_DELETE."""
+    """The same as CLEANUP_POLICY_DELETE."""
     CLEANUP_POLICY_DELETE: _CleanupPolicy.ValueType  # 1
-    """They are removed by age and size, as `retention` and `retention_bytes` say; kept for ever without these."""
+    """Records are deleted by age and size, following `retention` and `retention_bytes`. Without those
+    they are kept forever.
+    """
     CLEANUP_POLICY_COMPACT: _CleanupPolicy.ValueType  # 2
-    """The newest record of each key stays for ever, earlier ones are removed. A record without a value removes its key.
-    Records without a key are refused: INVALID_ARGUMENT.
+    """Log compaction: the latest value per key is kept forever, and earlier ones are removed. A
+    tombstone (a record without a value) removes its key. Records without a key fail with
+    INVALID_ARGUMENT.
     """
     CLEANUP_POLICY_COMPACT_DELETE: _CleanupPolicy.ValueType  # 3
-    """Both: the newest record of each key stays until it is too old, or beyond `retention_bytes`."""
+    """Both: the latest value per key is kept until it exceeds `retention` or `retention_bytes`."""
 
 class CleanupPolicy(_CleanupPolicy, metaclass=_CleanupPolicyEnumTypeWrapper):
-    """What becomes of a topic's records in time."""
+    """How a topic's old records are removed."""
 
 CLEANUP_POLICY_UNSPECIFIED: CleanupPolicy.ValueType  # 0
-"""As CLEANUP_POLICY_DELETE."""
+"""The same as CLEANUP_POLICY_DELETE."""
 CLEANUP_POLICY_DELETE: CleanupPolicy.ValueType  # 1
-"""They are removed by age and size, as `retention` and `retention_bytes` say; kept for ever without these."""
+"""Records are deleted by age and size, following `retention` and `retention_bytes`. Without those
+they are kept forever.
+"""
 CLEANUP_POLICY_COMPACT: CleanupPolicy.ValueType  # 2
-"""The newest record of each key stays for ever, earlier ones are removed. A record without a value removes its key.
-Records without a key are refused: INVALID_ARGUMENT.
+"""Log compaction: the latest value per key is kept forever, and earlier ones are removed. A
+tombstone (a record without a value) removes its key. Records without a key fail with
+INVALID_ARGUMENT.
 """
 CLEANUP_POLICY_COMPACT_DELETE: CleanupPolicy.ValueType  # 3
-"""Both: the newest record of each key stays until it is too old, or beyond `retention_bytes`."""
+"""Both: the latest value per key is kept until it exceeds `retention` or `retention_bytes`."""
 Global___CleanupPolicy: _TypeAlias = CleanupPolicy  # noqa: Y015
 
 class _OverflowPolicy:
@@ -61,42 +67,53 @@ class _OverflowPolicy:
 class _OverflowPolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OverflowPolicy.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     OVERFLOW_POLICY_UNSPECIFIED: _OverflowPolicy.ValueType  # 0
-    """As OVERFLOW_POLICY_REJECT."""
+    """The same as OVERFLOW_POLICY_REJECT."""
     OVERFLOW_POLICY_REJECT: _OverflowPolicy.ValueType  # 1
-    """QUEUE_FULL (RESOURCE_EXHAUSTED), with a time to wait."""
+    """The call fails with QUEUE_FULL (RESOURCE_EXHAUSTED) and a time to wait."""
     OVERFLOW_POLICY_BLOCK: _OverflowPolicy.ValueType  # 2
-    """The call (Produce, AckAndPublish) waits for room, in turn, until shortly before its deadline; then QUEUE_FULL."""
+    """The call (Produce or AckAndPublish) queues for capacity until shortly before its deadline, then
+    fails with QUEUE_FULL.
+    """
     OVERFLOW_POLICY_DROP_OLDEST: _OverflowPolicy.ValueType  # 3
-    """The partition's oldest records are removed, whether anybody has read them or not; but QUEUE_FULL where a queue group
-    that removes what is done (DELETE_ON_ACK, ALL_GROUPS) is not done with them.
+    """The oldest records are removed, read or not. If a queue group with retention DELETE_ON_ACK or
+    ALL_GROUPS still needs them, the call fails with QUEUE_FULL instead.
     """
     OVERFLOW_POLICY_SAMPLE: _OverflowPolicy.ValueType  # 4
-    """Of `sample_one_in` batches one is taken, the others are answered OVERFLOW_DROPPED; at twice the limit QUEUE_FULL."""
+    """One in `sample_one_in` batches is accepted, and the rest fail with OVERFLOW_DROPPED. At twice
+    the limit, all fail with QUEUE_FULL.
+    """
     OVERFLOW_POLICY_DROP_LOWEST_PRIORITY: _OverflowPolicy.ValueType  # 5
-    """Batches of low priority (the highest of their records') are answered OVERFLOW_DROPPED before there is no room at all:
-    priority p is taken up to (p + 11) / 20 of the limit, so 0 up to 55 % and 9 up to all of it.
+    """Low-priority batches fail with OVERFLOW_DROPPED before the partition is full. A batch has the
+    highest priority of its records. Priority p is accepted up to (p + 11) / 20 of the limit, so 0
+    up to 55 % and 9 up to 100 %.
     """
 
 class OverflowPolicy(_OverflowPolicy, metaclass=_OverflowPolicyEnumTypeWrapper):
-    """What becomes of records for a partition that is as deep as it may be. While its leader has yet to learn which consumer
-    groups read it (it asks every second), nothing is given up for want of room: QUEUE_FULL.
+    """What happens to new records when a partition is at its depth limit. Until the leader knows which
+    consumer groups read the partition (it checks every second), nothing is dropped and appends fail
+    with QUEUE_FULL.
     """
 
 OVERFLOW_POLICY_UNSPECIFIED: OverflowPolicy.ValueType  # 0
-"""As OVERFLOW_POLICY_REJECT."""
+"""The same as OVERFLOW_POLICY_REJECT."""
 OVERFLOW_POLICY_REJECT: OverflowPolicy.ValueType  # 1
-"""QUEUE_FULL (RESOURCE_EXHAUSTED), with a time to wait."""
+"""The call fails with QUEUE_FULL (RESOURCE_EXHAUSTED) and a time to wait."""
 OVERFLOW_POLICY_BLOCK: OverflowPolicy.ValueType  # 2
-"""The call (Produce, AckAndPublish) waits for room, in turn, until shortly before its deadline; then QUEUE_FULL."""
+"""The call (Produce or AckAndPublish) queues for capacity until shortly before its deadline, then
+fails with QUEUE_FULL.
+"""
 OVERFLOW_POLICY_DROP_OLDEST: OverflowPolicy.ValueType  # 3
-"""The partition's oldest records are removed, whether anybody has read them or not; but QUEUE_FULL where a queue group
-that removes what is done (DELETE_ON_ACK, ALL_GROUPS) is not done with them.
+"""The oldest records are removed, read or not. If a queue group with retention DELETE_ON_ACK or
+ALL_GROUPS still needs them, the call fails with QUEUE_FULL instead.
 """
 OVERFLOW_POLICY_SAMPLE: OverflowPolicy.ValueType  # 4
-"""Of `sample_one_in` batches one is taken, the others are answered OVERFLOW_DROPPED; at twice the limit QUEUE_FULL."""
+"""One in `sample_one_in` batches is accepted, and the rest fail with OVERFLOW_DROPPED. At twice
+the limit, all fail with QUEUE_FULL.
+"""
 OVERFLOW_POLICY_DROP_LOWEST_PRIORITY: OverflowPolicy.ValueType  # 5
-"""Batches of low priority (the highest of their records') are answered OVERFLOW_DROPPED before there is no room at all:
-priority p is taken up to (p + 11) / 20 of the limit, so 0 up to 55 % and 9 up to all of it.
+"""Low-priority batches fail with OVERFLOW_DROPPED before the partition is full. A batch has the
+highest priority of its records. Priority p is accepted up to (p + 11) / 20 of the limit, so 0
+up to 55 % and 9 up to 100 %.
 """
 Global___OverflowPolicy: _TypeAlias = OverflowPolicy  # noqa: Y015
 
@@ -117,47 +134,55 @@ class ProduceRequest(_message.Message):
     RECORD_IDS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
-    """Unset: by each key's hash slot; records without a key go along with the others, or as the server likes."""
+    """If unset, each key's hash slot decides. Records without a key go with the others, or to a
+    partition that the server chooses.
+    """
     acks: _types_pb2.Acks.ValueType
     no_forward: _builtins.bool
-    """Answer NOT_LEADER instead of forwarding."""
+    """Fail with NOT_LEADER instead of forwarding."""
     expected_offset: _builtins.int
-    """Append only if the batch gets this offset, that is, if nobody has appended since the caller looked; otherwise
-    UNEXPECTED_OFFSET (ABORTED), which tells the present one. Needs `partition`.
+    """Append only if the batch gets this offset, that is, if nothing was appended since the caller
+    checked. Otherwise the call fails with UNEXPECTED_OFFSET (ABORTED), which reports the current
+    offset. Needs `partition`.
     """
     message_id: _builtins.str
-    """With plain records: an id of the client's choice, 1 to 256 bytes. The same records sent again under it are not
-    appended again: the receipt is that of the first time, with `duplicate` set. Other records under it are refused
-    (INVALID_ARGUMENT). A partition remembers ids for a while and up to a number (`TopicInfo.message_id_window`, ...).
-    Where records have neither key nor partition, the id chooses it. A batch has its id in its header.
+    """A deduplication id for plain records, 1 to 256 bytes. If the same records are sent again with
+    it, they are not appended, and the original receipt is returned with `duplicate` set. Different
+    records with the same id fail with INVALID_ARGUMENT. Each partition remembers a limited number
+    of ids for a limited time (`TopicInfo.message_id_window`). Without a key or partition, the id
+    selects the partition. A batch carries its id in its header instead.
     """
     @_builtins.property
     def batch(self) -> _types_pb2.RecordBatch:
-        """Either a batch made by the client ..."""
+        """A batch built by the client. Set either this or `records`."""
 
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Record]:
-        """... or plain records (thin clients), of which the server makes the batch. With neither `message_id` nor
-        `expected_offset` the records of other requests may share it: `Receipt.log_index` is then the same, and nothing else.
+        """Plain records, which the server batches, for clients without a library. Without `message_id`
+        and `expected_offset`, they may share a log entry with other requests. The only visible effect
+        is an equal `Receipt.log_index`.
         """
 
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """How long the server may wait for `acks`; unset: 30 s. The call's own deadline, less a margin, bounds it too."""
+        """How long the server may wait for `acks`. The default is 30 s. The call's deadline, less a
+        margin, also applies.
+        """
 
     @_builtins.property
     def transaction(self) -> _types_pb2.Transaction:
-        """Have the records count only if this transaction is committed. Needs `acks` ALL or QUORUM. A batch says so in its
-        header, too: bit 0 of its flags, and the transaction's producer, whose sequences begin at 0 in each epoch. Plain records
-        need neither; what makes a retry safe is a `message_id`.
+        """The transaction that the records belong to. Needs `acks` ALL or QUORUM. A batch must also set
+        bit 0 of its header's flags and name the transaction's producer, whose sequence numbers start
+        at 0 in each epoch. Plain records need neither; use `message_id` to make retries safe.
         """
 
     @_builtins.property
     def record_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """With plain records: an id for each of them, 1 to 256 bytes; at most 1,000. The first record under an id wins, whatever
-        later ones hold: they are left out, also within one call. The others are appended in their order, as one batch.
-        `Receipt.places` tells of each. The partition remembers these ids as it does a `message_id`, and among those. Needs
-        `partition`; not beside `message_id`, `expected_offset` or `transaction`. From cluster version 12 on.
+        """One deduplication id per plain record, each 1 to 256 bytes, at most 1,000. The first record
+        with an id wins: later ones are skipped whatever their content, even within one call. The rest
+        are appended in order as one batch, and `Receipt.places` reports on each record. These ids
+        share the partition's window with `message_id`. Needs `partition` and cluster version 12, and
+        cannot be combined with `message_id`, `expected_offset` or `transaction`.
         """
 
     def __init__(
@@ -199,17 +224,17 @@ class ProduceResponse(_message.Message):
     HIGH_WATERMARK_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
     high_watermark: _builtins.int
-    """The partition's high watermark when the answer was made."""
+    """The partition's high watermark at the time of the response."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def receipt(self) -> _types_pb2.Receipt:
-        """Unset where `results` is."""
+        """Unset if `results` is set."""
 
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionResult]:
-        """Where the keys of plain records belong to several partitions: what became of each batch, by partition. Partitions
-        succeed and fail by themselves; if all fail, so does the call.
+        """One result per partition, if the keys of plain records map to several. Partitions succeed or
+        fail independently, and the call fails only if all do.
         """
 
     def __init__(
@@ -242,7 +267,7 @@ class PartitionResult(_message.Message):
     """As in ProduceResponse."""
     @_builtins.property
     def record_positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Which of the request's `records` the batch has, in order, from 0."""
+        """Zero-based indexes of the request's `records` that are in this batch, in order."""
 
     @_builtins.property
     def receipt(self) -> _types_pb2.Receipt: ...
@@ -275,16 +300,16 @@ class ProduceStreamRequest(_message.Message):
     PRODUCE_FIELD_NUMBER: _builtins.int
     JOIN_RESULTS_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
-    """The client's own, told again in the result; the server compares it with nothing."""
+    """An opaque client value that is echoed in the result."""
     join_results: _builtins.bool
-    """From this request on results may come several to a message (`ProduceStreamResponse.more`), which costs both sides
-    less.
+    """From this request on, allow several results per message (`ProduceStreamResponse.more`), which
+    is cheaper for both sides.
     """
     @_builtins.property
     def produce(self) -> Global___ProduceRequest:
-        """As in Produce. Batches of one partition are appended in the order in which they were sent, so nothing waits for a
-        leader here: where none is known the result says so at once. Through a node that does not lead the partition only an
-        idempotent producer's batches are sure to keep their order.
+        """The request, as for Produce. Batches for one partition are appended in the order sent, so none
+        waits for a leader: without one, the result is an immediate error. Through a node that does not
+        lead the partition, order is guaranteed only for an idempotent producer.
         """
 
     def __init__(
@@ -315,11 +340,11 @@ class ProduceStreamResponse(_message.Message):
     def response(self) -> Global___ProduceResponse: ...
     @_builtins.property
     def error(self) -> _types_pb2.Error:
-        """What Produce would have ended with."""
+        """The error that Produce would have returned."""
 
     @_builtins.property
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProduceStreamResponse]:
-        """Further results, where the client has asked to `join_results`. None of them has `more` of its own."""
+        """Further results, if the client set `join_results`. These are not nested any deeper."""
 
     def __init__(
         self,
@@ -341,7 +366,9 @@ Global___ProduceStreamResponse: _TypeAlias = ProduceStreamResponse  # noqa: Y015
 
 @_typing.final
 class Subscription(_message.Message):
-    """What a subscription reads. It ends with its topic (UNKNOWN_TOPIC), also where another one is given the name."""
+    """The partition that a subscription reads. If the topic is deleted, the stream ends with
+    UNKNOWN_TOPIC, even if a new topic takes its name.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -356,11 +383,12 @@ class Subscription(_message.Message):
     partition: _builtins.int
     """Required."""
     offset: _builtins.int
-    """First offset wanted. Required: there is no default that could not skip or repeat records."""
+    """The first offset to read. It is required, because any default could skip or repeat records."""
     isolation: _types_pb2.IsolationLevel.ValueType
     no_forward: _builtins.bool
-    """Serve it only as the partition's leader; otherwise, and when leadership moves on, end with NOT_LEADER, which names the
-    leader. Unset: any node serves it, and goes on under the next leader.
+    """Serve the stream only as the partition's leader. Otherwise, or when leadership moves, it ends
+    with NOT_LEADER, which names the leader. By default, any node serves it and follows leader
+    changes.
     """
     any_replica: _builtins.bool
     """As in FetchRequest."""
@@ -400,15 +428,16 @@ class SubscribeRequest(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     records: _builtins.int
-    """Credit, added to what is left. Batches are sent while both balances are above zero; a kind that was never granted is no
-    limit, but without any credit nothing is sent. Batches are never divided, so the last one may take the balances below
-    zero: there is always a way to read a batch that is larger than any grant.
+    """Credit in records, added to the balance. Batches are sent while both balances are positive. A
+    balance that was never granted is unlimited, but nothing is sent before the first grant.
+    Batches are never split, so the last one may overdraw the balances, and a batch larger than any
+    grant can still be read.
     """
     bytes: _builtins.int
-    """Of `StoredBatch.records`."""
+    """Credit in bytes of `StoredBatch.records`."""
     @_builtins.property
     def subscription(self) -> Global___Subscription:
-        """In the first message, and in no other."""
+        """Set in the first message only."""
 
     def __init__(
         self,
@@ -427,7 +456,7 @@ Global___SubscribeRequest: _TypeAlias = SubscribeRequest  # noqa: Y015
 
 @_typing.final
 class SubscribeResponse(_message.Message):
-    """What FetchResponse tells of batches, under the same numbers."""
+    """The batch fields of FetchResponse, with the same field numbers."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -441,12 +470,12 @@ class SubscribeResponse(_message.Message):
     last_stable_offset: _builtins.int
     log_start_offset: _builtins.int
     next_offset: _builtins.int
-    """Where the next answer goes on, and where to subscribe again should the stream end."""
+    """The offset at which the next response continues, and from which to resubscribe."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.StoredBatch]:
-        """Whole batches, at least one; the first of all may begin before the offset asked for."""
+        """At least one whole batch. The stream's first batch may start before the requested offset."""
 
     def __init__(
         self,
@@ -488,44 +517,48 @@ class FetchRequest(_message.Message):
     partition: _builtins.int
     """Required."""
     offset: _builtins.int
-    """First offset wanted. Required: there is no default that could not skip or repeat records."""
+    """The first offset to read. It is required, because any default could skip or repeat records."""
     max_bytes: _builtins.int
-    """Soft limit of the answer in bytes; 0: 1 MiB. At most 8 MiB. The first batch is always whole, and may be larger than the
-    4 MiB that gRPC clients take unless they are told otherwise.
+    """Soft limit on the response size, at most 8 MiB. 0 means 1 MiB. The first batch is always whole,
+    so it may exceed the 4 MiB that gRPC clients accept by default.
     """
     min_bytes: _builtins.int
-    """Wait until there are so many bytes, or `max_wait` is over; 0: 1."""
+    """Wait until this many bytes are available or `max_wait` has passed. 0 means 1."""
     isolation: _types_pb2.IsolationLevel.ValueType
     no_forward: _builtins.bool
     min_offset: _builtins.int
-    """To read one's own writes through any node: do not answer before the high watermark has reached this, such as the
-    `high_watermark` of a produce's answer. Waits for 5 s, or `max_wait` if that is longer; then NOT_READY.
+    """Wait until the high watermark reaches this offset. Pass the `high_watermark` of a Produce
+    response to read your own writes through any node. After 5 s, or `max_wait` if longer, the call
+    fails with NOT_READY.
     """
     any_replica: _builtins.bool
-    """Let the asked node answer if it holds a replica that is in sync, although it does not lead: cheaper, where it is the
-    nearest. It tells of nothing that is not committed, as ever, but it may be behind: by a heartbeat as a rule, by an
-    election timeout if it has just been cut off. It waits for `offset` and `min_offset` to come within its own high
-    watermark, at most for `max_wait` or 1 s, whichever is longer; then, or if it is not in sync, the leader answers.
+    """Allow an in-sync follower to answer, which is cheaper if it is the nearest node. It returns
+    only committed records, but may lag: usually by a heartbeat, or by an election timeout if it
+    was just cut off. It waits up to `max_wait` or 1 s, whichever is longer, for its high watermark
+    to reach `offset` and `min_offset`. After that, or if it is not in sync, the leader answers.
     """
     plain_records: _builtins.bool
-    """For thin clients: `records` in place of `batches`, inflated, from `offset` on. `max_bytes` holds for them too: one always
-    fits. Where the producer has sent bytes that are no records, DATA_LOSS says so once those before them are read; its
-    metadata has the `next_offset` behind them.
+    """Return decompressed `records` from `offset` on, instead of `batches`. `max_bytes` applies, but
+    at least one record is returned. A batch that cannot be decoded fails with DATA_LOSS once the
+    records before it have been read; the error's metadata has the `next_offset` after it.
     """
     topic_id: _builtins.int
-    """Only of the topic with this id: UNKNOWN_TOPIC if another one goes by the name. 0: of whichever does."""
+    """If nonzero, fail with UNKNOWN_TOPIC unless the topic has this id, which detects a recreated
+    topic.
+    """
     kafka_batches: _builtins.bool
-    """The caller can read CODEC_KAFKA. Otherwise such batches are told as uncompressed RecordSets.
-    It also skips batches with bit 1 of `flags`. They stand for offsets without records for it, so that it can tell these
-    from records that were lost: each batch then begins where the one before ends. (Not beside `with_aborted`.)
+    """The caller can read CODEC_KAFKA; otherwise such batches are converted to uncompressed
+    RecordSets. The caller must also skip batches with bit 1 of `flags`. These mark offsets that
+    have no records for it, so that each batch starts where the previous one ends and gaps can be
+    told from data loss. They are not sent with `with_aborted`.
     """
     with_aborted: _builtins.bool
-    """The caller leaves out by itself what was aborted: it gets all batches, the ends of transactions among them, and
-    `FetchResponse.aborted`. For those who speak Kafka's protocol.
+    """The caller filters aborted records itself, as Kafka clients do. It gets all batches, including
+    transaction markers, and `FetchResponse.aborted`.
     """
     @_builtins.property
     def max_wait(self) -> _duration_pb2.Duration:
-        """Unset: answer at once. At most 60 s."""
+        """How long to wait for records, at most 60 s. If unset, the call returns at once."""
 
     def __init__(
         self,
@@ -562,8 +595,8 @@ Global___FetchRequest: _TypeAlias = FetchRequest  # noqa: Y015
 
 @_typing.final
 class AbortedTransaction(_message.Message):
-    """A transaction that was aborted: all transactional batches of this producer, from that offset to the next end of a
-    transaction of the same producer.
+    """An aborted transaction. It covers this producer's transactional batches from `first_offset` to
+    the producer's next transaction marker.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -601,26 +634,26 @@ class FetchResponse(_message.Message):
     high_watermark: _builtins.int
     """First offset that is not committed by Raft."""
     last_stable_offset: _builtins.int
-    """Where the first transaction begins that is still open; the high watermark if none is. Nothing is told from here on,
-    unless READ_UNCOMMITTED was asked for.
+    """The first offset of the oldest open transaction, or the high watermark if there is none. Only
+    READ_UNCOMMITTED returns records from here on.
     """
     log_start_offset: _builtins.int
     """First offset that can be read."""
     next_offset: _builtins.int
-    """Where to go on: behind what was left out, also where there are no records in the answer."""
+    """The offset to fetch next. It skips filtered records, and is set even if the response has none."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.StoredBatch]:
-        """Whole batches; the first may begin before the offset asked for."""
+        """Whole batches. The first may start before the requested offset."""
 
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.StoredRecord]:
-        """Where the request has said `plain_records`."""
+        """Set if the request had `plain_records`."""
 
     @_builtins.property
     def aborted(self) -> _containers.RepeatedCompositeFieldContainer[Global___AbortedTransaction]:
-        """Where the request has said `with_aborted`: the transactions that were aborted and have records in this answer, by
+        """With `with_aborted`, the aborted transactions that have records in this response, sorted by
         `first_offset`.
         """
 
@@ -658,21 +691,21 @@ class ListOffsetsRequest(_message.Message):
     topic_id: _builtins.int
     """As in FetchRequest."""
     as_far_as_known: _builtins.bool
-    """Leave out partitions whose leaders do not answer, in place of an error."""
+    """Omit partitions whose leaders do not respond, instead of failing."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Empty: all partitions."""
+        """The partitions to include, or empty for all."""
 
     @_builtins.property
     def appended_at(self) -> _timestamp_pb2.Timestamp:
-        """Also tell from which offset on records were appended at this time or later, by the leader's clock, which never runs
-        backwards within a partition.
+        """Also return the first offset appended at or after this time. Times are by the leader's clock
+        and never go back within a partition.
         """
 
     @_builtins.property
     def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Also tell when the records at these offsets were appended: one for each of `partitions`. Below the start of a log it is
-        the first record that counts.
+        """Also return the append times of the records at these offsets, one for each of `partitions`. An
+        offset below the log start selects the first record.
         """
 
     def __init__(
@@ -710,17 +743,19 @@ class PartitionOffsets(_message.Message):
     high_watermark: _builtins.int
     leader_epoch: _builtins.int
     offset_appended_at: _builtins.int
-    """Set where `appended_at` was asked for: the first such offset, the high watermark where there is none yet."""
+    """The first offset at or after `appended_at`, or the high watermark if there is none yet. Set
+    only if requested.
+    """
     group_start_offset: _builtins.int
-    """Where a consumer group begins that has committed nothing: `log_start_offset`, or later where all groups are done with
-    what comes first, and it is about to be removed. It commits this before it reads, so that whoever reads on in its name
-    begins there too. (`Groups.Poll` does.)
+    """Where a consumer group without a committed offset starts. This is `log_start_offset`, or later
+    if all groups have finished with the first records and they are about to be removed. Commit it
+    before reading, as `Groups.Poll` does, so that other members start there too.
     """
     last_stable_offset: _builtins.int
-    """As in FetchResponse: readers get this far now."""
+    """The end of what readers can see now, as in FetchResponse."""
     @_builtins.property
     def position_appended_at(self) -> _timestamp_pb2.Timestamp:
-        """Set where `positions` were given, and the record is there."""
+        """The append time of the record in `positions`, if it exists."""
 
     def __init__(
         self,
@@ -776,10 +811,12 @@ class InitProducerRequest(_message.Message):
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.int
-    """0: a new producer. Otherwise the next epoch of this one, which fences the present one."""
+    """0 allocates a new producer. Otherwise this producer gets its next epoch, which fences the
+    current one.
+    """
     producer_epoch: _builtins.int
     count: _builtins.int
-    """So many new producers in one call, 1 to 1,000; 0: 1. Only without a `producer_id`."""
+    """Number of new producer ids, 1 to 1,000. 0 means 1. Valid only without `producer_id`."""
     def __init__(
         self,
         *,
@@ -805,9 +842,9 @@ class InitProducerResponse(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.int
     producer_epoch: _builtins.int
-    """Of each of them."""
+    """The epoch of every returned producer."""
     count: _builtins.int
-    """How many producers this is the answer for: `producer_id` and the ids that follow it."""
+    """Number of consecutive ids allocated, starting at `producer_id`."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     def __init__(
@@ -839,16 +876,16 @@ class DescribeProducersRequest(_message.Message):
     producer_id: _builtins.int
     """Only this producer; 0: all of them."""
     page_size: _builtins.int
-    """At most so many producers in the answer, each counted once for every partition that knows it; 0: 1,000. At most
-    10,000.
+    """Maximum number of producers to return, counting each once per partition. 0 means 1,000, and the
+    limit is 10,000.
     """
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Empty: all partitions."""
+        """The partitions to include, or empty for all."""
 
     @_builtins.property
     def after(self) -> Global___ProducerPosition:
-        """Go on behind this: `next` of the answer before."""
+        """Continue after this position, the `next` of the previous response."""
 
     def __init__(
         self,
@@ -869,7 +906,7 @@ Global___DescribeProducersRequest: _TypeAlias = DescribeProducersRequest  # noqa
 
 @_typing.final
 class ProducerPosition(_message.Message):
-    """Producers are told in the order of partition and producer id. A page ends with one of them."""
+    """A page cursor. Producers are sorted by partition and producer id."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -908,22 +945,22 @@ class ProducerInfo(_message.Message):
     producer_id: _builtins.int
     producer_epoch: _builtins.int
     first_sequence: _builtins.int
-    """A batch of this sequence or a later one is told where it went if it is sent again; of earlier ones it is only known
-    that they were accepted.
+    """A retried batch with this sequence or a later one gets its original offset. Earlier ones are
+    only known to have been accepted.
     """
     last_sequence: _builtins.int
-    """Of the last record; the next batch begins behind it."""
+    """Sequence number of the last record. The next batch must follow it."""
     last_offset: _builtins.int
-    """Of the last record."""
+    """Offset of the last record."""
     transaction_first_offset: _builtins.int
-    """Where its open transaction begins here; unset: it has none."""
+    """The first offset of its open transaction in this partition, if it has one."""
     @_builtins.property
     def last_appended(self) -> _timestamp_pb2.Timestamp:
         """When the last batch was appended, by the leader's clock."""
 
     @_builtins.property
     def expires_in(self) -> _duration_pb2.Duration:
-        """It is forgotten unless it appends within so much time in which the partition has a leader."""
+        """Time until the producer is forgotten unless it appends. Only time with a leader counts."""
 
     def __init__(
         self,
@@ -958,7 +995,7 @@ class PartitionProducers(_message.Message):
     leader_epoch: _builtins.int
     @_builtins.property
     def producers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProducerInfo]:
-        """By producer id."""
+        """Sorted by producer id."""
 
     def __init__(
         self,
@@ -986,11 +1023,11 @@ class DescribeProducersResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionProducers]:
-        """By number, as far as the page goes; also those that remember nobody."""
+        """The partitions on this page in order, including those without producers."""
 
     @_builtins.property
     def next(self) -> Global___ProducerPosition:
-        """Where the page ends; unset: there is nothing behind it."""
+        """The cursor for the next page. It is unset on the last page."""
 
     def __init__(
         self,
@@ -1016,7 +1053,7 @@ class GetMetadataRequest(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all topics."""
+        """The topics to return, or empty for all."""
 
     def __init__(
         self,
@@ -1077,13 +1114,13 @@ class PartitionInfo(_message.Message):
     partition: _builtins.int
     group_id: _builtins.int
     leader_node_id: _builtins.int
-    """0: none known."""
+    """The leader, or 0 if none is known."""
     leader_epoch: _builtins.int
     @_builtins.property
     def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def in_sync(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Known to the leader's node; empty on others unless it told them."""
+        """The in-sync replicas (ISR). The list is empty on nodes that the leader has not notified."""
 
     def __init__(
         self,
@@ -1138,9 +1175,11 @@ class TopicInfo(_message.Message):
     hash_slots: _builtins.int
     """Where each hash slot goes: partition p takes slots [p * 16384 / n, (p + 1) * 16384 / n) unless set otherwise."""
     retention_bytes: _builtins.int
-    """The oldest records of a partition may be removed while so many bytes of newer ones stay; 0: without limit."""
+    """A partition's oldest records may be removed while this many bytes of newer ones remain. 0 means
+    no limit.
+    """
     message_id_window_count: _builtins.int
-    """And how many of them, the newest."""
+    """Maximum number of message ids that each partition remembers, newest first."""
     version: _builtins.int
     """From 1; grows by one whenever the settings are altered."""
     kafka_settings: _builtins.str
@@ -1148,7 +1187,7 @@ class TopicInfo(_message.Message):
     cleanup_policy: Global___CleanupPolicy.ValueType
     min_dirty_percent: _builtins.int
     internal: _builtins.bool
-    """raftmq keeps its own state there: it takes no records, and gives none."""
+    """The topic holds raftmq's own state, and cannot be produced to or consumed from."""
     amqp_settings: _builtins.str
     """As in CreateTopicRequest."""
     sqs_settings: _builtins.str
@@ -1157,11 +1196,11 @@ class TopicInfo(_message.Message):
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionInfo]: ...
     @_builtins.property
     def retention(self) -> _duration_pb2.Duration:
-        """Older records may be removed; unset: kept for ever."""
+        """Records older than this may be removed. If unset, they are kept forever."""
 
     @_builtins.property
     def message_id_window(self) -> _duration_pb2.Duration:
-        """How long each partition remembers message ids, by time while it is led."""
+        """How long each partition remembers message ids. Only time with a leader counts."""
 
     @_builtins.property
     def delete_retention(self) -> _duration_pb2.Duration: ...
@@ -1175,7 +1214,7 @@ class TopicInfo(_message.Message):
 
     @_builtins.property
     def unused(self) -> _duration_pb2.Duration:
-        """Unset: the topic stays, read or not."""
+        """Idle time after which the topic is deleted. If unset, it never is."""
 
     def __init__(
         self,
@@ -1216,10 +1255,10 @@ Global___TopicInfo: _TypeAlias = TopicInfo  # noqa: Y015
 
 @_typing.final
 class DepthLimit(_message.Message):
-    """How deep each partition of a topic may become, by any of the three measures. The depth is what lies in it: from the
-    first record that can be read, or that the slowest of its consumer groups has yet to read, to the last. A batch that
-    alone is larger than a limit is refused (MESSAGE_TOO_LARGE). In AlterTopic, what is unset stays as it is.
-    A queue group may have such a limit of its own, on what it has before it: see QueueGroupSettings.depth.
+    """Limits the backlog of each partition by records, bytes or age. The depth runs from the first
+    readable record, or the first that the slowest consumer group has not read, to the end of the
+    log. A batch that alone exceeds a limit fails with MESSAGE_TOO_LARGE. In AlterTopic, unset fields
+    stay unchanged. A queue group can limit its own backlog too; see QueueGroupSettings.depth.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1230,15 +1269,15 @@ class DepthLimit(_message.Message):
     OVERFLOW_FIELD_NUMBER: _builtins.int
     SAMPLE_ONE_IN_FIELD_NUMBER: _builtins.int
     max_records: _builtins.int
-    """0: without limit."""
+    """Maximum number of records. 0 means no limit."""
     max_bytes: _builtins.int
-    """Of stored records, as compressed; 0: without limit."""
+    """Maximum size of the stored records, after compression. 0 means no limit."""
     overflow: Global___OverflowPolicy.ValueType
     sample_one_in: _builtins.int
-    """Of OVERFLOW_POLICY_SAMPLE: 2 to 1,000,000; 0: 10."""
+    """The sampling ratio for OVERFLOW_POLICY_SAMPLE, from 2 to 1,000,000. 0 means 10."""
     @_builtins.property
     def max_age(self) -> _duration_pb2.Duration:
-        """Of the oldest record, since it was appended; 0: without limit."""
+        """Maximum time since the oldest record was appended. 0 means no limit."""
 
     def __init__(
         self,
@@ -1283,13 +1322,12 @@ class GetMetadataResponse(_message.Message):
     METADATA_VERSION_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     controller_node_id: _builtins.int
-    """0: none known."""
+    """The controller leader, or 0 if none is known."""
     metadata_version: _builtins.int
     """Grows with every change of topics, nodes and assignments."""
     time_ms: _builtins.int
-    """What time it is by the clock of the node that answers, in milliseconds since the Unix epoch; 0: the node is too old to
-    tell. To schedule a record (Record.deliver_at_ms) for some time from now, add to this: the client's own clock may be
-    wrong.
+    """The responding node's clock, in milliseconds since the Unix epoch, or 0 from older nodes. Use
+    it as the base for Record.deliver_at_ms, since the client's clock may be wrong.
     """
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
@@ -1343,26 +1381,36 @@ class GetServerInfoResponse(_message.Message):
     UNREADY_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     api_level: _builtins.int
-    """What this node speaks, for clients that need a certain call or field. It grows by one with the first change after a
-    release that adds any, and never falls: what a level brought stays, with its meaning. Each node answers for itself,
-    so that while a cluster is upgraded some say less than others.
-    1: all that is not named below. 2: ProduceStream, Subscribe. 3: `message_id`, operations. 4: AlterTopic,
-    `any_replica`. 5: DescribeProducers, `InitProducerRequest.count`. 6: the services Queue,
-    Exchanges and Groups, quotas, `positions` and `as_far_as_known` of ListOffsetsRequest, `FetchRequest.topic_id`.
-    7: RaiseClusterVersion, Recover, the service Backup, `GetMetadataResponse.time_ms`. 8: the service Access.
-    9: DeleteRecords, more partitions by AlterTopic, `ResponseHeader.topic_partitions`,
-    `CommitOffsetsRequest.rewind`, DropParked, the service Monitoring. 10: Balance, `Operation.plan`, Logout.
-    11: the service Transactions, `transaction` of requests, `isolation` of reads, topics that keep the newest of each key.
-    12: CreateTopics, topics with their queue groups, topics that end when unused, labels of exchanges and bindings;
-    Purge, `leave`, `key_run_max` and `fill` of ReceiveRequest, `ReceiveResponse.ready`, `ReleaseRequest.undelivered`,
-    `ExtendRequest.alone`, the settings of queue groups from `depth_counts_leased` on; ListTemporaryQueues;
-    the service Plans; ListConcerns, FindKey and what else the console asks of Monitoring.
-    13: `ProduceRequest.record_ids`, `QueueMessage.first_delivery_time_ms`,
-    `only_existing_group` and `reuse_attempt_id` of ReceiveRequest.
-    `sqs_settings` of topics, `leader_node_id` and `despite_absent_nodes` of CreateTopicRequest.
-    CreateAccessKey, DeleteAccessKey, ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
-    14: topics are created, and partitions added, while a minority of their replicas is down.
-    `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and CancelScheduledRequest.
+    """The API level of this node, for clients that need a particular call or field. It increases by
+    one with the first addition after a release, and what a level added keeps its meaning. During a
+    rolling upgrade, nodes may report different levels.
+
+    - 1: everything not listed below.
+    - 2: ProduceStream, Subscribe.
+    - 3: `message_id`, operations.
+    - 4: AlterTopic, `any_replica`.
+    - 5: DescribeProducers, `InitProducerRequest.count`.
+    - 6: the Queue, Exchanges and Groups services, quotas, `positions` and `as_far_as_known` of
+      ListOffsetsRequest, `FetchRequest.topic_id`.
+    - 7: RaiseClusterVersion, Recover, the Backup service, `GetMetadataResponse.time_ms`.
+    - 8: the Access service.
+    - 9: DeleteRecords, more partitions by AlterTopic, `ResponseHeader.topic_partitions`,
+      `CommitOffsetsRequest.rewind`, DropParked, the Monitoring service.
+    - 10: Balance, `Operation.plan`, Logout.
+    - 11: the Transactions service, `transaction` of requests, `isolation` of reads, log
+      compaction.
+    - 12: CreateTopics, topics created with their queue groups, topics that expire when unused,
+      labels of exchanges and bindings; Purge, `leave`, `key_run_max` and `fill` of ReceiveRequest,
+      `ReceiveResponse.ready`, `ReleaseRequest.undelivered`, `ExtendRequest.alone`, the settings of
+      queue groups from `depth_counts_leased` on; ListTemporaryQueues; the Plans service;
+      ListConcerns, FindKey and the other Monitoring methods that the console uses.
+    - 13: `ProduceRequest.record_ids`, `QueueMessage.first_delivery_time_ms`, `only_existing_group`
+      and `reuse_attempt_id` of ReceiveRequest; `sqs_settings` of topics, `leader_node_id` and
+      `despite_absent_nodes` of CreateTopicRequest; CreateAccessKey, DeleteAccessKey,
+      ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
+    - 14: topics are created, and partitions added, while a minority of their replicas is down;
+      `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
+      CancelScheduledRequest.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int
@@ -1372,8 +1420,8 @@ class GetServerInfoResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def unready(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What keeps this node from serving clients well, a line each, as its /readyz tells it; empty where nothing does, or the
-        node is too old to tell.
+        """The reasons why this node is not ready for clients, one line each, as in /readyz. It is empty
+        if the node is ready or too old to report them.
         """
 
     def __init__(

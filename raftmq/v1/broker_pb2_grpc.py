@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class BrokerStub:
-    """Records in and out. Every call may be sent to any node: a node that cannot answer forwards it, once.
+    """Produces and consumes records. Any node accepts any call, and forwards it once if it cannot
+    handle it.
     """
 
     def __init__(self, channel):
@@ -83,11 +84,13 @@ class BrokerStub:
 
 
 class BrokerServicer:
-    """Records in and out. Every call may be sent to any node: a node that cannot answer forwards it, once.
+    """Produces and consumes records. Any node accepts any call, and forwards it once if it cannot
+    handle it.
     """
 
     def Produce(self, request, context):
-        """Appends one batch to one partition; plain records with keys of several partitions, one batch to each of them.
+        """Appends one batch to one partition. Plain records whose keys map to several partitions become
+        one batch per partition.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -101,54 +104,55 @@ class BrokerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ProduceStream(self, request_iterator, context):
-        """Produce, pipelined: a result for each request, in the order in which they are settled. A request that is refused is a
-        result like any other; the stream's own status tells of protocol errors and of the node's end only. With 128 requests or
-        16 MiB under way no more are read: a client that sends to several partitions leaves room for each, lest one that does
-        not answer keeps the others.
+        """A pipelined Produce. Each request gets a result, in order of completion. A rejected request
+        gets an error result; the stream's own status reports only protocol errors and shutdown. The
+        node stops reading at 128 requests or 16 MiB in flight, so a client that writes to several
+        partitions should limit each one's share, or a stalled partition blocks the others.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Subscribe(self, request_iterator, context):
-        """Fetch, pushed: batches as they become visible, as far as the client has granted credit. Ends only with an error, or
-        when the client has closed its side and the credit is used up.
+        """A streaming Fetch. Batches are pushed as they become visible, while the client has credit. The
+        stream ends on an error, or when the client has half-closed it and its credit is used up.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListOffsets(self, request, context):
-        """Bounds of partitions. `latest` is linearizable: it covers everything acknowledged before the call.
+        """Returns the start and end offsets of partitions. The end is linearizable: it covers everything
+        acknowledged before the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InitProducer(self, request, context):
-        """Gets a producer id, or several of them, or the next epoch of one.
+        """Allocates one or more producer ids, or returns the next epoch of an existing one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeProducers(self, request, context):
-        """What partitions remember of idempotent producers, in pages. The leaders tell, as with ListOffsets: it covers every
-        batch acknowledged before the call.
+        """Lists the state of idempotent producers per partition, in pages. Leaders answer, so it covers
+        every batch acknowledged before the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetMetadata(self, request, context):
-        """Nodes, topics, partitions and leaders, as far as the answering node knows.
+        """Returns nodes, topics, partitions and leaders from this node's metadata.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetServerInfo(self, request, context):
-        """Who answers, and what it speaks.
+        """Returns this node's version, API level and limits.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -211,7 +215,8 @@ def add_BrokerServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Broker:
-    """Records in and out. Every call may be sent to any node: a node that cannot answer forwards it, once.
+    """Produces and consumes records. Any node accepts any call, and forwards it once if it cannot
+    handle it.
     """
 
     @staticmethod

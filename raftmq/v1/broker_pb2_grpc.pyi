@@ -27,73 +27,87 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BrokerStub:
-    """Records in and out. Every call may be sent to any node: a node that cannot answer forwards it, once."""
+    """Produces and consumes records. Any node accepts any call, and forwards it once if it cannot
+    handle it.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BrokerAsyncStub: ...
     Produce: _grpc.UnaryUnaryMultiCallable[_broker_pb2.ProduceRequest, _broker_pb2.ProduceResponse]
-    """Appends one batch to one partition; plain records with keys of several partitions, one batch to each of them."""
+    """Appends one batch to one partition. Plain records whose keys map to several partitions become
+    one batch per partition.
+    """
     Fetch: _grpc.UnaryUnaryMultiCallable[_broker_pb2.FetchRequest, _broker_pb2.FetchResponse]
     """Reads from an offset; waits for records if there are none yet (long poll)."""
     ProduceStream: _grpc.StreamStreamMultiCallable[_broker_pb2.ProduceStreamRequest, _broker_pb2.ProduceStreamResponse]
-    """Produce, pipelined: a result for each request, in the order in which they are settled. A request that is refused is a
-    result like any other; the stream's own status tells of protocol errors and of the node's end only. With 128 requests or
-    16 MiB under way no more are read: a client that sends to several partitions leaves room for each, lest one that does
-    not answer keeps the others.
+    """A pipelined Produce. Each request gets a result, in order of completion. A rejected request
+    gets an error result; the stream's own status reports only protocol errors and shutdown. The
+    node stops reading at 128 requests or 16 MiB in flight, so a client that writes to several
+    partitions should limit each one's share, or a stalled partition blocks the others.
     """
     Subscribe: _grpc.StreamStreamMultiCallable[_broker_pb2.SubscribeRequest, _broker_pb2.SubscribeResponse]
-    """Fetch, pushed: batches as they become visible, as far as the client has granted credit. Ends only with an error, or
-    when the client has closed its side and the credit is used up.
+    """A streaming Fetch. Batches are pushed as they become visible, while the client has credit. The
+    stream ends on an error, or when the client has half-closed it and its credit is used up.
     """
     ListOffsets: _grpc.UnaryUnaryMultiCallable[_broker_pb2.ListOffsetsRequest, _broker_pb2.ListOffsetsResponse]
-    """Bounds of partitions. `latest` is linearizable: it covers everything acknowledged before the call."""
+    """Returns the start and end offsets of partitions. The end is linearizable: it covers everything
+    acknowledged before the call.
+    """
     InitProducer: _grpc.UnaryUnaryMultiCallable[_broker_pb2.InitProducerRequest, _broker_pb2.InitProducerResponse]
-    """Gets a producer id, or several of them, or the next epoch of one."""
+    """Allocates one or more producer ids, or returns the next epoch of an existing one."""
     DescribeProducers: _grpc.UnaryUnaryMultiCallable[_broker_pb2.DescribeProducersRequest, _broker_pb2.DescribeProducersResponse]
-    """What partitions remember of idempotent producers, in pages. The leaders tell, as with ListOffsets: it covers every
-    batch acknowledged before the call.
+    """Lists the state of idempotent producers per partition, in pages. Leaders answer, so it covers
+    every batch acknowledged before the call.
     """
     GetMetadata: _grpc.UnaryUnaryMultiCallable[_broker_pb2.GetMetadataRequest, _broker_pb2.GetMetadataResponse]
-    """Nodes, topics, partitions and leaders, as far as the answering node knows."""
+    """Returns nodes, topics, partitions and leaders from this node's metadata."""
     GetServerInfo: _grpc.UnaryUnaryMultiCallable[_broker_pb2.GetServerInfoRequest, _broker_pb2.GetServerInfoResponse]
-    """Who answers, and what it speaks."""
+    """Returns this node's version, API level and limits."""
 
 @_typing.type_check_only
 class BrokerAsyncStub(BrokerStub):
-    """Records in and out. Every call may be sent to any node: a node that cannot answer forwards it, once."""
+    """Produces and consumes records. Any node accepts any call, and forwards it once if it cannot
+    handle it.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Produce: _aio.UnaryUnaryMultiCallable[_broker_pb2.ProduceRequest, _broker_pb2.ProduceResponse]  # type: ignore[assignment]
-    """Appends one batch to one partition; plain records with keys of several partitions, one batch to each of them."""
+    """Appends one batch to one partition. Plain records whose keys map to several partitions become
+    one batch per partition.
+    """
     Fetch: _aio.UnaryUnaryMultiCallable[_broker_pb2.FetchRequest, _broker_pb2.FetchResponse]  # type: ignore[assignment]
     """Reads from an offset; waits for records if there are none yet (long poll)."""
     ProduceStream: _aio.StreamStreamMultiCallable[_broker_pb2.ProduceStreamRequest, _broker_pb2.ProduceStreamResponse]  # type: ignore[assignment]
-    """Produce, pipelined: a result for each request, in the order in which they are settled. A request that is refused is a
-    result like any other; the stream's own status tells of protocol errors and of the node's end only. With 128 requests or
-    16 MiB under way no more are read: a client that sends to several partitions leaves room for each, lest one that does
-    not answer keeps the others.
+    """A pipelined Produce. Each request gets a result, in order of completion. A rejected request
+    gets an error result; the stream's own status reports only protocol errors and shutdown. The
+    node stops reading at 128 requests or 16 MiB in flight, so a client that writes to several
+    partitions should limit each one's share, or a stalled partition blocks the others.
     """
     Subscribe: _aio.StreamStreamMultiCallable[_broker_pb2.SubscribeRequest, _broker_pb2.SubscribeResponse]  # type: ignore[assignment]
-    """Fetch, pushed: batches as they become visible, as far as the client has granted credit. Ends only with an error, or
-    when the client has closed its side and the credit is used up.
+    """A streaming Fetch. Batches are pushed as they become visible, while the client has credit. The
+    stream ends on an error, or when the client has half-closed it and its credit is used up.
     """
     ListOffsets: _aio.UnaryUnaryMultiCallable[_broker_pb2.ListOffsetsRequest, _broker_pb2.ListOffsetsResponse]  # type: ignore[assignment]
-    """Bounds of partitions. `latest` is linearizable: it covers everything acknowledged before the call."""
+    """Returns the start and end offsets of partitions. The end is linearizable: it covers everything
+    acknowledged before the call.
+    """
     InitProducer: _aio.UnaryUnaryMultiCallable[_broker_pb2.InitProducerRequest, _broker_pb2.InitProducerResponse]  # type: ignore[assignment]
-    """Gets a producer id, or several of them, or the next epoch of one."""
+    """Allocates one or more producer ids, or returns the next epoch of an existing one."""
     DescribeProducers: _aio.UnaryUnaryMultiCallable[_broker_pb2.DescribeProducersRequest, _broker_pb2.DescribeProducersResponse]  # type: ignore[assignment]
-    """What partitions remember of idempotent producers, in pages. The leaders tell, as with ListOffsets: it covers every
-    batch acknowledged before the call.
+    """Lists the state of idempotent producers per partition, in pages. Leaders answer, so it covers
+    every batch acknowledged before the call.
     """
     GetMetadata: _aio.UnaryUnaryMultiCallable[_broker_pb2.GetMetadataRequest, _broker_pb2.GetMetadataResponse]  # type: ignore[assignment]
-    """Nodes, topics, partitions and leaders, as far as the answering node knows."""
+    """Returns nodes, topics, partitions and leaders from this node's metadata."""
     GetServerInfo: _aio.UnaryUnaryMultiCallable[_broker_pb2.GetServerInfoRequest, _broker_pb2.GetServerInfoResponse]  # type: ignore[assignment]
-    """Who answers, and what it speaks."""
+    """Returns this node's version, API level and limits."""
 
 class BrokerServicer(metaclass=_abc_1.ABCMeta):
-    """Records in and out. Every call may be sent to any node: a node that cannot answer forwards it, once."""
+    """Produces and consumes records. Any node accepts any call, and forwards it once if it cannot
+    handle it.
+    """
 
     @_abc_1.abstractmethod
     def Produce(
@@ -101,7 +115,9 @@ class BrokerServicer(metaclass=_abc_1.ABCMeta):
         request: _broker_pb2.ProduceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_broker_pb2.ProduceResponse, _abc.Awaitable[_broker_pb2.ProduceResponse]]:
-        """Appends one batch to one partition; plain records with keys of several partitions, one batch to each of them."""
+        """Appends one batch to one partition. Plain records whose keys map to several partitions become
+        one batch per partition.
+        """
 
     @_abc_1.abstractmethod
     def Fetch(
@@ -117,10 +133,10 @@ class BrokerServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_broker_pb2.ProduceStreamRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_broker_pb2.ProduceStreamResponse], _abc.AsyncIterator[_broker_pb2.ProduceStreamResponse]]:
-        """Produce, pipelined: a result for each request, in the order in which they are settled. A request that is refused is a
-        result like any other; the stream's own status tells of protocol errors and of the node's end only. With 128 requests or
-        16 MiB under way no more are read: a client that sends to several partitions leaves room for each, lest one that does
-        not answer keeps the others.
+        """A pipelined Produce. Each request gets a result, in order of completion. A rejected request
+        gets an error result; the stream's own status reports only protocol errors and shutdown. The
+        node stops reading at 128 requests or 16 MiB in flight, so a client that writes to several
+        partitions should limit each one's share, or a stalled partition blocks the others.
         """
 
     @_abc_1.abstractmethod
@@ -129,8 +145,8 @@ class BrokerServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_broker_pb2.SubscribeRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_broker_pb2.SubscribeResponse], _abc.AsyncIterator[_broker_pb2.SubscribeResponse]]:
-        """Fetch, pushed: batches as they become visible, as far as the client has granted credit. Ends only with an error, or
-        when the client has closed its side and the credit is used up.
+        """A streaming Fetch. Batches are pushed as they become visible, while the client has credit. The
+        stream ends on an error, or when the client has half-closed it and its credit is used up.
         """
 
     @_abc_1.abstractmethod
@@ -139,7 +155,9 @@ class BrokerServicer(metaclass=_abc_1.ABCMeta):
         request: _broker_pb2.ListOffsetsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_broker_pb2.ListOffsetsResponse, _abc.Awaitable[_broker_pb2.ListOffsetsResponse]]:
-        """Bounds of partitions. `latest` is linearizable: it covers everything acknowledged before the call."""
+        """Returns the start and end offsets of partitions. The end is linearizable: it covers everything
+        acknowledged before the call.
+        """
 
     @_abc_1.abstractmethod
     def InitProducer(
@@ -147,7 +165,7 @@ class BrokerServicer(metaclass=_abc_1.ABCMeta):
         request: _broker_pb2.InitProducerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_broker_pb2.InitProducerResponse, _abc.Awaitable[_broker_pb2.InitProducerResponse]]:
-        """Gets a producer id, or several of them, or the next epoch of one."""
+        """Allocates one or more producer ids, or returns the next epoch of an existing one."""
 
     @_abc_1.abstractmethod
     def DescribeProducers(
@@ -155,8 +173,8 @@ class BrokerServicer(metaclass=_abc_1.ABCMeta):
         request: _broker_pb2.DescribeProducersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_broker_pb2.DescribeProducersResponse, _abc.Awaitable[_broker_pb2.DescribeProducersResponse]]:
-        """What partitions remember of idempotent producers, in pages. The leaders tell, as with ListOffsets: it covers every
-        batch acknowledged before the call.
+        """Lists the state of idempotent producers per partition, in pages. Leaders answer, so it covers
+        every batch acknowledged before the call.
         """
 
     @_abc_1.abstractmethod
@@ -165,7 +183,7 @@ class BrokerServicer(metaclass=_abc_1.ABCMeta):
         request: _broker_pb2.GetMetadataRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_broker_pb2.GetMetadataResponse, _abc.Awaitable[_broker_pb2.GetMetadataResponse]]:
-        """Nodes, topics, partitions and leaders, as far as the answering node knows."""
+        """Returns nodes, topics, partitions and leaders from this node's metadata."""
 
     @_abc_1.abstractmethod
     def GetServerInfo(
@@ -173,6 +191,6 @@ class BrokerServicer(metaclass=_abc_1.ABCMeta):
         request: _broker_pb2.GetServerInfoRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_broker_pb2.GetServerInfoResponse, _abc.Awaitable[_broker_pb2.GetServerInfoResponse]]:
-        """Who answers, and what it speaks."""
+        """Returns this node's version, API level and limits."""
 
 def add_BrokerServicer_to_server(servicer: BrokerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

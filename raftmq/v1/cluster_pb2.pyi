@@ -36,10 +36,10 @@ class _DiskLevelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DiskLevel.V
     DISK_LEVEL_LOW: _DiskLevel.ValueType  # 2
     """The node takes no records as a leader (STORAGE_FULL), and its replicas do not count as in sync."""
     DISK_LEVEL_FULL: _DiskLevel.ValueType  # 3
-    """Nor does it take records from other leaders."""
+    """The node also rejects records from other leaders."""
 
 class DiskLevel(_DiskLevel, metaclass=_DiskLevelEnumTypeWrapper):
-    """Room on a node's disk."""
+    """How much free space a node's disk has."""
 
 DISK_LEVEL_UNSPECIFIED: DiskLevel.ValueType  # 0
 """Not known to the node that answers."""
@@ -47,7 +47,7 @@ DISK_LEVEL_AMPLE: DiskLevel.ValueType  # 1
 DISK_LEVEL_LOW: DiskLevel.ValueType  # 2
 """The node takes no records as a leader (STORAGE_FULL), and its replicas do not count as in sync."""
 DISK_LEVEL_FULL: DiskLevel.ValueType  # 3
-"""Nor does it take records from other leaders."""
+"""The node also rejects records from other leaders."""
 Global___DiskLevel: _TypeAlias = DiskLevel  # noqa: Y015
 
 class _OperationKind:
@@ -58,7 +58,9 @@ class _OperationKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Operati
     DESCRIPTOR: _descriptor.EnumDescriptor
     OPERATION_KIND_UNSPECIFIED: _OperationKind.ValueType  # 0
     OPERATION_KIND_ADD_NODE: _OperationKind.ValueType  # 1
-    """Of node 0, which there is not: a balance of the whole cluster. Clients of earlier releases cannot read other kinds."""
+    """With node id 0, this means a balance of the whole cluster, because older clients cannot read
+    new kinds.
+    """
     OPERATION_KIND_DRAIN_NODE: _OperationKind.ValueType  # 2
     OPERATION_KIND_REMOVE_NODE: _OperationKind.ValueType  # 3
     OPERATION_KIND_MOVE_REPLICA: _OperationKind.ValueType  # 4
@@ -68,7 +70,9 @@ class OperationKind(_OperationKind, metaclass=_OperationKindEnumTypeWrapper): ..
 
 OPERATION_KIND_UNSPECIFIED: OperationKind.ValueType  # 0
 OPERATION_KIND_ADD_NODE: OperationKind.ValueType  # 1
-"""Of node 0, which there is not: a balance of the whole cluster. Clients of earlier releases cannot read other kinds."""
+"""With node id 0, this means a balance of the whole cluster, because older clients cannot read
+new kinds.
+"""
 OPERATION_KIND_DRAIN_NODE: OperationKind.ValueType  # 2
 OPERATION_KIND_REMOVE_NODE: OperationKind.ValueType  # 3
 OPERATION_KIND_MOVE_REPLICA: OperationKind.ValueType  # 4
@@ -103,11 +107,11 @@ class DescribeClusterRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     WITHOUT_TOPICS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
-    """Whose view is wanted: the node that is asked hands the call on to this one, where it can reach it. 0: its own. A node
-    that is too old to hand it on answers for itself: ResponseHeader.node_id says who it was.
+    """The node whose view to return, or 0 for the node called. The call is forwarded if that node is
+    reachable. Older nodes answer for themselves instead, so check ResponseHeader.node_id.
     """
     without_topics: _builtins.bool
-    """Leave `topics` out of the answer."""
+    """Omit `topics` from the response."""
     def __init__(
         self,
         *,
@@ -140,12 +144,12 @@ class ClusterNode(_message.Message):
     replicas: _builtins.int
     controller_voter: _builtins.bool
     disk_level: Global___DiskLevel.ValueType
-    """As the node that answers heard of it last."""
+    """The level last reported to the responding node."""
     leaving: _builtins.bool
     """It is drained, or being drained: it gets nothing new."""
     max_cluster_version: _builtins.int
-    """The newest cluster version that it understands, as it said when it registered; 0: the node that answers is too old to
-    tell.
+    """The newest cluster version that the node supports, as of its registration. It is 0 if the
+    responding node is too old to report it.
     """
     @_builtins.property
     def info(self) -> _broker_pb2.NodeInfo: ...
@@ -176,8 +180,9 @@ Global___ClusterNode: _TypeAlias = ClusterNode  # noqa: Y015
 
 @_typing.final
 class ClusterVersion(_message.Message):
-    """What nodes may write for each other to read. It rises by itself some time after all nodes understand more, and never
-    falls: what came later than it is refused (CLUSTER_TOO_OLD), and a node that does not understand it is not let in.
+    """The version of the formats that nodes may write for each other. It rises automatically some time
+    after all nodes support a newer one, and never falls. Newer features fail with CLUSTER_TOO_OLD,
+    and a node that does not support the version is not admitted.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -189,20 +194,22 @@ class ClusterVersion(_message.Message):
     HOLD_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     newest: _builtins.int
-    """That any node understands."""
+    """The newest version that any node supports."""
     @_builtins.property
     def behind_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Nodes that understand less than that (ClusterNode.max_cluster_version), and hold it back until they are upgraded or
-        removed, whether they are there or away.
+        """Nodes that support less than `newest` (ClusterNode.max_cluster_version). Up or down, they hold
+        the version back until they are upgraded or removed.
         """
 
     @_builtins.property
     def unheard_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Nodes that have yet to say how far they understand: they have not registered, or not since their disk was replaced."""
+        """Nodes whose supported version is unknown, because they have not registered yet, or not since
+        their disk was replaced.
+        """
 
     @_builtins.property
     def hold(self) -> Global___VersionHold:
-        """Set while all nodes understand more than `version`, and it stays so that they can be put back."""
+        """Set while all nodes support a newer version, but it is held back to allow a downgrade."""
 
     def __init__(
         self,
@@ -230,11 +237,11 @@ class VersionHold(_message.Message):
     HELD_BY_NODE_IDS_FIELD_NUMBER: _builtins.int
     AWAY_NODE_IDS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    """That all nodes understand."""
+    """The newest version that all nodes support."""
     @_builtins.property
     def rises_in(self) -> _duration_pb2.Duration:
-        """When the cluster version rises to it by itself, as far as the node that answers knows. Unset: not by itself, because of
-        the nodes below.
+        """Time until the cluster version rises automatically, as far as this node knows. It is unset if
+        the nodes below prevent that.
         """
 
     @_builtins.property
@@ -243,7 +250,7 @@ class VersionHold(_message.Message):
 
     @_builtins.property
     def away_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Nodes that are away: nobody knows with which version they come back."""
+        """Nodes that are down, and so might return with an older version."""
 
     def __init__(
         self,
@@ -268,7 +275,9 @@ class RaiseClusterVersionRequest(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    """As `VersionHold.version` says. Where the cluster uses it already, nothing happens."""
+    """The version to raise to, from `VersionHold.version`. If the cluster is already there, nothing
+    happens.
+    """
     validate_only: _builtins.bool
     """Check only: nothing is raised."""
     def __init__(
@@ -320,7 +329,7 @@ class NodeLink(_message.Message):
     HEARD_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     connected: _builtins.bool
-    """Its connection to that node is accepted."""
+    """The connection to that node is established."""
     heard: _builtins.bool
     """That node was heard lately."""
     def __init__(
@@ -340,7 +349,7 @@ Global___NodeLink: _TypeAlias = NodeLink  # noqa: Y015
 
 @_typing.final
 class NodeView(_message.Message):
-    """What only the node itself can say."""
+    """State that only the node itself can report."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -360,46 +369,50 @@ class NodeView(_message.Message):
     SLOW_SYNC_MS_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     software_version: _builtins.str
-    """Of raftmq, as it runs."""
+    """The raftmq version that it runs."""
     metadata_index: _builtins.int
-    """Log index of the newest change of the metadata that it has applied: of two nodes, the one with more knows better."""
+    """Log index of the latest metadata change that it has applied. A higher index means a newer view."""
     open: _builtins.bool
-    """Clients need neither a user nor a certificate: whoever reaches its client port may read and change everything."""
+    """Authentication is off: anyone who can reach its client port may read and change everything."""
     accepts_both: _builtins.bool
-    """All its ports accept plain text beside TLS, as long as the cluster moves from one to the other."""
+    """All its listeners accept both plain text and TLS, while the cluster migrates between them."""
     enforces_permissions: _builtins.bool
-    """A user may do only what rules allow. Otherwise every client that can connect may do everything."""
+    """ACLs are enforced. Otherwise every client that can connect may do everything."""
     suspect: _builtins.bool
     """Some of its replicas may have lost synced data at the node's last start, and do not count until they have caught up."""
     slow_sync_ms: _builtins.int
-    """How long a sync of its disk takes, while that is slow; 0: it keeps up."""
+    """The disk's fsync latency while it is slow, and 0 otherwise."""
     time_ms: _builtins.int
     """Its clock, in milliseconds since the Unix epoch."""
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeLink]: ...
     @_builtins.property
     def unready(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What keeps it from serving clients well, a line each, as its /readyz tells it."""
+        """The reasons why it is not ready for clients, one line each, as in /readyz."""
 
     @_builtins.property
     def restraints(self) -> _containers.RepeatedCompositeFieldContainer[Global___Restraint]:
-        """What holds producers back, or soon may, in partitions that it leads."""
+        """Current or imminent throttles on producers, in partitions that it leads."""
 
     @_builtins.property
     def certificate_expires(self) -> _timestamp_pb2.Timestamp:
-        """When its certificate ends; unset without TLS."""
+        """When its certificate expires. It is unset without TLS."""
 
     @_builtins.property
     def plain_text_clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Then: hosts whose clients are connected in plain text, or were within an hour."""
+        """With `accepts_both`, the hosts with plain-text clients now or within the last hour."""
 
     @_builtins.property
     def missing_rules(self) -> _containers.RepeatedCompositeFieldContainer[_rules_pb2.AccessRule]:
-        """With TLS and without permissions: what users have done within a day, and could not do with permissions."""
+        """The ACL dry run, with TLS but no ACLs: rules that would be needed for what users did in the
+        last day.
+        """
 
     @_builtins.property
     def nameless_clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Then: hosts whose clients have called within an hour and are no users, as they show no certificate and no login."""
+        """In the ACL dry run, the hosts whose clients called within the last hour without a certificate
+        or login.
+        """
 
     def __init__(
         self,
@@ -430,7 +443,7 @@ Global___NodeView: _TypeAlias = NodeView  # noqa: Y015
 
 @_typing.final
 class Restraint(_message.Message):
-    """Something that keeps producers of a topic from going on."""
+    """A throttle: something that holds back a topic's producers."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -441,11 +454,11 @@ class Restraint(_message.Message):
     REFUSES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     cause: _builtins.str
-    """What it is, whose fault, and what to do, for people."""
+    """A human-readable description of the cause and the remedy."""
     group: _builtins.str
     """The consumer group or queue group that is behind; empty where none is to blame."""
     refuses: _builtins.bool
-    """Producers are being refused, kept waiting or robbed of records by it."""
+    """Producers are currently being rejected or blocked, or their records dropped."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -489,15 +502,15 @@ class DescribeClusterResponse(_message.Message):
     def topics(self) -> _containers.RepeatedCompositeFieldContainer[_broker_pb2.TopicInfo]: ...
     @_builtins.property
     def version(self) -> Global___ClusterVersion:
-        """Unset: the node that answers is too old to tell."""
+        """Unset if the responding node is too old to report it."""
 
     @_builtins.property
     def view(self) -> Global___NodeView:
-        """Unset: the node that answers is too old to tell."""
+        """Unset if the responding node is too old to report it."""
 
     @_builtins.property
     def removed_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Nodes that an operator has removed, and that have not been added anew."""
+        """Nodes that an operator removed and has not added back."""
 
     def __init__(
         self,
@@ -533,7 +546,9 @@ class ListReplicasRequest(_message.Message):
     """As in DescribeClusterRequest."""
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all topics. The controller's group has the empty topic name in answers."""
+        """The topics to list, or empty for all. In responses, the controller's group has an empty topic
+        name.
+        """
 
     def __init__(
         self,
@@ -616,11 +631,11 @@ class ReplicaState(_message.Message):
     """Size of its log on this node."""
     @_builtins.property
     def in_sync(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Leader only."""
+        """The in-sync replicas (ISR). Only the leader sets this."""
 
     @_builtins.property
     def lag(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """Leader only: entries that each member is behind."""
+        """Number of entries that each member lags behind. Only the leader sets this."""
 
     def __init__(
         self,
@@ -685,10 +700,10 @@ class TransferLeaderRequest(_message.Message):
     PARTITION_FIELD_NUMBER: _builtins.int
     TO_NODE_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
-    """Empty: the controller's group."""
+    """The topic, or empty for the controller's group."""
     partition: _builtins.int
     to_node_id: _builtins.int
-    """0: as the leader likes."""
+    """The new leader, or 0 to let the current leader choose."""
     def __init__(
         self,
         *,
@@ -746,16 +761,16 @@ class Operation(_message.Message):
     kind: Global___OperationKind.ValueType
     state: Global___OperationState.ValueType
     node_id: _builtins.int
-    """The node that it is about; of a move the one that the replica leaves; of a balance 0."""
+    """The node concerned. For a move it is the source node, and for a balance it is 0."""
     topic: _builtins.str
-    """Of a move; the topic is empty where it was deleted meanwhile."""
+    """The topic of a move. It is empty if the topic has been deleted."""
     partition: _builtins.int
     to_node_id: _builtins.int
     moves: _builtins.int
     """Replicas that were to be moved when it began, and those of them that are still to be moved."""
     moves_left: _builtins.int
     reason: _builtins.str
-    """Running: what it is waiting for now. Over: why it ended as it did, where the state does not say it all."""
+    """What a running operation is waiting for, or further detail on why a finished one ended."""
     @_builtins.property
     def started(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -764,7 +779,7 @@ class Operation(_message.Message):
 
     @_builtins.property
     def plan(self) -> Global___OperationPlan:
-        """What it would do; set where it was only checked."""
+        """What the operation would do. It is set with `validate_only`."""
 
     def __init__(
         self,
@@ -808,7 +823,7 @@ class OperationPlan(_message.Message):
 
     @_builtins.property
     def shares(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeShare]:
-        """Of every node."""
+        """One entry per node."""
 
     def __init__(
         self,
@@ -839,7 +854,7 @@ class PlannedMove(_message.Message):
     from_node_id: _builtins.int
     to_node_id: _builtins.int
     bytes: _builtins.int
-    """Of the log that is copied, as nodes have measured it."""
+    """Measured size of the log to copy."""
     def __init__(
         self,
         *,
@@ -859,7 +874,7 @@ Global___PlannedMove: _TypeAlias = PlannedMove  # noqa: Y015
 
 @_typing.final
 class NodeShare(_message.Message):
-    """What a node has of all partitions now, and afterwards."""
+    """A node's share of all partitions, before and after the operation."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -874,7 +889,7 @@ class NodeShare(_message.Message):
     replicas: _builtins.int
     replicas_after: _builtins.int
     leaders: _builtins.int
-    """Partitions that this node leads while it is up: leadership goes back to it."""
+    """Partitions for which this node is the preferred leader."""
     leaders_after: _builtins.int
     bytes: _builtins.int
     bytes_after: _builtins.int
@@ -907,10 +922,12 @@ class AddNodeRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     peer_host: _builtins.str
-    """Where other nodes reach it; both unset: where it was reached so far, of a node that was drained."""
+    """The node's peer address. For a drained node, leave both fields unset to keep its previous
+    address.
+    """
     peer_port: _builtins.int
     validate_only: _builtins.bool
-    """Check only: nothing is begun, and the operation in the answer has no id."""
+    """Only validate. Nothing is started, and the returned operation has no id."""
     def __init__(
         self,
         *,
@@ -959,7 +976,7 @@ class DrainNodeRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     validate_only: _builtins.bool
-    """Check only: nothing is begun, and the operation in the answer has no id."""
+    """Only validate. Nothing is started, and the returned operation has no id."""
     def __init__(
         self,
         *,
@@ -1006,7 +1023,7 @@ class RemoveNodeRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     validate_only: _builtins.bool
-    """Check only: nothing is begun, and the operation in the answer has no id."""
+    """Only validate. Nothing is started, and the returned operation has no id."""
     def __init__(
         self,
         *,
@@ -1059,7 +1076,7 @@ class MoveReplicaRequest(_message.Message):
     from_node_id: _builtins.int
     to_node_id: _builtins.int
     validate_only: _builtins.bool
-    """Check only: nothing is begun, and the operation in the answer has no id."""
+    """Only validate. Nothing is started, and the returned operation has no id."""
     def __init__(
         self,
         *,
@@ -1109,7 +1126,7 @@ class RepairNodeRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     validate_only: _builtins.bool
-    """Check only: nothing is begun, and the operation in the answer has no id."""
+    """Only validate. Nothing is started, and the returned operation has no id."""
     def __init__(
         self,
         *,
@@ -1154,7 +1171,7 @@ class BalanceRequest(_message.Message):
 
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     validate_only: _builtins.bool
-    """Plan only: nothing is begun, and the operation in the answer has no id."""
+    """Only plan. Nothing is started, and the returned operation has no id."""
     def __init__(
         self,
         *,
@@ -1198,7 +1215,9 @@ class RecoverRequest(_message.Message):
 
     PLAN_ID_FIELD_NUMBER: _builtins.int
     plan_id: _builtins.str
-    """Of the plan to carry out; refused where another one would be made by now. Empty: only make one, and change nothing."""
+    """The plan to apply. It is rejected if planning again would give a different one. If empty, a
+    plan is made and nothing changes.
+    """
     def __init__(
         self,
         *,
@@ -1222,7 +1241,7 @@ class RecoverResponse(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     plan_id: _builtins.str
-    """Empty: every group has a majority, there is nothing to recover."""
+    """Empty if every group has a majority and there is nothing to recover."""
     done: _builtins.bool
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
@@ -1230,7 +1249,7 @@ class RecoverResponse(_message.Message):
     def given_up(self) -> _containers.RepeatedCompositeFieldContainer[Global___GivenUpDisk]: ...
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupRecovery]:
-        """The metadata first, which have the empty topic name; then partitions."""
+        """The controller's group first, with an empty topic name, and then partitions."""
 
     def __init__(
         self,
@@ -1251,7 +1270,7 @@ Global___RecoverResponse: _TypeAlias = RecoverResponse  # noqa: Y015
 
 @_typing.final
 class GivenUpDisk(_message.Message):
-    """A disk that is a member of a group without a majority, and is not there. It is never let in again."""
+    """A missing disk of a group that lost its majority. It is never admitted again."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1294,7 +1313,9 @@ class GroupRecovery(_message.Message):
     partition: _builtins.int
     group_id: _builtins.int
     leader_node_id: _builtins.int
-    """Whose replica has the most, and leads; 0: none is left, and the partition begins anew, empty."""
+    """The node with the most complete replica, which becomes leader. If 0, no replica survived and
+    the partition restarts empty.
+    """
     high_watermark: _builtins.int
     """Records before it are certainly there, and known to be committed."""
     log_end_offset: _builtins.int

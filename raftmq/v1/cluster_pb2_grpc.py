@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ClusterStub:
-    """The cluster as its operators see it.
+    """Inspects and operates the cluster.
     """
 
     def __init__(self, channel):
@@ -108,18 +108,19 @@ class ClusterStub:
 
 
 class ClusterServicer:
-    """The cluster as its operators see it.
+    """Inspects and operates the cluster.
     """
 
     def DescribeCluster(self, request, context):
-        """The cluster as one node sees it. No node sees everything: who wants the truth asks each of them, see NodeView.
+        """Returns one node's view of the cluster. No node sees everything, so query each for a full
+        picture; see NodeView.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListReplicas(self, request, context):
-        """What one node itself knows of the replicas it holds. Needs no leader.
+        """Lists the replicas that one node holds. This works without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -133,31 +134,32 @@ class ClusterServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RaiseClusterVersion(self, request, context):
-        """Ends an upgrade before its time: the cluster uses what is new, and no node can be put back to the version before.
+        """Finalizes an upgrade early. New features are enabled, and nodes can no longer be downgraded.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddNode(self, request, context):
-        """The calls below begin an operation: checked first (an error names the field, and nothing has changed), then written
-        down, then driven by whichever node leads the controller until it is over. They return as soon as it is written down.
+        """Each call below starts an operation. It is validated first (an error names the field and
+        changes nothing), then committed, and then driven to completion by whichever node leads the
+        controller. The call returns once the operation is committed.
 
-        Admits a node that runs and waits, or takes one back that was drained.
+        Admits a running node that is waiting to join, or puts a drained node back in service.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """Moves every replica off a node, and its vote in the controller's group; it gets nothing new from then on.
+        """Moves all replicas and the controller vote off a node, and assigns it nothing new.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Takes a node that holds no replicas out of the cluster, for good: its disk is not admitted again.
+        """Permanently removes a node that holds no replicas. Its disk is never admitted again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -171,30 +173,30 @@ class ClusterServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RepairNode(self, request, context):
-        """Puts a node's new, empty disk in the place of the one that it lost, in every group.
+        """Replaces a node's lost disk with its new, empty one in every Raft group.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Balance(self, request, context):
-        """Moves replicas and preferred leaders until all nodes have their share: see raftmq/metadata/balance.py. Where nothing is
-        to be moved, no operation begins, and the one in the answer has no id and is done.
+        """Moves replicas and preferred leaders until every node has its share. If nothing needs to move,
+        no operation starts, and the one returned is done and has no id.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Recover(self, request, context):
-        """Where the majority of a group's replicas is lost for good: plans how those that are left go on without them, or carries
-        out such a plan. Needs no leader; any node that is left answers.
+        """Plans or applies a recovery of Raft groups that have permanently lost their majority. It needs
+        no leader, and any surviving node answers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListOperations(self, request, context):
-        """Operations that run, and the newest of those that are over.
+        """Lists running operations and the most recently finished ones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -207,7 +209,8 @@ class ClusterServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CancelOperation(self, request, context):
-        """Begins no further step and takes back those under way, or ends those that went too far to be taken back.
+        """Cancels an operation. Steps in progress are rolled back, or completed if it is too late for
+        that.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -295,7 +298,7 @@ def add_ClusterServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Cluster:
-    """The cluster as its operators see it.
+    """Inspects and operates the cluster.
     """
 
     @staticmethod

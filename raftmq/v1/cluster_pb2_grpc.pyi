@@ -27,91 +27,101 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ClusterStub:
-    """The cluster as its operators see it."""
+    """Inspects and operates the cluster."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ClusterAsyncStub: ...
     DescribeCluster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.DescribeClusterRequest, _cluster_pb2.DescribeClusterResponse]
-    """The cluster as one node sees it. No node sees everything: who wants the truth asks each of them, see NodeView."""
+    """Returns one node's view of the cluster. No node sees everything, so query each for a full
+    picture; see NodeView.
+    """
     ListReplicas: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListReplicasRequest, _cluster_pb2.ListReplicasResponse]
-    """What one node itself knows of the replicas it holds. Needs no leader."""
+    """Lists the replicas that one node holds. This works without a leader."""
     TransferLeader: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeaderRequest, _cluster_pb2.TransferLeaderResponse]
     """Moves leadership of a partition (or of the controller) to another in-sync replica."""
     RaiseClusterVersion: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RaiseClusterVersionRequest, _cluster_pb2.RaiseClusterVersionResponse]
-    """Ends an upgrade before its time: the cluster uses what is new, and no node can be put back to the version before."""
+    """Finalizes an upgrade early. New features are enabled, and nodes can no longer be downgraded."""
     AddNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.AddNodeResponse]
-    """The calls below begin an operation: checked first (an error names the field, and nothing has changed), then written
-    down, then driven by whichever node leads the controller until it is over. They return as soon as it is written down.
+    """Each call below starts an operation. It is validated first (an error names the field and
+    changes nothing), then committed, and then driven to completion by whichever node leads the
+    controller. The call returns once the operation is committed.
 
-    Admits a node that runs and waits, or takes one back that was drained.
+    Admits a running node that is waiting to join, or puts a drained node back in service.
     """
     DrainNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.DrainNodeRequest, _cluster_pb2.DrainNodeResponse]
-    """Moves every replica off a node, and its vote in the controller's group; it gets nothing new from then on."""
+    """Moves all replicas and the controller vote off a node, and assigns it nothing new."""
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodeRequest, _cluster_pb2.RemoveNodeResponse]
-    """Takes a node that holds no replicas out of the cluster, for good: its disk is not admitted again."""
+    """Permanently removes a node that holds no replicas. Its disk is never admitted again."""
     MoveReplica: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.MoveReplicaRequest, _cluster_pb2.MoveReplicaResponse]
     """Moves one replica of a partition from node to node."""
     RepairNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RepairNodeRequest, _cluster_pb2.RepairNodeResponse]
-    """Puts a node's new, empty disk in the place of the one that it lost, in every group."""
+    """Replaces a node's lost disk with its new, empty one in every Raft group."""
     Balance: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.BalanceRequest, _cluster_pb2.BalanceResponse]
-    """Moves replicas and preferred leaders until all nodes have their share: see raftmq/metadata/balance.py. Where nothing is
-    to be moved, no operation begins, and the one in the answer has no id and is done.
+    """Moves replicas and preferred leaders until every node has its share. If nothing needs to move,
+    no operation starts, and the one returned is done and has no id.
     """
     Recover: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RecoverRequest, _cluster_pb2.RecoverResponse]
-    """Where the majority of a group's replicas is lost for good: plans how those that are left go on without them, or carries
-    out such a plan. Needs no leader; any node that is left answers.
+    """Plans or applies a recovery of Raft groups that have permanently lost their majority. It needs
+    no leader, and any surviving node answers.
     """
     ListOperations: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListOperationsRequest, _cluster_pb2.ListOperationsResponse]
-    """Operations that run, and the newest of those that are over."""
+    """Lists running operations and the most recently finished ones."""
     GetOperation: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GetOperationRequest, _cluster_pb2.GetOperationResponse]
     CancelOperation: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.CancelOperationRequest, _cluster_pb2.CancelOperationResponse]
-    """Begins no further step and takes back those under way, or ends those that went too far to be taken back."""
+    """Cancels an operation. Steps in progress are rolled back, or completed if it is too late for
+    that.
+    """
 
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
-    """The cluster as its operators see it."""
+    """Inspects and operates the cluster."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     DescribeCluster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.DescribeClusterRequest, _cluster_pb2.DescribeClusterResponse]  # type: ignore[assignment]
-    """The cluster as one node sees it. No node sees everything: who wants the truth asks each of them, see NodeView."""
+    """Returns one node's view of the cluster. No node sees everything, so query each for a full
+    picture; see NodeView.
+    """
     ListReplicas: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListReplicasRequest, _cluster_pb2.ListReplicasResponse]  # type: ignore[assignment]
-    """What one node itself knows of the replicas it holds. Needs no leader."""
+    """Lists the replicas that one node holds. This works without a leader."""
     TransferLeader: _aio.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeaderRequest, _cluster_pb2.TransferLeaderResponse]  # type: ignore[assignment]
     """Moves leadership of a partition (or of the controller) to another in-sync replica."""
     RaiseClusterVersion: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RaiseClusterVersionRequest, _cluster_pb2.RaiseClusterVersionResponse]  # type: ignore[assignment]
-    """Ends an upgrade before its time: the cluster uses what is new, and no node can be put back to the version before."""
+    """Finalizes an upgrade early. New features are enabled, and nodes can no longer be downgraded."""
     AddNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.AddNodeResponse]  # type: ignore[assignment]
-    """The calls below begin an operation: checked first (an error names the field, and nothing has changed), then written
-    down, then driven by whichever node leads the controller until it is over. They return as soon as it is written down.
+    """Each call below starts an operation. It is validated first (an error names the field and
+    changes nothing), then committed, and then driven to completion by whichever node leads the
+    controller. The call returns once the operation is committed.
 
-    Admits a node that runs and waits, or takes one back that was drained.
+    Admits a running node that is waiting to join, or puts a drained node back in service.
     """
     DrainNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.DrainNodeRequest, _cluster_pb2.DrainNodeResponse]  # type: ignore[assignment]
-    """Moves every replica off a node, and its vote in the controller's group; it gets nothing new from then on."""
+    """Moves all replicas and the controller vote off a node, and assigns it nothing new."""
     RemoveNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodeRequest, _cluster_pb2.RemoveNodeResponse]  # type: ignore[assignment]
-    """Takes a node that holds no replicas out of the cluster, for good: its disk is not admitted again."""
+    """Permanently removes a node that holds no replicas. Its disk is never admitted again."""
     MoveReplica: _aio.UnaryUnaryMultiCallable[_cluster_pb2.MoveReplicaRequest, _cluster_pb2.MoveReplicaResponse]  # type: ignore[assignment]
     """Moves one replica of a partition from node to node."""
     RepairNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RepairNodeRequest, _cluster_pb2.RepairNodeResponse]  # type: ignore[assignment]
-    """Puts a node's new, empty disk in the place of the one that it lost, in every group."""
+    """Replaces a node's lost disk with its new, empty one in every Raft group."""
     Balance: _aio.UnaryUnaryMultiCallable[_cluster_pb2.BalanceRequest, _cluster_pb2.BalanceResponse]  # type: ignore[assignment]
-    """Moves replicas and preferred leaders until all nodes have their share: see raftmq/metadata/balance.py. Where nothing is
-    to be moved, no operation begins, and the one in the answer has no id and is done.
+    """Moves replicas and preferred leaders until every node has its share. If nothing needs to move,
+    no operation starts, and the one returned is done and has no id.
     """
     Recover: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RecoverRequest, _cluster_pb2.RecoverResponse]  # type: ignore[assignment]
-    """Where the majority of a group's replicas is lost for good: plans how those that are left go on without them, or carries
-    out such a plan. Needs no leader; any node that is left answers.
+    """Plans or applies a recovery of Raft groups that have permanently lost their majority. It needs
+    no leader, and any surviving node answers.
     """
     ListOperations: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListOperationsRequest, _cluster_pb2.ListOperationsResponse]  # type: ignore[assignment]
-    """Operations that run, and the newest of those that are over."""
+    """Lists running operations and the most recently finished ones."""
     GetOperation: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetOperationRequest, _cluster_pb2.GetOperationResponse]  # type: ignore[assignment]
     CancelOperation: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CancelOperationRequest, _cluster_pb2.CancelOperationResponse]  # type: ignore[assignment]
-    """Begins no further step and takes back those under way, or ends those that went too far to be taken back."""
+    """Cancels an operation. Steps in progress are rolled back, or completed if it is too late for
+    that.
+    """
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
-    """The cluster as its operators see it."""
+    """Inspects and operates the cluster."""
 
     @_abc_1.abstractmethod
     def DescribeCluster(
@@ -119,7 +129,9 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.DescribeClusterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.DescribeClusterResponse, _abc.Awaitable[_cluster_pb2.DescribeClusterResponse]]:
-        """The cluster as one node sees it. No node sees everything: who wants the truth asks each of them, see NodeView."""
+        """Returns one node's view of the cluster. No node sees everything, so query each for a full
+        picture; see NodeView.
+        """
 
     @_abc_1.abstractmethod
     def ListReplicas(
@@ -127,7 +139,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ListReplicasRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ListReplicasResponse, _abc.Awaitable[_cluster_pb2.ListReplicasResponse]]:
-        """What one node itself knows of the replicas it holds. Needs no leader."""
+        """Lists the replicas that one node holds. This works without a leader."""
 
     @_abc_1.abstractmethod
     def TransferLeader(
@@ -143,7 +155,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.RaiseClusterVersionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.RaiseClusterVersionResponse, _abc.Awaitable[_cluster_pb2.RaiseClusterVersionResponse]]:
-        """Ends an upgrade before its time: the cluster uses what is new, and no node can be put back to the version before."""
+        """Finalizes an upgrade early. New features are enabled, and nodes can no longer be downgraded."""
 
     @_abc_1.abstractmethod
     def AddNode(
@@ -151,10 +163,11 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.AddNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.AddNodeResponse, _abc.Awaitable[_cluster_pb2.AddNodeResponse]]:
-        """The calls below begin an operation: checked first (an error names the field, and nothing has changed), then written
-        down, then driven by whichever node leads the controller until it is over. They return as soon as it is written down.
+        """Each call below starts an operation. It is validated first (an error names the field and
+        changes nothing), then committed, and then driven to completion by whichever node leads the
+        controller. The call returns once the operation is committed.
 
-        Admits a node that runs and waits, or takes one back that was drained.
+        Admits a running node that is waiting to join, or puts a drained node back in service.
         """
 
     @_abc_1.abstractmethod
@@ -163,7 +176,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.DrainNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.DrainNodeResponse, _abc.Awaitable[_cluster_pb2.DrainNodeResponse]]:
-        """Moves every replica off a node, and its vote in the controller's group; it gets nothing new from then on."""
+        """Moves all replicas and the controller vote off a node, and assigns it nothing new."""
 
     @_abc_1.abstractmethod
     def RemoveNode(
@@ -171,7 +184,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.RemoveNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.RemoveNodeResponse, _abc.Awaitable[_cluster_pb2.RemoveNodeResponse]]:
-        """Takes a node that holds no replicas out of the cluster, for good: its disk is not admitted again."""
+        """Permanently removes a node that holds no replicas. Its disk is never admitted again."""
 
     @_abc_1.abstractmethod
     def MoveReplica(
@@ -187,7 +200,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.RepairNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.RepairNodeResponse, _abc.Awaitable[_cluster_pb2.RepairNodeResponse]]:
-        """Puts a node's new, empty disk in the place of the one that it lost, in every group."""
+        """Replaces a node's lost disk with its new, empty one in every Raft group."""
 
     @_abc_1.abstractmethod
     def Balance(
@@ -195,8 +208,8 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.BalanceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.BalanceResponse, _abc.Awaitable[_cluster_pb2.BalanceResponse]]:
-        """Moves replicas and preferred leaders until all nodes have their share: see raftmq/metadata/balance.py. Where nothing is
-        to be moved, no operation begins, and the one in the answer has no id and is done.
+        """Moves replicas and preferred leaders until every node has its share. If nothing needs to move,
+        no operation starts, and the one returned is done and has no id.
         """
 
     @_abc_1.abstractmethod
@@ -205,8 +218,8 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.RecoverRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.RecoverResponse, _abc.Awaitable[_cluster_pb2.RecoverResponse]]:
-        """Where the majority of a group's replicas is lost for good: plans how those that are left go on without them, or carries
-        out such a plan. Needs no leader; any node that is left answers.
+        """Plans or applies a recovery of Raft groups that have permanently lost their majority. It needs
+        no leader, and any surviving node answers.
         """
 
     @_abc_1.abstractmethod
@@ -215,7 +228,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ListOperationsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ListOperationsResponse, _abc.Awaitable[_cluster_pb2.ListOperationsResponse]]:
-        """Operations that run, and the newest of those that are over."""
+        """Lists running operations and the most recently finished ones."""
 
     @_abc_1.abstractmethod
     def GetOperation(
@@ -230,6 +243,8 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.CancelOperationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.CancelOperationResponse, _abc.Awaitable[_cluster_pb2.CancelOperationResponse]]:
-        """Begins no further step and takes back those under way, or ends those that went too far to be taken back."""
+        """Cancels an operation. Steps in progress are rolled back, or completed if it is too late for
+        that.
+        """
 
 def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

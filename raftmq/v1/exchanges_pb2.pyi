@@ -29,33 +29,33 @@ class _ExchangeKind:
 class _ExchangeKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ExchangeKind.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     EXCHANGE_KIND_UNSPECIFIED: _ExchangeKind.ValueType  # 0
-    """Refused: there is no safe guess."""
+    """Rejected, because there is no safe default."""
     EXCHANGE_KIND_DIRECT: _ExchangeKind.ValueType  # 1
-    """Bindings whose routing key is the record's."""
+    """Matches bindings with the same routing key."""
     EXCHANGE_KIND_FANOUT: _ExchangeKind.ValueType  # 2
-    """Every binding."""
+    """Matches every binding."""
     EXCHANGE_KIND_TOPIC: _ExchangeKind.ValueType  # 3
-    """Bindings whose routing key, as a pattern, fits the record's: words between dots, where `*` stands for one word and `#`
-    for any number of them, none included.
+    """Matches the routing key against each binding's pattern of dot-separated words, in which `*`
+    stands for one word and `#` for zero or more.
     """
     EXCHANGE_KIND_HEADERS: _ExchangeKind.ValueType  # 4
-    """Bindings whose headers the record has."""
+    """Matches bindings by their headers."""
 
 class ExchangeKind(_ExchangeKind, metaclass=_ExchangeKindEnumTypeWrapper):
-    """What an exchange looks at."""
+    """How an exchange matches its bindings."""
 
 EXCHANGE_KIND_UNSPECIFIED: ExchangeKind.ValueType  # 0
-"""Refused: there is no safe guess."""
+"""Rejected, because there is no safe default."""
 EXCHANGE_KIND_DIRECT: ExchangeKind.ValueType  # 1
-"""Bindings whose routing key is the record's."""
+"""Matches bindings with the same routing key."""
 EXCHANGE_KIND_FANOUT: ExchangeKind.ValueType  # 2
-"""Every binding."""
+"""Matches every binding."""
 EXCHANGE_KIND_TOPIC: ExchangeKind.ValueType  # 3
-"""Bindings whose routing key, as a pattern, fits the record's: words between dots, where `*` stands for one word and `#`
-for any number of them, none included.
+"""Matches the routing key against each binding's pattern of dot-separated words, in which `*`
+stands for one word and `#` for zero or more.
 """
 EXCHANGE_KIND_HEADERS: ExchangeKind.ValueType  # 4
-"""Bindings whose headers the record has."""
+"""Matches bindings by their headers."""
 Global___ExchangeKind: _TypeAlias = ExchangeKind  # noqa: Y015
 
 class _HeaderMatch:
@@ -91,17 +91,22 @@ class Binding(_message.Message):
     topic: _builtins.str
     exchange: _builtins.str
     routing_key: _builtins.str
-    """At most 255 bytes. Of direct exchanges, and of topic exchanges, where it is a pattern of at most 32 words."""
+    """The key for a direct exchange, or a pattern of up to 32 words for a topic exchange. At most 255
+    bytes.
+    """
     match: Global___HeaderMatch.ValueType
-    """Of exchanges of headers. ALL of no headers fits every record; ANY needs one at least."""
+    """For headers exchanges. ALL without headers matches every record, and ANY needs at least one
+    header.
+    """
     label: _builtins.str
-    """Any text of at most 4,096 bytes, which is kept and told again. Bindings that differ in nothing else are two; a topic is
-    reached once all the same. Needs cluster version 11. Labels that begin with "raftmq-sns:" belong to SNS's subscriptions
-    with a filter or an envelope: Publish and TraceRoute are refused (PRECONDITION_FAILED) where they would come to one.
+    """Opaque text of up to 4,096 bytes. Bindings that differ only in their label are distinct, but a
+    topic still gets each record once. Needs cluster version 11. Labels starting with "raftmq-sns:"
+    mark SNS subscriptions with a filter or an envelope, and Publish and TraceRoute fail with
+    PRECONDITION_FAILED if they would reach one.
     """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Header]:
-        """Of exchanges of headers: 0 to 16, each name once. An empty value: the header is there, whatever its value."""
+        """For headers exchanges, up to 16 headers with distinct names. An empty value matches any value."""
 
     def __init__(
         self,
@@ -135,9 +140,9 @@ class ExchangeInfo(_message.Message):
     name: _builtins.str
     kind: Global___ExchangeKind.ValueType
     alternate_exchange: _builtins.str
-    """Gets what no binding of this one fits; empty: none."""
+    """The exchange that gets records that match no binding, if any."""
     label: _builtins.str
-    """As it was first declared, or replaced since."""
+    """The label that it was declared with, unless replaced since."""
     @_builtins.property
     def bindings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Binding]:
         """In the order in which they were added."""
@@ -171,21 +176,21 @@ class DeclareExchangeRequest(_message.Message):
     BRIEF_FIELD_NUMBER: _builtins.int
     REPLACED_LABEL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """By the rules for topics' names. Exchanges and topics may share a name: they are different things."""
+    """The name follows the rules for topic names. Exchanges and topics have separate namespaces."""
     kind: Global___ExchangeKind.ValueType
     alternate_exchange: _builtins.str
-    """Has to exist."""
+    """The alternate exchange, which must exist."""
     validate_only: _builtins.bool
     """Check only; nothing is declared."""
     label: _builtins.str
-    """Any text of at most 4,096 bytes, which is kept and told again. An exchange that is there already keeps its own, and is
-    equal whatever this says. Needs cluster version 11.
+    """Opaque text of up to 4,096 bytes. An existing exchange keeps its own label, and counts as
+    identical regardless. Needs cluster version 11.
     """
     brief: _builtins.bool
-    """Leave the bindings out of the answer."""
+    """Omit the bindings from the response."""
     replaced_label: _builtins.str
-    """Nothing is declared: the exchange exists, and gets `label` in place of this one; PRECONDITION_FAILED if it has a third.
-    Needs cluster version 12.
+    """Instead of declaring, change an existing exchange's label from this value to `label`. If it has
+    some other label, the call fails with PRECONDITION_FAILED. Needs cluster version 12.
     """
     def __init__(
         self,
@@ -216,7 +221,7 @@ class DeclareExchangeResponse(_message.Message):
     EXCHANGE_FIELD_NUMBER: _builtins.int
     METADATA_VERSION_FIELD_NUMBER: _builtins.int
     metadata_version: _builtins.int
-    """Give it to PublishRequest.min_metadata_version, and whoever is asked knows of this."""
+    """Pass this as PublishRequest.min_metadata_version to make sure that the publish sees the change."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -244,7 +249,7 @@ class DeleteExchangeRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     force: _builtins.bool
-    """Also end the bindings that lead to it; where it is an alternate, there is none any more."""
+    """Also remove the bindings that lead to it, and unset it wherever it is the alternate."""
     def __init__(
         self,
         *,
@@ -300,7 +305,9 @@ class BindRequest(_message.Message):
     def binding(self) -> Global___Binding: ...
     @_builtins.property
     def replaced(self) -> Global___Binding:
-        """Is removed in the same step; UNKNOWN_BINDING if neither it nor the new one is there. Needs cluster version 12."""
+        """A binding to remove atomically. If neither it nor the new one exists, the call fails with
+        UNKNOWN_BINDING. Needs cluster version 12.
+        """
 
     def __init__(
         self,
@@ -359,8 +366,9 @@ class UnbindRequest(_message.Message):
     """As in BindRequest."""
     @_builtins.property
     def binding(self) -> Global___Binding:
-        """Equal to one that there is, headers in any order; else UNKNOWN_BINDING. Without a label, where there is no equal one, it
-        stands for all that differ from it in their labels alone.
+        """The binding to remove, with headers in any order. If there is none, the call fails with
+        UNKNOWN_BINDING. Without a label and an exact match, it removes all bindings that differ only
+        in their label.
         """
 
     def __init__(
@@ -415,7 +423,7 @@ class ListExchangesRequest(_message.Message):
     """Leave their bindings out."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all."""
+        """The exchanges to list, or empty for all."""
 
     def __init__(
         self,
@@ -443,7 +451,7 @@ class ListExchangesResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def exchanges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExchangeInfo]:
-        """By name. One that is asked for and not known here is left out."""
+        """Sorted by name. Requested exchanges that this node does not know are omitted."""
 
     def __init__(
         self,
@@ -493,7 +501,7 @@ Global___TraceRouteRequest: _TypeAlias = TraceRouteRequest  # noqa: Y015
 
 @_typing.final
 class RouteStep(_message.Message):
-    """An exchange on the way, each once, in the order of their turns."""
+    """One exchange on the route. Each appears once, in the order visited."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -502,10 +510,10 @@ class RouteStep(_message.Message):
     ALTERNATE_EXCHANGE_FIELD_NUMBER: _builtins.int
     exchange: _builtins.str
     alternate_exchange: _builtins.str
-    """None fits, and this is its alternate: it goes on there."""
+    """The alternate at which routing continued, if no binding matched."""
     @_builtins.property
     def bindings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Binding]:
-        """Its bindings that fit."""
+        """The bindings that matched."""
 
     def __init__(
         self,
@@ -531,12 +539,12 @@ class TraceRouteResponse(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     METADATA_VERSION_FIELD_NUMBER: _builtins.int
     metadata_version: _builtins.int
-    """Of the bindings that were looked at."""
+    """The metadata version used for routing."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Each once, in the order in which they are reached. None: unroutable."""
+        """The distinct topics, in the order reached. The list is empty if the publish is unroutable."""
 
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteStep]: ...
@@ -573,39 +581,42 @@ class PublishRequest(_message.Message):
     MIN_METADATA_VERSION_FIELD_NUMBER: _builtins.int
     exchange: _builtins.str
     routing_key: _builtins.str
-    """At most 255 bytes. It is not stored, and no node adds it to the records, which are appended as they come. For
-    consumers to see it, whoever publishes puts it into each record's headers, by convention as `raftmq-routing-key`.
+    """The routing key, at most 255 bytes. It is not stored with the records. To show it to consumers,
+    add it to each record's headers, by convention as `raftmq-routing-key`.
     """
     mandatory: _builtins.bool
-    """Refuse (UNROUTABLE, NOT_APPLIED) what reaches no topic; otherwise that is an answer without results."""
+    """Fail with UNROUTABLE (NOT_APPLIED) if no topic matches. Otherwise the response has no results."""
     acks: _types_pb2.Acks.ValueType
     message_id: _builtins.str
     """With plain records, as in ProduceRequest: a partition that has these records under this id does not append them again."""
     partition_key: _builtins.bytes
-    """With a batch: its key."""
+    """The key that selects the partition for `batch`."""
     min_metadata_version: _builtins.int
-    """The node that is asked waits until it knows this version of the metadata (NOT_READY, if that takes too long); 0: it
-    routes by what it knows, which may be a moment behind.
+    """Wait until the node has this metadata version, and fail with NOT_READY if that takes too long.
+    With 0, the node routes by its current metadata, which may lag briefly.
     """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Header]:
-        """Those that exchanges of headers look at: at most 256. They are not stored; what consumers are to see stands in the
+        """Up to 256 headers for headers exchanges to match. They are not stored; consumers see only the
         records' own headers.
         """
 
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Record]:
-        """Plain records, of which the server makes a batch for each partition, by key as with ProduceRequest ..."""
+        """Plain records, which the server partitions by key and batches, as in ProduceRequest. Set either
+        this or `batch`.
+        """
 
     @_builtins.property
     def batch(self) -> _types_pb2.RecordBatch:
-        """... or one batch, which goes whole to one partition of each topic: that of `partition_key`, else that of its message
-        id, else as the server likes. Without a producer id, whose numbers are those of one partition.
+        """One batch, which goes whole to one partition of each topic, chosen by `partition_key`, else by
+        its message id, else by the server. It must not have a producer id, because sequence numbers
+        are per partition.
         """
 
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """Of each topic, all of which are written to at once; as in ProduceRequest."""
+        """The timeout for each topic, as in ProduceRequest. Topics are written concurrently."""
 
     def __init__(
         self,
@@ -642,13 +653,13 @@ class TopicResult(_message.Message):
     topic: _builtins.str
     @_builtins.property
     def error(self) -> _types_pb2.Error:
-        """Unset: all is appended. Otherwise why not; where only some partitions refused, the first of their errors, with the
-        outcome UNKNOWN.
+        """Unset if everything was appended. If only some partitions failed, this is their first error,
+        with outcome UNKNOWN.
         """
 
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[_broker_pb2.PartitionResult]:
-        """What became of each partition's part, by partition; empty where the topic failed as a whole."""
+        """One result per partition. The list is empty if the topic failed as a whole."""
 
     def __init__(
         self,
@@ -673,12 +684,14 @@ class PublishResponse(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     METADATA_VERSION_FIELD_NUMBER: _builtins.int
     metadata_version: _builtins.int
-    """Of the bindings that were followed."""
+    """The metadata version used for routing."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicResult]:
-        """One for each topic, in the order in which they were reached. The call succeeds even where none of them did: look."""
+        """One result per topic, in the order reached. Check each: the call succeeds even if all topics
+        failed.
+        """
 
     def __init__(
         self,

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class ExchangesStub:
-    """Exchanges: who gets a record is a matter of bindings, not of whoever sends it. An exchange holds no records; what is
-    published to it goes to the topics that its bindings name, at once and on its own.
+    """Exchanges route published records to topics according to their bindings, so publishers need not
+    know the recipients. An exchange stores no records.
     """
 
     def __init__(self, channel):
@@ -74,26 +74,29 @@ class ExchangesStub:
 
 
 class ExchangesServicer:
-    """Exchanges: who gets a record is a matter of bindings, not of whoever sends it. An exchange holds no records; what is
-    published to it goes to the topics that its bindings name, at once and on its own.
+    """Exchanges route published records to topics according to their bindings, so publishers need not
+    know the recipients. An exchange stores no records.
     """
 
     def DeclareExchange(self, request, context):
-        """Succeeds where there is an equal one already; ALREADY_EXISTS where there is another one under the name.
+        """Declares an exchange. It succeeds if an identical one exists, and fails with ALREADY_EXISTS if
+        a different one has the name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteExchange(self, request, context):
-        """Refused (PRECONDITION_FAILED) while other exchanges are bound to it, or name it as their alternate, unless forced.
+        """Deletes an exchange. Unless forced, it fails with PRECONDITION_FAILED while other exchanges are
+        bound to it or use it as their alternate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Bind(self, request, context):
-        """Succeeds where there is an equal binding already. A binding ends with the topic or exchange that it leads to.
+        """Adds a binding, and succeeds if an identical one exists. A binding is deleted with its
+        destination.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -113,16 +116,17 @@ class ExchangesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TraceRoute(self, request, context):
-        """Where would this go, and why? Nothing is appended.
+        """Shows where a publish would be routed, and why, without appending anything.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Publish(self, request, context):
-        """Appends the same records to every topic that the exchange leads to. NOT all or nothing: each topic succeeds or fails
-        by itself, and the answer tells what became of each. Whatever it tells, the same call again, with the same
-        `message_id`, completes what is missing and repeats nothing. Any node routes, from its own copy of the bindings.
+        """Appends the same records to every topic that the exchange routes to. This is not atomic: each
+        topic succeeds or fails independently and has its own result. Retrying with the same
+        `message_id` completes what is missing without duplicates. Any node routes, using its own copy
+        of the bindings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -175,8 +179,8 @@ def add_ExchangesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Exchanges:
-    """Exchanges: who gets a record is a matter of bindings, not of whoever sends it. An exchange holds no records; what is
-    published to it goes to the topics that its bindings name, at once and on its own.
+    """Exchanges route published records to topics according to their bindings, so publishers need not
+    know the recipients. An exchange stores no records.
     """
 
     @staticmethod

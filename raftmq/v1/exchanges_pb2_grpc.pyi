@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ExchangesStub:
-    """Exchanges: who gets a record is a matter of bindings, not of whoever sends it. An exchange holds no records; what is
-    published to it goes to the topics that its bindings name, at once and on its own.
+    """Exchanges route published records to topics according to their bindings, so publishers need not
+    know the recipients. An exchange stores no records.
     """
 
     @_typing.overload
@@ -36,49 +36,63 @@ class ExchangesStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ExchangesAsyncStub: ...
     DeclareExchange: _grpc.UnaryUnaryMultiCallable[_exchanges_pb2.DeclareExchangeRequest, _exchanges_pb2.DeclareExchangeResponse]
-    """Succeeds where there is an equal one already; ALREADY_EXISTS where there is another one under the name."""
+    """Declares an exchange. It succeeds if an identical one exists, and fails with ALREADY_EXISTS if
+    a different one has the name.
+    """
     DeleteExchange: _grpc.UnaryUnaryMultiCallable[_exchanges_pb2.DeleteExchangeRequest, _exchanges_pb2.DeleteExchangeResponse]
-    """Refused (PRECONDITION_FAILED) while other exchanges are bound to it, or name it as their alternate, unless forced."""
+    """Deletes an exchange. Unless forced, it fails with PRECONDITION_FAILED while other exchanges are
+    bound to it or use it as their alternate.
+    """
     Bind: _grpc.UnaryUnaryMultiCallable[_exchanges_pb2.BindRequest, _exchanges_pb2.BindResponse]
-    """Succeeds where there is an equal binding already. A binding ends with the topic or exchange that it leads to."""
+    """Adds a binding, and succeeds if an identical one exists. A binding is deleted with its
+    destination.
+    """
     Unbind: _grpc.UnaryUnaryMultiCallable[_exchanges_pb2.UnbindRequest, _exchanges_pb2.UnbindResponse]
     ListExchanges: _grpc.UnaryUnaryMultiCallable[_exchanges_pb2.ListExchangesRequest, _exchanges_pb2.ListExchangesResponse]
     """Any node answers from its own copy, as with ListTopics."""
     TraceRoute: _grpc.UnaryUnaryMultiCallable[_exchanges_pb2.TraceRouteRequest, _exchanges_pb2.TraceRouteResponse]
-    """Where would this go, and why? Nothing is appended."""
+    """Shows where a publish would be routed, and why, without appending anything."""
     Publish: _grpc.UnaryUnaryMultiCallable[_exchanges_pb2.PublishRequest, _exchanges_pb2.PublishResponse]
-    """Appends the same records to every topic that the exchange leads to. NOT all or nothing: each topic succeeds or fails
-    by itself, and the answer tells what became of each. Whatever it tells, the same call again, with the same
-    `message_id`, completes what is missing and repeats nothing. Any node routes, from its own copy of the bindings.
+    """Appends the same records to every topic that the exchange routes to. This is not atomic: each
+    topic succeeds or fails independently and has its own result. Retrying with the same
+    `message_id` completes what is missing without duplicates. Any node routes, using its own copy
+    of the bindings.
     """
 
 @_typing.type_check_only
 class ExchangesAsyncStub(ExchangesStub):
-    """Exchanges: who gets a record is a matter of bindings, not of whoever sends it. An exchange holds no records; what is
-    published to it goes to the topics that its bindings name, at once and on its own.
+    """Exchanges route published records to topics according to their bindings, so publishers need not
+    know the recipients. An exchange stores no records.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     DeclareExchange: _aio.UnaryUnaryMultiCallable[_exchanges_pb2.DeclareExchangeRequest, _exchanges_pb2.DeclareExchangeResponse]  # type: ignore[assignment]
-    """Succeeds where there is an equal one already; ALREADY_EXISTS where there is another one under the name."""
+    """Declares an exchange. It succeeds if an identical one exists, and fails with ALREADY_EXISTS if
+    a different one has the name.
+    """
     DeleteExchange: _aio.UnaryUnaryMultiCallable[_exchanges_pb2.DeleteExchangeRequest, _exchanges_pb2.DeleteExchangeResponse]  # type: ignore[assignment]
-    """Refused (PRECONDITION_FAILED) while other exchanges are bound to it, or name it as their alternate, unless forced."""
+    """Deletes an exchange. Unless forced, it fails with PRECONDITION_FAILED while other exchanges are
+    bound to it or use it as their alternate.
+    """
     Bind: _aio.UnaryUnaryMultiCallable[_exchanges_pb2.BindRequest, _exchanges_pb2.BindResponse]  # type: ignore[assignment]
-    """Succeeds where there is an equal binding already. A binding ends with the topic or exchange that it leads to."""
+    """Adds a binding, and succeeds if an identical one exists. A binding is deleted with its
+    destination.
+    """
     Unbind: _aio.UnaryUnaryMultiCallable[_exchanges_pb2.UnbindRequest, _exchanges_pb2.UnbindResponse]  # type: ignore[assignment]
     ListExchanges: _aio.UnaryUnaryMultiCallable[_exchanges_pb2.ListExchangesRequest, _exchanges_pb2.ListExchangesResponse]  # type: ignore[assignment]
     """Any node answers from its own copy, as with ListTopics."""
     TraceRoute: _aio.UnaryUnaryMultiCallable[_exchanges_pb2.TraceRouteRequest, _exchanges_pb2.TraceRouteResponse]  # type: ignore[assignment]
-    """Where would this go, and why? Nothing is appended."""
+    """Shows where a publish would be routed, and why, without appending anything."""
     Publish: _aio.UnaryUnaryMultiCallable[_exchanges_pb2.PublishRequest, _exchanges_pb2.PublishResponse]  # type: ignore[assignment]
-    """Appends the same records to every topic that the exchange leads to. NOT all or nothing: each topic succeeds or fails
-    by itself, and the answer tells what became of each. Whatever it tells, the same call again, with the same
-    `message_id`, completes what is missing and repeats nothing. Any node routes, from its own copy of the bindings.
+    """Appends the same records to every topic that the exchange routes to. This is not atomic: each
+    topic succeeds or fails independently and has its own result. Retrying with the same
+    `message_id` completes what is missing without duplicates. Any node routes, using its own copy
+    of the bindings.
     """
 
 class ExchangesServicer(metaclass=_abc_1.ABCMeta):
-    """Exchanges: who gets a record is a matter of bindings, not of whoever sends it. An exchange holds no records; what is
-    published to it goes to the topics that its bindings name, at once and on its own.
+    """Exchanges route published records to topics according to their bindings, so publishers need not
+    know the recipients. An exchange stores no records.
     """
 
     @_abc_1.abstractmethod
@@ -87,7 +101,9 @@ class ExchangesServicer(metaclass=_abc_1.ABCMeta):
         request: _exchanges_pb2.DeclareExchangeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_exchanges_pb2.DeclareExchangeResponse, _abc.Awaitable[_exchanges_pb2.DeclareExchangeResponse]]:
-        """Succeeds where there is an equal one already; ALREADY_EXISTS where there is another one under the name."""
+        """Declares an exchange. It succeeds if an identical one exists, and fails with ALREADY_EXISTS if
+        a different one has the name.
+        """
 
     @_abc_1.abstractmethod
     def DeleteExchange(
@@ -95,7 +111,9 @@ class ExchangesServicer(metaclass=_abc_1.ABCMeta):
         request: _exchanges_pb2.DeleteExchangeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_exchanges_pb2.DeleteExchangeResponse, _abc.Awaitable[_exchanges_pb2.DeleteExchangeResponse]]:
-        """Refused (PRECONDITION_FAILED) while other exchanges are bound to it, or name it as their alternate, unless forced."""
+        """Deletes an exchange. Unless forced, it fails with PRECONDITION_FAILED while other exchanges are
+        bound to it or use it as their alternate.
+        """
 
     @_abc_1.abstractmethod
     def Bind(
@@ -103,7 +121,9 @@ class ExchangesServicer(metaclass=_abc_1.ABCMeta):
         request: _exchanges_pb2.BindRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_exchanges_pb2.BindResponse, _abc.Awaitable[_exchanges_pb2.BindResponse]]:
-        """Succeeds where there is an equal binding already. A binding ends with the topic or exchange that it leads to."""
+        """Adds a binding, and succeeds if an identical one exists. A binding is deleted with its
+        destination.
+        """
 
     @_abc_1.abstractmethod
     def Unbind(
@@ -126,7 +146,7 @@ class ExchangesServicer(metaclass=_abc_1.ABCMeta):
         request: _exchanges_pb2.TraceRouteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_exchanges_pb2.TraceRouteResponse, _abc.Awaitable[_exchanges_pb2.TraceRouteResponse]]:
-        """Where would this go, and why? Nothing is appended."""
+        """Shows where a publish would be routed, and why, without appending anything."""
 
     @_abc_1.abstractmethod
     def Publish(
@@ -134,9 +154,10 @@ class ExchangesServicer(metaclass=_abc_1.ABCMeta):
         request: _exchanges_pb2.PublishRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_exchanges_pb2.PublishResponse, _abc.Awaitable[_exchanges_pb2.PublishResponse]]:
-        """Appends the same records to every topic that the exchange leads to. NOT all or nothing: each topic succeeds or fails
-        by itself, and the answer tells what became of each. Whatever it tells, the same call again, with the same
-        `message_id`, completes what is missing and repeats nothing. Any node routes, from its own copy of the bindings.
+        """Appends the same records to every topic that the exchange routes to. This is not atomic: each
+        topic succeeds or fails independently and has its own result. Retrying with the same
+        `message_id` completes what is missing without duplicates. Any node routes, using its own copy
+        of the bindings.
         """
 
 def add_ExchangesServicer_to_server(servicer: ExchangesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

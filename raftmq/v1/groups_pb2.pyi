@@ -31,21 +31,25 @@ class _AssignorEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Assignor.Val
     ASSIGNOR_UNSPECIFIED: _Assignor.ValueType  # 0
     """ASSIGNOR_STICKY, or what the group has already."""
     ASSIGNOR_STICKY: _Assignor.ValueType  # 1
-    """Moves as little as it can; of what moves anyway, to members in a rack that holds a replica."""
+    """Moves as few partitions as possible. Those that must move prefer members in a rack that holds a
+    replica.
+    """
     ASSIGNOR_RACK_AWARE: _Assignor.ValueType  # 2
     """As many partitions to members in a rack that holds a replica as equal shares allow, then as STICKY."""
     ASSIGNOR_UNIFORM: _Assignor.ValueType  # 3
     """By partition number and member id alone: the same members get the same partitions, whatever was before."""
 
 class Assignor(_Assignor, metaclass=_AssignorEnumTypeWrapper):
-    """How partitions are dealt to members. Whatever it is: no member has two partitions more than another one that could
-    have one of them.
+    """How partitions are assigned to members. With every assignor, no member has two more partitions
+    than another member that could take one of them.
     """
 
 ASSIGNOR_UNSPECIFIED: Assignor.ValueType  # 0
 """ASSIGNOR_STICKY, or what the group has already."""
 ASSIGNOR_STICKY: Assignor.ValueType  # 1
-"""Moves as little as it can; of what moves anyway, to members in a rack that holds a replica."""
+"""Moves as few partitions as possible. Those that must move prefer members in a rack that holds a
+replica.
+"""
 ASSIGNOR_RACK_AWARE: Assignor.ValueType  # 2
 """As many partitions to members in a rack that holds a replica as equal shares allow, then as STICKY."""
 ASSIGNOR_UNIFORM: Assignor.ValueType  # 3
@@ -61,9 +65,9 @@ class TopicPartitions(_message.Message):
     TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     topic_id: _builtins.int
-    """Another topic of the same name has another one. To be sent back as it was told: what was of a topic that is deleted
-    is not taken then for the same of another one, which goes by its name now, but refused with UNKNOWN_TOPIC. 0: of
-    whichever goes by the name.
+    """The topic id, to be sent back as received. If the topic was deleted and recreated, the request
+    then fails with UNKNOWN_TOPIC instead of affecting the new topic. 0 means whichever topic has
+    the name now.
     """
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -100,44 +104,53 @@ class HeartbeatRequest(_message.Message):
     MAX_WAIT_FIELD_NUMBER: _builtins.int
     CLIENT_ID_FIELD_NUMBER: _builtins.int
     group: _builtins.str
-    """1 to 249 characters that can be seen, or spaces; no '*'."""
+    """The group name: 1 to 249 printable characters or spaces, without '*'."""
     member_id: _builtins.str
-    """Chosen by the client, unique to this run of it (a UUID): the same characters as in `group`, and those of base64."""
+    """An id that the client chooses for each run, such as a UUID: 1 to 249 of a-z, A-Z, 0-9 and
+    "._-+/=".
+    """
     member_epoch: _builtins.int
-    """As told last; 0 joins. A member that is not known is refused with UNKNOWN_MEMBER, and joins again under another id."""
+    """The epoch last received, or 0 to join. An unknown member fails with UNKNOWN_MEMBER and must
+    rejoin with a new id.
+    """
     instance_id: _builtins.str
-    """Optional, at joining: a name that outlives the member id. Whoever joins under it takes over what its predecessor had,
-    at once, and the predecessor is refused with FENCED_MEMBER.
+    """An optional static membership id, given when joining. A member that joins with it immediately
+    takes over its predecessor's partitions, and the predecessor fails with FENCED_MEMBER.
     """
     rack: _builtins.str
     assignor: Global___Assignor.ValueType
-    """The group has one: that of whoever named one last at joining."""
+    """The group uses the assignor most recently named by a joining member."""
     leave: _builtins.bool
     """The last call of the member: it has stopped reading, and its partitions go to others."""
     client_id: _builtins.str
-    """For people: what DescribeConsumerGroup shows."""
+    """A label that DescribeConsumerGroup shows."""
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What to read. Required at joining; later empty: as before."""
+        """The topics to subscribe to. They are required when joining; later, empty means unchanged."""
 
     @_builtins.property
     def session_timeout(self) -> _duration_pb2.Duration:
-        """At joining: a member that is not heard for so long is taken for dead. Unset: 30 s; from 1 s to 1 h."""
+        """A member that sends no heartbeat for this long is evicted. Set it when joining, from 1 s to 1
+        h. The default is 30 s.
+        """
 
     @_builtins.property
     def rebalance_timeout(self) -> _duration_pb2.Duration:
-        """At joining: a member that has to give something up and does not confirm it for so long is taken for dead, although it
-        is heard: its heartbeats are answered with NOT_READY until its session is over. Unset: 60 s; from 1 s to 1 h.
+        """A member that does not confirm a revocation within this time is evicted: its heartbeats fail
+        with NOT_READY until its session expires. Set it when joining, from 1 s to 1 h. The default is
+        60 s.
         """
 
     @_builtins.property
     def owned(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartitions]:
-        """What the member still reads. Whatever it was to give up and is not in it has been given up."""
+        """The partitions that the member still reads. Leaving a revoked partition out confirms its
+        release.
+        """
 
     @_builtins.property
     def max_wait(self) -> _duration_pb2.Duration:
-        """Wait so long for an answer that is another one than `member_epoch` and `owned` tell. Unset: answer at once. At most a
-        third of the session timeout.
+        """How long to wait for an assignment that differs from `member_epoch` and `owned`, up to a third
+        of the session timeout. If unset, the call returns at once.
         """
 
     def __init__(
@@ -180,7 +193,7 @@ class HeartbeatResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def assigned(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartitions]:
-        """What the member may read. Of everything else it stops reading, then confirms."""
+        """The partitions that the member may read. It must stop reading all others, and then confirm."""
 
     @_builtins.property
     def heartbeat_interval(self) -> _duration_pb2.Duration:
@@ -188,7 +201,7 @@ class HeartbeatResponse(_message.Message):
 
     @_builtins.property
     def session_timeout(self) -> _duration_pb2.Duration:
-        """As the group has it."""
+        """The session timeout in effect."""
 
     def __init__(
         self,
@@ -219,17 +232,21 @@ class PollRequest(_message.Message):
     POSITIONS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     member_id: _builtins.str
-    """As told by Heartbeat, which is to be called meanwhile, too: waiting here does not keep the session."""
+    """The member's id and epoch, as in Heartbeat. Keep sending heartbeats: Poll does not keep the
+    session alive.
+    """
     member_epoch: _builtins.int
     max_bytes: _builtins.int
-    """Soft limit of the records in bytes, one always fits; 0: 1 MiB. At most 8 MiB."""
+    """Soft size limit, at most 8 MiB; at least one record is returned. 0 means 1 MiB."""
     @_builtins.property
     def max_wait(self) -> _duration_pb2.Duration:
         """How long to wait for the first record; unset: not at all. At most 60 s."""
 
     @_builtins.property
     def positions(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetToCommit]:
-        """To read on before everything is committed: `next` of earlier answers, in place of the committed offsets."""
+        """Positions to read from instead of the committed offsets. Pass the `next` of earlier responses
+        to read ahead of commits.
+        """
 
     def __init__(
         self,
@@ -258,12 +275,16 @@ class PollResponse(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
     missed: _builtins.int
-    """So many records right before these were removed, by the topic's retention say, before the group had read them."""
+    """Number of records just before these that were removed, for example by retention, before the
+    group read them.
+    """
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def next(self) -> Global___OffsetToCommit:
-        """Which partition the records are from, and what to commit when all of them are done. Unset: there were none in time."""
+        """The records' partition, and the offset to commit once they are processed. It is unset if no
+        records arrived in time.
+        """
 
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.StoredRecord]: ...
@@ -300,9 +321,9 @@ class OffsetToCommit(_message.Message):
     metadata: _builtins.str
     """For the group's own use, at most 4096 bytes in UTF-8. Each commit replaces it: one without metadata leaves none."""
     leader_epoch: _builtins.int
-    """Of the last record before `offset`; 0: not known."""
+    """The leader epoch of the last record before `offset`, or 0 if unknown."""
     topic_id: _builtins.int
-    """Of what was read, as in TopicPartitions."""
+    """The id of the topic that was read, as in TopicPartitions."""
     def __init__(
         self,
         *,
@@ -335,10 +356,13 @@ class CommitOffsetsRequest(_message.Message):
     member_id: _builtins.str
     """Empty for a consumer outside of the group's membership: it may commit while the group has no members."""
     member_epoch: _builtins.int
-    """As told last. A commit counts for a partition that the member has read since no later epoch than this."""
+    """The epoch last received. A commit is accepted for partitions that the member has owned since
+    this epoch or earlier.
+    """
     rewind: _builtins.bool
-    """Commit also what is below the committed offset, for a member that reads records again. Its commits have to follow one
-    another: one that arrives late would take the group back. Ignored before cluster version 8.
+    """Also accept offsets below the committed one, for a member that rereads records. Such commits
+    must be sent one at a time, since a late one would move the group back. It is ignored before
+    cluster version 8.
     """
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetToCommit]:
@@ -346,7 +370,7 @@ class CommitOffsetsRequest(_message.Message):
 
     @_builtins.property
     def transaction(self) -> _types_pb2.Transaction:
-        """Have the commit count only if this transaction is committed. Until its end the offsets are in doubt: see
+        """The transaction that the commit belongs to. The offsets are pending until it ends; see
         `FetchOffsetsRequest.despite_transactions`.
         """
 
@@ -404,7 +428,9 @@ class CommitOffsetsResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def refused(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedOffset]:
-        """Those that were not committed; if all are refused for one reason, the call fails with it."""
+        """The offsets that were not committed. If all are rejected for the same reason, the call fails
+        with that error.
+        """
 
     def __init__(
         self,
@@ -431,15 +457,19 @@ class FetchOffsetsRequest(_message.Message):
     DESPITE_TRANSACTIONS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     member_id: _builtins.str
-    """Of a member: fail where it is none any more, or the epoch is none that it was told."""
+    """If set, fail if this member has left the group or `member_epoch` is one that it was never
+    given.
+    """
     member_epoch: _builtins.int
     despite_transactions: _builtins.bool
-    """Tell committed offsets also while an open transaction is about to replace them. Whoever began to read there would do
-    work twice; so otherwise the call ends with NOT_READY, and is to be repeated.
+    """Return offsets even while an open transaction is about to replace them. Starting there would
+    repeat work, so by default the call fails with NOT_READY and should be retried.
     """
     @_builtins.property
     def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartitions]:
-        """Empty: everything that was committed. A topic without partitions: all of its partitions."""
+        """The topics to return, or empty for all. A topic without partitions selects all of its
+        partitions.
+        """
 
     def __init__(
         self,
@@ -509,7 +539,7 @@ class FetchOffsetsResponse(_message.Message):
 
     @_builtins.property
     def assigned(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartitions]:
-        """Where a member has asked: what it may read, and commit by the epoch that it was told."""
+        """For a member, the partitions that it may read and commit at its epoch."""
 
     @_builtins.property
     def in_doubt(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartitions]:
@@ -594,7 +624,7 @@ class ListConsumerGroupsResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupListing]:
-        """By name."""
+        """Sorted by name."""
 
     def __init__(
         self,
@@ -618,7 +648,7 @@ class DescribeConsumerGroupRequest(_message.Message):
     WITHOUT_LAG_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     without_lag: _builtins.bool
-    """Leave out how far it is behind: the leaders of its partitions are not asked."""
+    """Omit the lag, which avoids calling the partition leaders."""
     def __init__(
         self,
         *,
@@ -654,17 +684,17 @@ class GroupMember(_message.Message):
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def assigned(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartitions]:
-        """What it may read."""
+        """The partitions that it may read."""
 
     @_builtins.property
     def revoking(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartitions]:
-        """What it has to give up, and has not confirmed yet."""
+        """The partitions that it must release and has not yet confirmed."""
 
     @_builtins.property
     def session_timeout(self) -> _duration_pb2.Duration: ...
     @_builtins.property
     def last_heard(self) -> _duration_pb2.Duration:
-        """Since the coordinator heard it last."""
+        """Time since the coordinator last heard from it."""
 
     def __init__(
         self,
@@ -703,19 +733,19 @@ class GroupPartition(_message.Message):
     topic: _builtins.str
     partition: _builtins.int
     committed_offset: _builtins.int
-    """Unset: nothing was committed."""
+    """Unset if nothing was committed."""
     metadata: _builtins.str
     member_id: _builtins.str
-    """Empty: nobody reads it now."""
+    """The member that owns the partition, if any."""
     high_watermark: _builtins.int
-    """Unset where the partition's leader could not tell, as are the two below."""
+    """This and the next two fields are unset if the partition's leader did not respond."""
     lag: _builtins.int
     """Records from the committed offset, or the start of the log if that is later or nothing was committed, to the end."""
     @_builtins.property
     def committed_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def lag_time(self) -> _duration_pb2.Duration:
-        """Since the first of them was appended; 0 where there is none."""
+        """Age of the first unread record, or 0 if there is none."""
 
     def __init__(
         self,
@@ -766,11 +796,13 @@ class DescribeConsumerGroupResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupMember]:
-        """By member id."""
+        """Sorted by member id."""
 
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupPartition]:
-        """By topic and number: those of the topics that members read, and those with committed offsets."""
+        """The partitions that members subscribe to or that have committed offsets, sorted by topic and
+        number.
+        """
 
     def __init__(
         self,
@@ -810,14 +842,18 @@ class ResetOffsetsRequest(_message.Message):
     """After the last one."""
     offset: _builtins.int
     shift: _builtins.int
-    """So many records on, or back if negative, from the committed offset (from the start of the log without one)."""
+    """Move by this many records, backwards if negative, from the committed offset or else from the
+    log start.
+    """
     dry_run: _builtins.bool
-    """Only tell what it would be."""
+    """Only report the resulting offsets."""
     metadata: _builtins.str
-    """Kept beside each offset, as in OffsetToCommit: who reset it, say. Empty: what stood there goes."""
+    """Text stored with each offset, as in OffsetToCommit, such as who reset it. Empty clears the
+    previous text.
+    """
     @_builtins.property
     def topic(self) -> Global___TopicPartitions:
-        """Partitions empty: all of the topic."""
+        """The topic and its partitions. An empty partition list selects all."""
 
     @_builtins.property
     def appended_at(self) -> _timestamp_pb2.Timestamp:
@@ -906,7 +942,7 @@ class DeleteOffsetsRequest(_message.Message):
     group: _builtins.str
     @_builtins.property
     def topic(self) -> Global___TopicPartitions:
-        """Partitions empty: all of the topic."""
+        """The topic and its partitions. An empty partition list selects all."""
 
     def __init__(
         self,

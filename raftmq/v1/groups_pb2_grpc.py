@@ -26,12 +26,14 @@ if _version_not_supported:
 
 
 class GroupsStub:
-    """Consumers that share the partitions of topics, and remember how far they have come. Every call may be sent to any node:
-    it goes to the group's coordinator, which each reply's header names (`leader_node_id`).
+    """Consumer groups share the partitions of topics and commit their offsets. Any node accepts any
+    call and routes it to the group's coordinator, which the response header names
+    (`leader_node_id`).
 
-    The coordinator assigns. A member learns by Heartbeat what it may read (`assigned`), and stops reading whatever it had
-    that is no longer there; its next Heartbeat, with `owned` without it, confirms that it has stopped; only then another
-    member gets it. Members that are not concerned go on meanwhile.
+    The coordinator assigns partitions incrementally. A member learns its assignment from Heartbeat
+    (`assigned`) and stops reading the partitions that it has lost. Its next Heartbeat confirms this
+    by leaving them out of `owned`, and only then does another member get them. Unaffected members
+    keep reading.
     """
 
     def __init__(self, channel):
@@ -88,54 +90,58 @@ class GroupsStub:
 
 
 class GroupsServicer:
-    """Consumers that share the partitions of topics, and remember how far they have come. Every call may be sent to any node:
-    it goes to the group's coordinator, which each reply's header names (`leader_node_id`).
+    """Consumer groups share the partitions of topics and commit their offsets. Any node accepts any
+    call and routes it to the group's coordinator, which the response header names
+    (`leader_node_id`).
 
-    The coordinator assigns. A member learns by Heartbeat what it may read (`assigned`), and stops reading whatever it had
-    that is no longer there; its next Heartbeat, with `owned` without it, confirms that it has stopped; only then another
-    member gets it. Members that are not concerned go on meanwhile.
+    The coordinator assigns partitions incrementally. A member learns its assignment from Heartbeat
+    (`assigned`) and stops reading the partitions that it has lost. Its next Heartbeat confirms this
+    by leaving them out of `owned`, and only then does another member get them. Unaffected members
+    keep reading.
     """
 
     def Heartbeat(self, request, context):
-        """Joins, learns the assignment, confirms what was given up, and leaves: one call for all of it.
+        """Joins the group, returns the assignment, confirms revoked partitions, or leaves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Poll(self, request, context):
-        """Records for a member: plain ones, from where the group has come to in any of the partitions that the member has. With
-        Heartbeat and CommitOffsets that is all a consumer needs. Whoever wants millions a second subscribes to the
-        partitions instead (`Broker.Subscribe`). OFFSET_OUT_OF_RANGE and DATA_LOSS name `topic` and `partition` in their
-        metadata; who commits the `next_offset` of DATA_LOSS goes on behind what cannot be read (`FetchRequest.plain_records`).
+        """Returns plain records from any of the member's partitions, starting at the group's offsets.
+        With Heartbeat and CommitOffsets, this is all that a consumer needs. For millions of records
+        per second, use `Broker.Subscribe` instead. OFFSET_OUT_OF_RANGE and DATA_LOSS have `topic` and
+        `partition` in their metadata. To skip unreadable records, commit the `next_offset` of
+        DATA_LOSS (see `FetchRequest.plain_records`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CommitOffsets(self, request, context):
-        """Commits positions, each by itself: what is refused is told beside what was not.
+        """Commits offsets. Each succeeds or fails independently, and the response lists those rejected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FetchOffsets(self, request, context):
-        """Committed positions; linearizable: covers every commit that was answered before the call.
+        """Returns committed offsets. The read is linearizable: it covers every commit acknowledged before
+        the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListConsumerGroups(self, request, context):
-        """All groups, with or without members.
+        """Lists all groups, with or without members.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeConsumerGroup(self, request, context):
-        """Members, what each of them reads, committed offsets, and how far they are behind.
+        """Returns a group's members, assignments, committed offsets and lag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -149,14 +155,14 @@ class GroupsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DeleteOffsets(self, request, context):
-        """Forgets committed offsets of a group without members.
+        """Deletes committed offsets of a group that has no members, or none that read the topic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteConsumerGroup(self, request, context):
-        """Forgets a group without members, and its offsets.
+        """Deletes a group without members, and its offsets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -219,12 +225,14 @@ def add_GroupsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Groups:
-    """Consumers that share the partitions of topics, and remember how far they have come. Every call may be sent to any node:
-    it goes to the group's coordinator, which each reply's header names (`leader_node_id`).
+    """Consumer groups share the partitions of topics and commit their offsets. Any node accepts any
+    call and routes it to the group's coordinator, which the response header names
+    (`leader_node_id`).
 
-    The coordinator assigns. A member learns by Heartbeat what it may read (`assigned`), and stops reading whatever it had
-    that is no longer there; its next Heartbeat, with `owned` without it, confirms that it has stopped; only then another
-    member gets it. Members that are not concerned go on meanwhile.
+    The coordinator assigns partitions incrementally. A member learns its assignment from Heartbeat
+    (`assigned`) and stops reading the partitions that it has lost. Its next Heartbeat confirms this
+    by leaving them out of `owned`, and only then does another member get them. Unaffected members
+    keep reading.
     """
 
     @staticmethod

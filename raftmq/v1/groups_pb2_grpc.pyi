@@ -27,12 +27,14 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class GroupsStub:
-    """Consumers that share the partitions of topics, and remember how far they have come. Every call may be sent to any node:
-    it goes to the group's coordinator, which each reply's header names (`leader_node_id`).
+    """Consumer groups share the partitions of topics and commit their offsets. Any node accepts any
+    call and routes it to the group's coordinator, which the response header names
+    (`leader_node_id`).
 
-    The coordinator assigns. A member learns by Heartbeat what it may read (`assigned`), and stops reading whatever it had
-    that is no longer there; its next Heartbeat, with `owned` without it, confirms that it has stopped; only then another
-    member gets it. Members that are not concerned go on meanwhile.
+    The coordinator assigns partitions incrementally. A member learns its assignment from Heartbeat
+    (`assigned`) and stops reading the partitions that it has lost. Its next Heartbeat confirms this
+    by leaving them out of `owned`, and only then does another member get them. Unaffected members
+    keep reading.
     """
 
     @_typing.overload
@@ -40,69 +42,79 @@ class GroupsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> GroupsAsyncStub: ...
     Heartbeat: _grpc.UnaryUnaryMultiCallable[_groups_pb2.HeartbeatRequest, _groups_pb2.HeartbeatResponse]
-    """Joins, learns the assignment, confirms what was given up, and leaves: one call for all of it."""
+    """Joins the group, returns the assignment, confirms revoked partitions, or leaves."""
     Poll: _grpc.UnaryUnaryMultiCallable[_groups_pb2.PollRequest, _groups_pb2.PollResponse]
-    """Records for a member: plain ones, from where the group has come to in any of the partitions that the member has. With
-    Heartbeat and CommitOffsets that is all a consumer needs. Whoever wants millions a second subscribes to the
-    partitions instead (`Broker.Subscribe`). OFFSET_OUT_OF_RANGE and DATA_LOSS name `topic` and `partition` in their
-    metadata; who commits the `next_offset` of DATA_LOSS goes on behind what cannot be read (`FetchRequest.plain_records`).
+    """Returns plain records from any of the member's partitions, starting at the group's offsets.
+    With Heartbeat and CommitOffsets, this is all that a consumer needs. For millions of records
+    per second, use `Broker.Subscribe` instead. OFFSET_OUT_OF_RANGE and DATA_LOSS have `topic` and
+    `partition` in their metadata. To skip unreadable records, commit the `next_offset` of
+    DATA_LOSS (see `FetchRequest.plain_records`).
     """
     CommitOffsets: _grpc.UnaryUnaryMultiCallable[_groups_pb2.CommitOffsetsRequest, _groups_pb2.CommitOffsetsResponse]
-    """Commits positions, each by itself: what is refused is told beside what was not."""
+    """Commits offsets. Each succeeds or fails independently, and the response lists those rejected."""
     FetchOffsets: _grpc.UnaryUnaryMultiCallable[_groups_pb2.FetchOffsetsRequest, _groups_pb2.FetchOffsetsResponse]
-    """Committed positions; linearizable: covers every commit that was answered before the call."""
+    """Returns committed offsets. The read is linearizable: it covers every commit acknowledged before
+    the call.
+    """
     ListConsumerGroups: _grpc.UnaryUnaryMultiCallable[_groups_pb2.ListConsumerGroupsRequest, _groups_pb2.ListConsumerGroupsResponse]
-    """All groups, with or without members."""
+    """Lists all groups, with or without members."""
     DescribeConsumerGroup: _grpc.UnaryUnaryMultiCallable[_groups_pb2.DescribeConsumerGroupRequest, _groups_pb2.DescribeConsumerGroupResponse]
-    """Members, what each of them reads, committed offsets, and how far they are behind."""
+    """Returns a group's members, assignments, committed offsets and lag."""
     ResetOffsets: _grpc.UnaryUnaryMultiCallable[_groups_pb2.ResetOffsetsRequest, _groups_pb2.ResetOffsetsResponse]
     """Sets committed offsets of a group without members."""
     DeleteOffsets: _grpc.UnaryUnaryMultiCallable[_groups_pb2.DeleteOffsetsRequest, _groups_pb2.DeleteOffsetsResponse]
-    """Forgets committed offsets of a group without members."""
+    """Deletes committed offsets of a group that has no members, or none that read the topic."""
     DeleteConsumerGroup: _grpc.UnaryUnaryMultiCallable[_groups_pb2.DeleteConsumerGroupRequest, _groups_pb2.DeleteConsumerGroupResponse]
-    """Forgets a group without members, and its offsets."""
+    """Deletes a group without members, and its offsets."""
 
 @_typing.type_check_only
 class GroupsAsyncStub(GroupsStub):
-    """Consumers that share the partitions of topics, and remember how far they have come. Every call may be sent to any node:
-    it goes to the group's coordinator, which each reply's header names (`leader_node_id`).
+    """Consumer groups share the partitions of topics and commit their offsets. Any node accepts any
+    call and routes it to the group's coordinator, which the response header names
+    (`leader_node_id`).
 
-    The coordinator assigns. A member learns by Heartbeat what it may read (`assigned`), and stops reading whatever it had
-    that is no longer there; its next Heartbeat, with `owned` without it, confirms that it has stopped; only then another
-    member gets it. Members that are not concerned go on meanwhile.
+    The coordinator assigns partitions incrementally. A member learns its assignment from Heartbeat
+    (`assigned`) and stops reading the partitions that it has lost. Its next Heartbeat confirms this
+    by leaving them out of `owned`, and only then does another member get them. Unaffected members
+    keep reading.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Heartbeat: _aio.UnaryUnaryMultiCallable[_groups_pb2.HeartbeatRequest, _groups_pb2.HeartbeatResponse]  # type: ignore[assignment]
-    """Joins, learns the assignment, confirms what was given up, and leaves: one call for all of it."""
+    """Joins the group, returns the assignment, confirms revoked partitions, or leaves."""
     Poll: _aio.UnaryUnaryMultiCallable[_groups_pb2.PollRequest, _groups_pb2.PollResponse]  # type: ignore[assignment]
-    """Records for a member: plain ones, from where the group has come to in any of the partitions that the member has. With
-    Heartbeat and CommitOffsets that is all a consumer needs. Whoever wants millions a second subscribes to the
-    partitions instead (`Broker.Subscribe`). OFFSET_OUT_OF_RANGE and DATA_LOSS name `topic` and `partition` in their
-    metadata; who commits the `next_offset` of DATA_LOSS goes on behind what cannot be read (`FetchRequest.plain_records`).
+    """Returns plain records from any of the member's partitions, starting at the group's offsets.
+    With Heartbeat and CommitOffsets, this is all that a consumer needs. For millions of records
+    per second, use `Broker.Subscribe` instead. OFFSET_OUT_OF_RANGE and DATA_LOSS have `topic` and
+    `partition` in their metadata. To skip unreadable records, commit the `next_offset` of
+    DATA_LOSS (see `FetchRequest.plain_records`).
     """
     CommitOffsets: _aio.UnaryUnaryMultiCallable[_groups_pb2.CommitOffsetsRequest, _groups_pb2.CommitOffsetsResponse]  # type: ignore[assignment]
-    """Commits positions, each by itself: what is refused is told beside what was not."""
+    """Commits offsets. Each succeeds or fails independently, and the response lists those rejected."""
     FetchOffsets: _aio.UnaryUnaryMultiCallable[_groups_pb2.FetchOffsetsRequest, _groups_pb2.FetchOffsetsResponse]  # type: ignore[assignment]
-    """Committed positions; linearizable: covers every commit that was answered before the call."""
+    """Returns committed offsets. The read is linearizable: it covers every commit acknowledged before
+    the call.
+    """
     ListConsumerGroups: _aio.UnaryUnaryMultiCallable[_groups_pb2.ListConsumerGroupsRequest, _groups_pb2.ListConsumerGroupsResponse]  # type: ignore[assignment]
-    """All groups, with or without members."""
+    """Lists all groups, with or without members."""
     DescribeConsumerGroup: _aio.UnaryUnaryMultiCallable[_groups_pb2.DescribeConsumerGroupRequest, _groups_pb2.DescribeConsumerGroupResponse]  # type: ignore[assignment]
-    """Members, what each of them reads, committed offsets, and how far they are behind."""
+    """Returns a group's members, assignments, committed offsets and lag."""
     ResetOffsets: _aio.UnaryUnaryMultiCallable[_groups_pb2.ResetOffsetsRequest, _groups_pb2.ResetOffsetsResponse]  # type: ignore[assignment]
     """Sets committed offsets of a group without members."""
     DeleteOffsets: _aio.UnaryUnaryMultiCallable[_groups_pb2.DeleteOffsetsRequest, _groups_pb2.DeleteOffsetsResponse]  # type: ignore[assignment]
-    """Forgets committed offsets of a group without members."""
+    """Deletes committed offsets of a group that has no members, or none that read the topic."""
     DeleteConsumerGroup: _aio.UnaryUnaryMultiCallable[_groups_pb2.DeleteConsumerGroupRequest, _groups_pb2.DeleteConsumerGroupResponse]  # type: ignore[assignment]
-    """Forgets a group without members, and its offsets."""
+    """Deletes a group without members, and its offsets."""
 
 class GroupsServicer(metaclass=_abc_1.ABCMeta):
-    """Consumers that share the partitions of topics, and remember how far they have come. Every call may be sent to any node:
-    it goes to the group's coordinator, which each reply's header names (`leader_node_id`).
+    """Consumer groups share the partitions of topics and commit their offsets. Any node accepts any
+    call and routes it to the group's coordinator, which the response header names
+    (`leader_node_id`).
 
-    The coordinator assigns. A member learns by Heartbeat what it may read (`assigned`), and stops reading whatever it had
-    that is no longer there; its next Heartbeat, with `owned` without it, confirms that it has stopped; only then another
-    member gets it. Members that are not concerned go on meanwhile.
+    The coordinator assigns partitions incrementally. A member learns its assignment from Heartbeat
+    (`assigned`) and stops reading the partitions that it has lost. Its next Heartbeat confirms this
+    by leaving them out of `owned`, and only then does another member get them. Unaffected members
+    keep reading.
     """
 
     @_abc_1.abstractmethod
@@ -111,7 +123,7 @@ class GroupsServicer(metaclass=_abc_1.ABCMeta):
         request: _groups_pb2.HeartbeatRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_groups_pb2.HeartbeatResponse, _abc.Awaitable[_groups_pb2.HeartbeatResponse]]:
-        """Joins, learns the assignment, confirms what was given up, and leaves: one call for all of it."""
+        """Joins the group, returns the assignment, confirms revoked partitions, or leaves."""
 
     @_abc_1.abstractmethod
     def Poll(
@@ -119,10 +131,11 @@ class GroupsServicer(metaclass=_abc_1.ABCMeta):
         request: _groups_pb2.PollRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_groups_pb2.PollResponse, _abc.Awaitable[_groups_pb2.PollResponse]]:
-        """Records for a member: plain ones, from where the group has come to in any of the partitions that the member has. With
-        Heartbeat and CommitOffsets that is all a consumer needs. Whoever wants millions a second subscribes to the
-        partitions instead (`Broker.Subscribe`). OFFSET_OUT_OF_RANGE and DATA_LOSS name `topic` and `partition` in their
-        metadata; who commits the `next_offset` of DATA_LOSS goes on behind what cannot be read (`FetchRequest.plain_records`).
+        """Returns plain records from any of the member's partitions, starting at the group's offsets.
+        With Heartbeat and CommitOffsets, this is all that a consumer needs. For millions of records
+        per second, use `Broker.Subscribe` instead. OFFSET_OUT_OF_RANGE and DATA_LOSS have `topic` and
+        `partition` in their metadata. To skip unreadable records, commit the `next_offset` of
+        DATA_LOSS (see `FetchRequest.plain_records`).
         """
 
     @_abc_1.abstractmethod
@@ -131,7 +144,7 @@ class GroupsServicer(metaclass=_abc_1.ABCMeta):
         request: _groups_pb2.CommitOffsetsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_groups_pb2.CommitOffsetsResponse, _abc.Awaitable[_groups_pb2.CommitOffsetsResponse]]:
-        """Commits positions, each by itself: what is refused is told beside what was not."""
+        """Commits offsets. Each succeeds or fails independently, and the response lists those rejected."""
 
     @_abc_1.abstractmethod
     def FetchOffsets(
@@ -139,7 +152,9 @@ class GroupsServicer(metaclass=_abc_1.ABCMeta):
         request: _groups_pb2.FetchOffsetsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_groups_pb2.FetchOffsetsResponse, _abc.Awaitable[_groups_pb2.FetchOffsetsResponse]]:
-        """Committed positions; linearizable: covers every commit that was answered before the call."""
+        """Returns committed offsets. The read is linearizable: it covers every commit acknowledged before
+        the call.
+        """
 
     @_abc_1.abstractmethod
     def ListConsumerGroups(
@@ -147,7 +162,7 @@ class GroupsServicer(metaclass=_abc_1.ABCMeta):
         request: _groups_pb2.ListConsumerGroupsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_groups_pb2.ListConsumerGroupsResponse, _abc.Awaitable[_groups_pb2.ListConsumerGroupsResponse]]:
-        """All groups, with or without members."""
+        """Lists all groups, with or without members."""
 
     @_abc_1.abstractmethod
     def DescribeConsumerGroup(
@@ -155,7 +170,7 @@ class GroupsServicer(metaclass=_abc_1.ABCMeta):
         request: _groups_pb2.DescribeConsumerGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_groups_pb2.DescribeConsumerGroupResponse, _abc.Awaitable[_groups_pb2.DescribeConsumerGroupResponse]]:
-        """Members, what each of them reads, committed offsets, and how far they are behind."""
+        """Returns a group's members, assignments, committed offsets and lag."""
 
     @_abc_1.abstractmethod
     def ResetOffsets(
@@ -171,7 +186,7 @@ class GroupsServicer(metaclass=_abc_1.ABCMeta):
         request: _groups_pb2.DeleteOffsetsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_groups_pb2.DeleteOffsetsResponse, _abc.Awaitable[_groups_pb2.DeleteOffsetsResponse]]:
-        """Forgets committed offsets of a group without members."""
+        """Deletes committed offsets of a group that has no members, or none that read the topic."""
 
     @_abc_1.abstractmethod
     def DeleteConsumerGroup(
@@ -179,6 +194,6 @@ class GroupsServicer(metaclass=_abc_1.ABCMeta):
         request: _groups_pb2.DeleteConsumerGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_groups_pb2.DeleteConsumerGroupResponse, _abc.Awaitable[_groups_pb2.DeleteConsumerGroupResponse]]:
-        """Forgets a group without members, and its offsets."""
+        """Deletes a group without members, and its offsets."""
 
 def add_GroupsServicer_to_server(servicer: GroupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -33,7 +33,7 @@ class _HealthLevelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HealthLev
     HEALTH_LEVEL_HEALTHY: _HealthLevel.ValueType  # 1
     """No problem is known."""
     HEALTH_LEVEL_DEGRADED: _HealthLevel.ValueType  # 2
-    """The cluster serves, with less in reserve: a replica is out of sync, for example."""
+    """The cluster is available with reduced redundancy, for example because a replica is out of sync."""
     HEALTH_LEVEL_UNAVAILABLE: _HealthLevel.ValueType  # 3
     """The controller has no leader, or a partition cannot be read or written."""
 
@@ -43,7 +43,7 @@ HEALTH_LEVEL_UNSPECIFIED: HealthLevel.ValueType  # 0
 HEALTH_LEVEL_HEALTHY: HealthLevel.ValueType  # 1
 """No problem is known."""
 HEALTH_LEVEL_DEGRADED: HealthLevel.ValueType  # 2
-"""The cluster serves, with less in reserve: a replica is out of sync, for example."""
+"""The cluster is available with reduced redundancy, for example because a replica is out of sync."""
 HEALTH_LEVEL_UNAVAILABLE: HealthLevel.ValueType  # 3
 """The controller has no leader, or a partition cannot be read or written."""
 Global___HealthLevel: _TypeAlias = HealthLevel  # noqa: Y015
@@ -57,8 +57,8 @@ class _ActivityOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Activit
     ACTIVITY_ORDER_UNSPECIFIED: _ActivityOrder.ValueType  # 0
     """By name."""
     ACTIVITY_ORDER_BUSIEST: _ActivityOrder.ValueType  # 1
-    """Topics with the most bytes a second, groups that are furthest behind, queue groups with the most dead letters and
-    then the most waiting messages first.
+    """Topics by throughput, consumer groups by lag, and queue groups by dead letters and then waiting
+    messages, highest first.
     """
 
 class ActivityOrder(_ActivityOrder, metaclass=_ActivityOrderEnumTypeWrapper): ...
@@ -66,8 +66,8 @@ class ActivityOrder(_ActivityOrder, metaclass=_ActivityOrderEnumTypeWrapper): ..
 ACTIVITY_ORDER_UNSPECIFIED: ActivityOrder.ValueType  # 0
 """By name."""
 ACTIVITY_ORDER_BUSIEST: ActivityOrder.ValueType  # 1
-"""Topics with the most bytes a second, groups that are furthest behind, queue groups with the most dead letters and
-then the most waiting messages first.
+"""Topics by throughput, consumer groups by lag, and queue groups by dead letters and then waiting
+messages, highest first.
 """
 Global___ActivityOrder: _TypeAlias = ActivityOrder  # noqa: Y015
 
@@ -78,7 +78,7 @@ class _GroupProgress:
 class _GroupProgressEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GroupProgress.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     GROUP_PROGRESS_UNSPECIFIED: _GroupProgress.ValueType  # 0
-    """Its lag has not been measured, or the node that coordinates it is too old to tell."""
+    """Its lag has not been measured, or its coordinator is too old to report progress."""
     GROUP_PROGRESS_IDLE: _GroupProgress.ValueType  # 1
     """No members, and nothing to read."""
     GROUP_PROGRESS_KEEPS_UP: _GroupProgress.ValueType  # 2
@@ -90,10 +90,10 @@ class _GroupProgressEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GroupPr
     """It has members, records wait, and in a partition it has committed nothing for long."""
 
 class GroupProgress(_GroupProgress, metaclass=_GroupProgressEnumTypeWrapper):
-    """How a consumer group gets on, from the best to the worst."""
+    """A consumer group's progress, from best to worst."""
 
 GROUP_PROGRESS_UNSPECIFIED: GroupProgress.ValueType  # 0
-"""Its lag has not been measured, or the node that coordinates it is too old to tell."""
+"""Its lag has not been measured, or its coordinator is too old to report progress."""
 GROUP_PROGRESS_IDLE: GroupProgress.ValueType  # 1
 """No members, and nothing to read."""
 GROUP_PROGRESS_KEEPS_UP: GroupProgress.ValueType  # 2
@@ -114,7 +114,7 @@ class _RecordEventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Recor
     RECORD_EVENT_KIND_UNSPECIFIED: _RecordEventKind.ValueType  # 0
     RECORD_EVENT_KIND_APPENDED: _RecordEventKind.ValueType  # 1
     RECORD_EVENT_KIND_READ: _RecordEventKind.ValueType  # 2
-    """A consumer group has committed an offset behind it."""
+    """A consumer group has committed an offset past the record."""
     RECORD_EVENT_KIND_DELIVERED: _RecordEventKind.ValueType  # 3
     """A worker of a queue group received it. The others below are of queue groups, too."""
     RECORD_EVENT_KIND_ACKNOWLEDGED: _RecordEventKind.ValueType  # 4
@@ -124,14 +124,14 @@ class _RecordEventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Recor
     RECORD_EVENT_KIND_REDRIVEN: _RecordEventKind.ValueType  # 8
     RECORD_EVENT_KIND_CANCELLED: _RecordEventKind.ValueType  # 9
     RECORD_EVENT_KIND_STATE: _RecordEventKind.ValueType  # 10
-    """How it is now: ready, waiting, leased, delayed, parked or done."""
+    """The current state: ready, waiting, leased, delayed, parked or done."""
 
 class RecordEventKind(_RecordEventKind, metaclass=_RecordEventKindEnumTypeWrapper): ...
 
 RECORD_EVENT_KIND_UNSPECIFIED: RecordEventKind.ValueType  # 0
 RECORD_EVENT_KIND_APPENDED: RecordEventKind.ValueType  # 1
 RECORD_EVENT_KIND_READ: RecordEventKind.ValueType  # 2
-"""A consumer group has committed an offset behind it."""
+"""A consumer group has committed an offset past the record."""
 RECORD_EVENT_KIND_DELIVERED: RecordEventKind.ValueType  # 3
 """A worker of a queue group received it. The others below are of queue groups, too."""
 RECORD_EVENT_KIND_ACKNOWLEDGED: RecordEventKind.ValueType  # 4
@@ -141,7 +141,7 @@ RECORD_EVENT_KIND_PARKED: RecordEventKind.ValueType  # 7
 RECORD_EVENT_KIND_REDRIVEN: RecordEventKind.ValueType  # 8
 RECORD_EVENT_KIND_CANCELLED: RecordEventKind.ValueType  # 9
 RECORD_EVENT_KIND_STATE: RecordEventKind.ValueType  # 10
-"""How it is now: ready, waiting, leased, delayed, parked or done."""
+"""The current state: ready, waiting, leased, delayed, parked or done."""
 Global___RecordEventKind: _TypeAlias = RecordEventKind  # noqa: Y015
 
 class _Urgency:
@@ -170,7 +170,7 @@ class _Remedy:
 class _RemedyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Remedy.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     REMEDY_UNSPECIFIED: _Remedy.ValueType  # 0
-    """Its explanation has the steps."""
+    """There is no single fix. Explain returns the steps."""
     REMEDY_RESUME: _Remedy.ValueType  # 1
     """The setting `paused=false` of the queue group."""
     REMEDY_CLOSE_BREAKER: _Remedy.ValueType  # 2
@@ -178,10 +178,10 @@ class _RemedyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Remedy.ValueTy
     REMEDY_ABORT_TRANSACTION: _Remedy.ValueType  # 4
 
 class Remedy(_Remedy, metaclass=_RemedyEnumTypeWrapper):
-    """What mends a concern, where one change does."""
+    """The fix for an alert, if a single change resolves it."""
 
 REMEDY_UNSPECIFIED: Remedy.ValueType  # 0
-"""Its explanation has the steps."""
+"""There is no single fix. Explain returns the steps."""
 REMEDY_RESUME: Remedy.ValueType  # 1
 """The setting `paused=false` of the queue group."""
 REMEDY_CLOSE_BREAKER: Remedy.ValueType  # 2
@@ -230,11 +230,11 @@ class GetOverviewResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Why, the worst first, as 'raftmq cluster status' says it."""
+        """The reasons for the level, most severe first, as in 'raftmq cluster status'."""
 
     @_builtins.property
     def notices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What an owner should know of a healthy cluster, too: that it is open to everybody, say."""
+        """Notices that apply even to a healthy cluster, such as that authentication is off."""
 
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeOverview]: ...
@@ -244,11 +244,11 @@ class GetOverviewResponse(_message.Message):
 
     @_builtins.property
     def history(self) -> Global___History:
-        """As in GetHistoryResponse, of all nodes."""
+        """The history of all nodes, as in GetHistoryResponse."""
 
     @_builtins.property
     def refresh_after(self) -> _duration_pb2.Duration:
-        """To ask again earlier brings the same answer."""
+        """Time until the cached snapshot of the cluster is refreshed."""
 
     def __init__(
         self,
@@ -291,8 +291,8 @@ class NodeOverview(_message.Message):
     address: _builtins.str
     rack: _builtins.str
     state: _builtins.str
-    """up, away (no node hears it), unheard (it runs, and does not answer the node that was asked), fenced, drained or outside
-    (it does not belong to the cluster yet).
+    """One of "up", "away" (down: no node hears it), "unheard" (running, but not answering the node
+    called), "fenced", "drained" or "outside" (not a member yet).
     """
     is_controller: _builtins.bool
     led_partitions: _builtins.int
@@ -337,11 +337,11 @@ class NodeUsage(_message.Message):
     CPU_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     disk_bytes: _builtins.int
-    """Of the file system that has its data."""
+    """Size of the file system that holds its data."""
     disk_free_bytes: _builtins.int
     memory_bytes: _builtins.int
     cpu: _builtins.float
-    """Of one core, over the last interval; 1.0: all of it."""
+    """CPU usage over the last interval, where 1.0 is one full core."""
     @_builtins.property
     def started(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -368,7 +368,7 @@ class GetHistoryRequest(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
-    """0: all nodes."""
+    """The node to report on, or 0 for all nodes."""
     def __init__(
         self,
         *,
@@ -447,8 +447,9 @@ class Series(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """records_in, bytes_in, records_out, bytes_out (a second); ack_ms (99th percentile of the time from a batch's arrival to
-    its acknowledgement); lag_ms (of the consumer group that is furthest behind); dead_letters; cpu (cores, of all nodes).
+    """records_in, bytes_in, records_out, bytes_out (per second); ack_ms (99th percentile of the time
+    from a batch's arrival to its acknowledgement); lag_ms (of the consumer group that is furthest
+    behind); dead_letters; cpu (cores, of all nodes).
     """
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
@@ -482,14 +483,14 @@ class ListTopicActivityRequest(_message.Message):
     DESCENDING_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     name_contains: _builtins.str
-    """Only topics with this in their name, in whichever letter case."""
+    """Return only topics whose name contains this text, ignoring case."""
     order: Global___ActivityOrder.ValueType
     skip: _builtins.int
-    """Leave out the first ones."""
+    """Number of rows to skip."""
     limit: _builtins.int
-    """0: 100. At most 1,000."""
+    """Maximum number of rows, up to 1,000. 0 means 100."""
     sort_by: _builtins.str
-    """In place of `order`: by this field of the rows, such as "records"; rows that are equal in it, by name."""
+    """A row field to sort by instead of `order`, such as "records". Ties are sorted by name."""
     descending: _builtins.bool
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -539,7 +540,7 @@ class TopicActivity(_message.Message):
     partitions: _builtins.int
     replication_factor: _builtins.int
     records: _builtins.int
-    """That can be read now."""
+    """Number of readable records."""
     records_in_per_s: _builtins.float
     bytes_in_per_s: _builtins.float
     records_out_per_s: _builtins.float
@@ -551,11 +552,13 @@ class TopicActivity(_message.Message):
     """The consumer group that is furthest behind; empty: none is."""
     lag: _builtins.int
     stored_bytes: _builtins.int
-    """Of one copy of its logs."""
+    """Size of one replica of its logs."""
     counted_partitions: _builtins.int
-    """Partitions whose leaders have answered: with fewer than `partitions`, the numbers above are those of a part."""
+    """Number of partitions whose leaders responded. If it is below `partitions`, the totals above are
+    partial.
+    """
     declared_name: _builtins.str
-    """The name by which RabbitMQ's clients know it as a queue; empty: they do not."""
+    """Its queue name for AMQP clients, if they declared it."""
     @_builtins.property
     def lag_time(self) -> _duration_pb2.Duration: ...
     def __init__(
@@ -595,7 +598,7 @@ class ListTopicActivityResponse(_message.Message):
     TOTAL_FIELD_NUMBER: _builtins.int
     SILENT_NODE_IDS_FIELD_NUMBER: _builtins.int
     total: _builtins.int
-    """That the request chose, `skip` and `limit` aside."""
+    """Number of matching rows before `skip` and `limit`."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -675,7 +678,7 @@ class GroupActivity(_message.Message):
     group: _builtins.str
     members: _builtins.int
     lag: _builtins.int
-    """Records that it has yet to read, as of the last seconds, and since when the oldest of them waits."""
+    """Number of unread records as of the last few seconds. `lag_time` is the age of the oldest."""
     progress: Global___GroupProgress.ValueType
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -751,7 +754,7 @@ class ListQueueActivityRequest(_message.Message):
     skip: _builtins.int
     limit: _builtins.int
     sort_by: _builtins.str
-    """"ready" counts those that are unseen, too."""
+    """As in ListTopicActivityRequest. Sorting by "ready" includes unseen messages."""
     descending: _builtins.bool
     topic: _builtins.str
     """Only the groups of this topic; empty: of all."""
@@ -806,12 +809,12 @@ class QueueActivity(_message.Message):
     open_breakers: _builtins.int
     """Partitions whose circuit breaker is open."""
     parked_lately: _builtins.int
-    """By so many `parked` has grown within the last ten minutes."""
+    """Growth of `parked` in the last ten minutes."""
     declared_name: _builtins.str
     """As in TopicActivity."""
     @_builtins.property
     def unattended_for(self) -> _duration_pb2.Duration:
-        """Since when messages are ready, no worker has any, and none was done; unset: it is not so."""
+        """How long messages have been ready with none leased or completed. It is unset otherwise."""
 
     def __init__(
         self,
@@ -962,16 +965,16 @@ class ExplainResponse(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     level: Global___HealthLevel.ValueType
     cause: _builtins.str
-    """In a sentence: how it is, and why."""
+    """A sentence that gives the state and its cause."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def evidence(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What that is concluded from, a line each."""
+        """The supporting facts, one line each."""
 
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___NextStep]:
-        """What to do, the first one first. None of them loses a record that was acknowledged, unless its text says so."""
+        """Suggested steps, in order. None loses an acknowledged record unless its text says so."""
 
     def __init__(
         self,
@@ -998,7 +1001,7 @@ class NextStep(_message.Message):
     COMMAND_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     command: _builtins.str
-    """For a shell; empty: there is none."""
+    """A shell command for the step, if there is one."""
     def __init__(
         self,
         *,
@@ -1063,9 +1066,9 @@ class RecordEvent(_message.Message):
     """The consumer group or queue group; empty for the record itself."""
     worker: _builtins.str
     detail: _builtins.str
-    """Of what failed, was parked or appended, for people."""
+    """Human-readable detail on a failure, a parking or the append."""
     time_is_unknown: _builtins.bool
-    """When it happened is not kept: `time` is the earliest that it can have been."""
+    """The exact time is not stored, and `time` is a lower bound."""
     dropped: _builtins.bool
     """With CANCELLED: it was a dead letter, and was taken out of the group."""
     @_builtins.property
@@ -1106,7 +1109,9 @@ class TraceRecordResponse(_message.Message):
 
     @_builtins.property
     def incomplete_after(self) -> _timestamp_pb2.Timestamp:
-        """Not all of the log behind the record was looked through: deliveries after this time are missing, but for the state."""
+        """Set if the log was only partly scanned. Deliveries after this time are missing, but the current
+        state is included.
+        """
 
     def __init__(
         self,
@@ -1140,32 +1145,34 @@ class SearchRecordsRequest(_message.Message):
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     text: _builtins.str
-    """What key, value or a header's value has in it, as UTF-8. Empty: every record fits."""
+    """UTF-8 text to find in the key, the value or a header value. Empty matches every record."""
     newest: _builtins.int
-    """Of each partition, so many of the newest records are looked at; 0: 10,000. At most 100,000."""
+    """Number of newest records to scan per partition, up to 100,000. 0 means 10,000."""
     limit: _builtins.int
-    """0: 100. At most 1,000."""
+    """Maximum number of records to return, up to 1,000. 0 means 100."""
     key: _builtins.bytes
-    """Only records with just this key. The partition that the key belongs to is looked through first, and the others only if
-    there is none: else they are in `rest`.
+    """Match only records with exactly this key. The key's own partition is scanned first. The others
+    are scanned only if it has no match, and are otherwise returned in `rest`.
     """
     oldest_first: _builtins.bool
-    """From the oldest on, not from the newest back."""
+    """Scan from the oldest record forwards instead of from the newest backwards."""
     preview_bytes: _builtins.int
-    """Of keys and values only so many bytes, and no headers; 0: whole records."""
+    """Truncate keys and values to this many bytes, and omit headers. 0 returns whole records."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Empty: all."""
+        """The partitions to include, or empty for all."""
 
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
-        """Only those appended then or later, and before `until`."""
+        """Match only records appended at or after this time, and before `until`."""
 
     @_builtins.property
     def until(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetRange]:
-        """In place of `partitions`, `since` and `until`: where to look, each partition once. For the next page: `rest` of the last."""
+        """Offset ranges to scan, at most one per partition, instead of `partitions`, `since` and `until`.
+        For the next page, pass the previous response's `rest`.
+        """
 
     def __init__(
         self,
@@ -1194,7 +1201,7 @@ Global___SearchRecordsRequest: _TypeAlias = SearchRecordsRequest  # noqa: Y015
 
 @_typing.final
 class OffsetRange(_message.Message):
-    """Records of a partition."""
+    """A range of offsets in one partition."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1204,7 +1211,7 @@ class OffsetRange(_message.Message):
     partition: _builtins.int
     first: _builtins.int
     end: _builtins.int
-    """The first one that does not belong to it; unset: up to the end of the partition."""
+    """The exclusive end. If unset, the range runs to the end of the partition."""
     def __init__(
         self,
         *,
@@ -1231,7 +1238,7 @@ class FoundRecord(_message.Message):
     VALUE_BYTES_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     value_bytes: _builtins.int
-    """Of the whole value."""
+    """Size of the value before truncation."""
     @_builtins.property
     def record(self) -> _types_pb2.StoredRecord: ...
     def __init__(
@@ -1267,11 +1274,11 @@ class SearchRecordsResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundRecord]:
-        """The newest first, or the oldest, by the time at which they were appended."""
+        """Sorted by append time, newest first unless `oldest_first` is set."""
 
     @_builtins.property
     def rest(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetRange]:
-        """What was not looked through, or found and left out. Empty: that was all."""
+        """The ranges not yet scanned or not returned. The list is empty if the search is complete."""
 
     @_builtins.property
     def silent_partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1279,7 +1286,7 @@ class SearchRecordsResponse(_message.Message):
 
     @_builtins.property
     def coming(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetRange]:
-        """Of each partition, the records that come after this call: as `ranges`, to follow the topic."""
+        """Each partition's range of future records. Pass these as `ranges` to follow the topic."""
 
     def __init__(
         self,
@@ -1307,7 +1314,9 @@ class ScanPartitionRequest(_message.Message):
     SEARCH_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def search(self) -> Global___SearchRecordsRequest:
-        """With one of `ranges`, which has an end. Its `partitions`, `since` and `until` mean nothing."""
+        """The search, with exactly one range that has an end. Its `partitions`, `since` and `until` are
+        ignored.
+        """
 
     def __init__(
         self,
@@ -1339,7 +1348,7 @@ class ScanPartitionResponse(_message.Message):
 
     @_builtins.property
     def rest(self) -> Global___OffsetRange:
-        """What lies behind them, in that order; it may be empty."""
+        """The range that remains after these records. It may be empty."""
 
     def __init__(
         self,
@@ -1404,7 +1413,7 @@ Global___FoundKey: _TypeAlias = FoundKey  # noqa: Y015
 
 @_typing.final
 class FindKeyResponse(_message.Message):
-    """Looked at are the newest 10,000 records of the partition that the key belongs to."""
+    """In each topic, only the newest 10,000 records of the key's own partition are searched."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1414,12 +1423,12 @@ class FindKeyResponse(_message.Message):
     TOPICS_LEFT_OUT_FIELD_NUMBER: _builtins.int
     topics_searched: _builtins.int
     topics_left_out: _builtins.int
-    """There was no time for them, or their leaders did not answer."""
+    """Number of topics skipped because time ran out or their leaders did not respond."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def found(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundKey]:
-        """By topic."""
+        """Sorted by topic."""
 
     def __init__(
         self,
@@ -1443,7 +1452,9 @@ class ListConcernsRequest(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
-    """Set: only the partitions that this node leads, and that lack replicas, in `short`."""
+    """If set, return only `short`: the partitions that this node leads and that lack in-sync
+    replicas.
+    """
     def __init__(
         self,
         *,
@@ -1476,7 +1487,7 @@ class Concern(_message.Message):
     title: _builtins.str
     """What is wrong, in a few words."""
     detail: _builtins.str
-    """In numbers, and what follows from it."""
+    """The figures and their consequences."""
     group: _builtins.str
     """A consumer group."""
     node_id: _builtins.int
@@ -1485,7 +1496,7 @@ class Concern(_message.Message):
     remedy: Global___Remedy.ValueType
     @_builtins.property
     def lasting(self) -> _duration_pb2.Duration:
-        """Unset: not known."""
+        """How long the condition has lasted, if known."""
 
     @_builtins.property
     def partition(self) -> Global___PartitionSubject: ...
@@ -1518,7 +1529,7 @@ Global___Concern: _TypeAlias = Concern  # noqa: Y015
 
 @_typing.final
 class PartitionCount(_message.Message):
-    """Partitions of one kind of trouble."""
+    """The partitions that share one kind of problem."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1622,7 +1633,9 @@ Global___ListConcernsResponse: _TypeAlias = ListConcernsResponse  # noqa: Y015
 
 @_typing.final
 class LetterFilter(_message.Message):
-    """Which dead letters: those for which all of it holds. Unlike in ParkedFilter, an empty text is one to be equal to."""
+    """Selects the dead letters that meet all conditions. Unlike in ParkedFilter, an empty string that
+    is set must match exactly.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1634,7 +1647,7 @@ class LetterFilter(_message.Message):
     PARKED_BEFORE_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     error: _builtins.str
-    """The last error, all of it."""
+    """The complete text of the last error."""
     error_contains: _builtins.str
     @_builtins.property
     def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1682,11 +1695,11 @@ class CountDeadLettersRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
-    """Unset: all partitions."""
+    """The partition, or unset for all."""
     max_chosen: _builtins.int
-    """Also name the first so many of each partition, in `chosen`. At most 100,000 of all partitions together."""
+    """Also return up to this many offsets per partition in `chosen`, and at most 100,000 in total."""
     redrivable: _builtins.bool
-    """Choose none that have been redriven as often as the group allows."""
+    """Leave messages that have reached the group's redrive limit out of `chosen`."""
     @_builtins.property
     def filter(self) -> Global___LetterFilter: ...
     def __init__(
@@ -1723,7 +1736,7 @@ class DeadLetterCause(_message.Message):
     error: _builtins.str
     count: _builtins.int
     attempts: _builtins.int
-    """The most that one of them has had."""
+    """The highest attempt count among them."""
     @_builtins.property
     def first_parked(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -1789,11 +1802,11 @@ class CountDeadLettersResponse(_message.Message):
     CHOSEN_FIELD_NUMBER: _builtins.int
     SILENT_PARTITIONS_FIELD_NUMBER: _builtins.int
     total: _builtins.int
-    """That the filter chose, of the partitions that answered."""
+    """Number of matching dead letters in the partitions that responded."""
     others: _builtins.int
-    """Letters of causes that are left out."""
+    """Number of dead letters whose causes are not listed."""
     looping: _builtins.int
-    """Letters that have been redriven as often as the group allows."""
+    """Number of dead letters that have reached the group's redrive limit."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1862,20 +1875,20 @@ class ListMessagesRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
-    """Unset: all partitions, one after the other."""
+    """The partition, or unset for all."""
     state: _queue_pb2.MessageState.ValueType
     """Required."""
     limit: _builtins.int
-    """0: 100. At most 1,000, and about a MiB."""
+    """Maximum number of messages, up to 1,000 and about 1 MiB. 0 means 100."""
     preview_bytes: _builtins.int
     """As in SearchRecordsRequest."""
     @_builtins.property
     def filter(self) -> Global___LetterFilter:
-        """Of parked messages."""
+        """A filter, which applies to parked messages only."""
 
     @_builtins.property
     def start(self) -> Global___MessagePosition:
-        """From here on: `next` of the page before."""
+        """The position to start at, the `next` of the previous page."""
 
     def __init__(
         self,
@@ -1908,7 +1921,7 @@ class ListedMessage(_message.Message):
     VALUE_BYTES_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     value_bytes: _builtins.int
-    """Of the whole value."""
+    """Size of the value before truncation."""
     @_builtins.property
     def message(self) -> _queue_pb2.PeekedMessage: ...
     def __init__(
@@ -1942,7 +1955,7 @@ class ListMessagesResponse(_message.Message):
 
     @_builtins.property
     def next(self) -> Global___MessagePosition:
-        """Unset: there are no more."""
+        """The start of the next page. It is unset on the last page."""
 
     @_builtins.property
     def silent_partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1972,9 +1985,9 @@ class DescribeSettingsRequest(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     of_queue_groups: _builtins.bool
-    """Those of queue groups, not of topics."""
+    """Describe queue group settings instead of topic settings."""
     topic: _builtins.str
-    """Whose values; empty: the defaults."""
+    """The topic whose values to return, or empty for the defaults."""
     group: _builtins.str
     """With `of_queue_groups` and `topic`; empty: the defaults."""
     def __init__(
@@ -2011,13 +2024,15 @@ class SettingDescription(_message.Message):
     """As the command line takes them: "7d", "512MiB"."""
     default_value: _builtins.str
     limits: _builtins.str
-    """For people; empty: any value of its kind."""
+    """A human-readable description of the allowed range, or empty if any value of the kind is
+    allowed.
+    """
     help: _builtins.str
     """Markdown."""
     alterable: _builtins.bool
     @_builtins.property
     def choices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """All values, where there are few."""
+        """The allowed values, if there are only a few."""
 
     def __init__(
         self,

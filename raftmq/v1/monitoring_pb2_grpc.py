@@ -26,10 +26,10 @@ if _version_not_supported:
 
 
 class MonitoringStub:
-    """How the cluster works now and within the last hour, and why something is as it is. Changes nothing.
+    """Read-only monitoring: the cluster's current state, its last hour, alerts and diagnostics.
 
-    Requests with a `node_id` are for what that node alone knows; without it, the node that is asked asks all others and joins
-    their answers. Nodes that do not answer are left out.
+    A request with a `node_id` returns only that node's data. Without one, the node called queries
+    all others and merges their responses, omitting nodes that do not respond.
     """
 
     def __init__(self, channel):
@@ -111,105 +111,106 @@ class MonitoringStub:
 
 
 class MonitoringServicer:
-    """How the cluster works now and within the last hour, and why something is as it is. Changes nothing.
+    """Read-only monitoring: the cluster's current state, its last hour, alerts and diagnostics.
 
-    Requests with a `node_id` are for what that node alone knows; without it, the node that is asked asks all others and joins
-    their answers. Nodes that do not answer are left out.
+    A request with a `node_id` returns only that node's data. Without one, the node called queries
+    all others and merges their responses, omitting nodes that do not respond.
     """
 
     def GetOverview(self, request, context):
-        """The health of the cluster, its nodes, and how much it did within the last hour.
+        """Returns the cluster's health, its nodes and its metrics for the last hour.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetHistory(self, request, context):
-        """How much the nodes did within the last hour.
+        """Returns the nodes' metrics for the last hour.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTopicActivity(self, request, context):
-        """Topics with their rates, and which consumer group is furthest behind.
+        """Lists topics with their rates and their slowest consumer group.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListGroupActivity(self, request, context):
-        """Consumer groups, and how far they are behind.
+        """Lists consumer groups with their lag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListQueueActivity(self, request, context):
-        """Queue groups, and how many of their messages are in which state.
+        """Lists queue groups with their message counts by state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Why a partition, a group, a node or an operation is as it is, and what to do about it.
+        """Diagnoses a partition, group, node or operation, and suggests next steps.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TraceRecord(self, request, context):
-        """What became of one record: when it was appended, who received it, which attempts failed, who is done with it.
+        """Returns the history of one record: its append, deliveries, failures and acknowledgements.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SearchRecords(self, request, context):
-        """Records of a topic by key, text, time or offset, in pages. The partitions' leaders look, and send only what they find.
+        """Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
+        the matches.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ScanPartition(self, request, context):
-        """The part of SearchRecords that the leader of one partition does.
+        """Runs the part of SearchRecords for one partition, on its leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindKey(self, request, context):
-        """The newest record of a key in each topic that the caller may read.
+        """Finds the latest record with a key in each topic that the caller may read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListConcerns(self, request, context):
-        """What needs somebody, the worst first. Costs little however many topics there are.
+        """Lists alerts, the most urgent first. It is cheap however many topics there are.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CountDeadLetters(self, request, context):
-        """The dead letters of a queue group, counted by cause.
+        """Counts the dead letters of a queue group by cause.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListMessages(self, request, context):
-        """The messages of a queue group that are in one state, of all partitions, in pages.
+        """Lists a queue group's messages in one state, across partitions, in pages.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeSettings(self, request, context):
-        """The settings that topics or queue groups have, with their values as text.
+        """Describes the settings of topics or queue groups, with their values as text.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -297,10 +298,10 @@ def add_MonitoringServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Monitoring:
-    """How the cluster works now and within the last hour, and why something is as it is. Changes nothing.
+    """Read-only monitoring: the cluster's current state, its last hour, alerts and diagnostics.
 
-    Requests with a `node_id` are for what that node alone knows; without it, the node that is asked asks all others and joins
-    their answers. Nodes that do not answer are left out.
+    A request with a `node_id` returns only that node's data. Without one, the node called queries
+    all others and merges their responses, omitting nodes that do not respond.
     """
 
     @staticmethod

@@ -27,10 +27,10 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class MonitoringStub:
-    """How the cluster works now and within the last hour, and why something is as it is. Changes nothing.
+    """Read-only monitoring: the cluster's current state, its last hour, alerts and diagnostics.
 
-    Requests with a `node_id` are for what that node alone knows; without it, the node that is asked asks all others and joins
-    their answers. Nodes that do not answer are left out.
+    A request with a `node_id` returns only that node's data. Without one, the node called queries
+    all others and merges their responses, omitting nodes that do not respond.
     """
 
     @_typing.overload
@@ -38,77 +38,81 @@ class MonitoringStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> MonitoringAsyncStub: ...
     GetOverview: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.GetOverviewRequest, _monitoring_pb2.GetOverviewResponse]
-    """The health of the cluster, its nodes, and how much it did within the last hour."""
+    """Returns the cluster's health, its nodes and its metrics for the last hour."""
     GetHistory: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.GetHistoryRequest, _monitoring_pb2.GetHistoryResponse]
-    """How much the nodes did within the last hour."""
+    """Returns the nodes' metrics for the last hour."""
     ListTopicActivity: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ListTopicActivityRequest, _monitoring_pb2.ListTopicActivityResponse]
-    """Topics with their rates, and which consumer group is furthest behind."""
+    """Lists topics with their rates and their slowest consumer group."""
     ListGroupActivity: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ListGroupActivityRequest, _monitoring_pb2.ListGroupActivityResponse]
-    """Consumer groups, and how far they are behind."""
+    """Lists consumer groups with their lag."""
     ListQueueActivity: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ListQueueActivityRequest, _monitoring_pb2.ListQueueActivityResponse]
-    """Queue groups, and how many of their messages are in which state."""
+    """Lists queue groups with their message counts by state."""
     Explain: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ExplainRequest, _monitoring_pb2.ExplainResponse]
-    """Why a partition, a group, a node or an operation is as it is, and what to do about it."""
+    """Diagnoses a partition, group, node or operation, and suggests next steps."""
     TraceRecord: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.TraceRecordRequest, _monitoring_pb2.TraceRecordResponse]
-    """What became of one record: when it was appended, who received it, which attempts failed, who is done with it."""
+    """Returns the history of one record: its append, deliveries, failures and acknowledgements."""
     SearchRecords: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.SearchRecordsRequest, _monitoring_pb2.SearchRecordsResponse]
-    """Records of a topic by key, text, time or offset, in pages. The partitions' leaders look, and send only what they find."""
+    """Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
+    the matches.
+    """
     ScanPartition: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ScanPartitionRequest, _monitoring_pb2.ScanPartitionResponse]
-    """The part of SearchRecords that the leader of one partition does."""
+    """Runs the part of SearchRecords for one partition, on its leader."""
     FindKey: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.FindKeyRequest, _monitoring_pb2.FindKeyResponse]
-    """The newest record of a key in each topic that the caller may read."""
+    """Finds the latest record with a key in each topic that the caller may read."""
     ListConcerns: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ListConcernsRequest, _monitoring_pb2.ListConcernsResponse]
-    """What needs somebody, the worst first. Costs little however many topics there are."""
+    """Lists alerts, the most urgent first. It is cheap however many topics there are."""
     CountDeadLetters: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.CountDeadLettersRequest, _monitoring_pb2.CountDeadLettersResponse]
-    """The dead letters of a queue group, counted by cause."""
+    """Counts the dead letters of a queue group by cause."""
     ListMessages: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ListMessagesRequest, _monitoring_pb2.ListMessagesResponse]
-    """The messages of a queue group that are in one state, of all partitions, in pages."""
+    """Lists a queue group's messages in one state, across partitions, in pages."""
     DescribeSettings: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.DescribeSettingsRequest, _monitoring_pb2.DescribeSettingsResponse]
-    """The settings that topics or queue groups have, with their values as text."""
+    """Describes the settings of topics or queue groups, with their values as text."""
 
 @_typing.type_check_only
 class MonitoringAsyncStub(MonitoringStub):
-    """How the cluster works now and within the last hour, and why something is as it is. Changes nothing.
+    """Read-only monitoring: the cluster's current state, its last hour, alerts and diagnostics.
 
-    Requests with a `node_id` are for what that node alone knows; without it, the node that is asked asks all others and joins
-    their answers. Nodes that do not answer are left out.
+    A request with a `node_id` returns only that node's data. Without one, the node called queries
+    all others and merges their responses, omitting nodes that do not respond.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetOverview: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.GetOverviewRequest, _monitoring_pb2.GetOverviewResponse]  # type: ignore[assignment]
-    """The health of the cluster, its nodes, and how much it did within the last hour."""
+    """Returns the cluster's health, its nodes and its metrics for the last hour."""
     GetHistory: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.GetHistoryRequest, _monitoring_pb2.GetHistoryResponse]  # type: ignore[assignment]
-    """How much the nodes did within the last hour."""
+    """Returns the nodes' metrics for the last hour."""
     ListTopicActivity: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ListTopicActivityRequest, _monitoring_pb2.ListTopicActivityResponse]  # type: ignore[assignment]
-    """Topics with their rates, and which consumer group is furthest behind."""
+    """Lists topics with their rates and their slowest consumer group."""
     ListGroupActivity: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ListGroupActivityRequest, _monitoring_pb2.ListGroupActivityResponse]  # type: ignore[assignment]
-    """Consumer groups, and how far they are behind."""
+    """Lists consumer groups with their lag."""
     ListQueueActivity: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ListQueueActivityRequest, _monitoring_pb2.ListQueueActivityResponse]  # type: ignore[assignment]
-    """Queue groups, and how many of their messages are in which state."""
+    """Lists queue groups with their message counts by state."""
     Explain: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ExplainRequest, _monitoring_pb2.ExplainResponse]  # type: ignore[assignment]
-    """Why a partition, a group, a node or an operation is as it is, and what to do about it."""
+    """Diagnoses a partition, group, node or operation, and suggests next steps."""
     TraceRecord: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.TraceRecordRequest, _monitoring_pb2.TraceRecordResponse]  # type: ignore[assignment]
-    """What became of one record: when it was appended, who received it, which attempts failed, who is done with it."""
+    """Returns the history of one record: its append, deliveries, failures and acknowledgements."""
     SearchRecords: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.SearchRecordsRequest, _monitoring_pb2.SearchRecordsResponse]  # type: ignore[assignment]
-    """Records of a topic by key, text, time or offset, in pages. The partitions' leaders look, and send only what they find."""
+    """Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
+    the matches.
+    """
     ScanPartition: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ScanPartitionRequest, _monitoring_pb2.ScanPartitionResponse]  # type: ignore[assignment]
-    """The part of SearchRecords that the leader of one partition does."""
+    """Runs the part of SearchRecords for one partition, on its leader."""
     FindKey: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.FindKeyRequest, _monitoring_pb2.FindKeyResponse]  # type: ignore[assignment]
-    """The newest record of a key in each topic that the caller may read."""
+    """Finds the latest record with a key in each topic that the caller may read."""
     ListConcerns: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ListConcernsRequest, _monitoring_pb2.ListConcernsResponse]  # type: ignore[assignment]
-    """What needs somebody, the worst first. Costs little however many topics there are."""
+    """Lists alerts, the most urgent first. It is cheap however many topics there are."""
     CountDeadLetters: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.CountDeadLettersRequest, _monitoring_pb2.CountDeadLettersResponse]  # type: ignore[assignment]
-    """The dead letters of a queue group, counted by cause."""
+    """Counts the dead letters of a queue group by cause."""
     ListMessages: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ListMessagesRequest, _monitoring_pb2.ListMessagesResponse]  # type: ignore[assignment]
-    """The messages of a queue group that are in one state, of all partitions, in pages."""
+    """Lists a queue group's messages in one state, across partitions, in pages."""
     DescribeSettings: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.DescribeSettingsRequest, _monitoring_pb2.DescribeSettingsResponse]  # type: ignore[assignment]
-    """The settings that topics or queue groups have, with their values as text."""
+    """Describes the settings of topics or queue groups, with their values as text."""
 
 class MonitoringServicer(metaclass=_abc_1.ABCMeta):
-    """How the cluster works now and within the last hour, and why something is as it is. Changes nothing.
+    """Read-only monitoring: the cluster's current state, its last hour, alerts and diagnostics.
 
-    Requests with a `node_id` are for what that node alone knows; without it, the node that is asked asks all others and joins
-    their answers. Nodes that do not answer are left out.
+    A request with a `node_id` returns only that node's data. Without one, the node called queries
+    all others and merges their responses, omitting nodes that do not respond.
     """
 
     @_abc_1.abstractmethod
@@ -117,7 +121,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.GetOverviewRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.GetOverviewResponse, _abc.Awaitable[_monitoring_pb2.GetOverviewResponse]]:
-        """The health of the cluster, its nodes, and how much it did within the last hour."""
+        """Returns the cluster's health, its nodes and its metrics for the last hour."""
 
     @_abc_1.abstractmethod
     def GetHistory(
@@ -125,7 +129,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.GetHistoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.GetHistoryResponse, _abc.Awaitable[_monitoring_pb2.GetHistoryResponse]]:
-        """How much the nodes did within the last hour."""
+        """Returns the nodes' metrics for the last hour."""
 
     @_abc_1.abstractmethod
     def ListTopicActivity(
@@ -133,7 +137,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.ListTopicActivityRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.ListTopicActivityResponse, _abc.Awaitable[_monitoring_pb2.ListTopicActivityResponse]]:
-        """Topics with their rates, and which consumer group is furthest behind."""
+        """Lists topics with their rates and their slowest consumer group."""
 
     @_abc_1.abstractmethod
     def ListGroupActivity(
@@ -141,7 +145,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.ListGroupActivityRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.ListGroupActivityResponse, _abc.Awaitable[_monitoring_pb2.ListGroupActivityResponse]]:
-        """Consumer groups, and how far they are behind."""
+        """Lists consumer groups with their lag."""
 
     @_abc_1.abstractmethod
     def ListQueueActivity(
@@ -149,7 +153,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.ListQueueActivityRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.ListQueueActivityResponse, _abc.Awaitable[_monitoring_pb2.ListQueueActivityResponse]]:
-        """Queue groups, and how many of their messages are in which state."""
+        """Lists queue groups with their message counts by state."""
 
     @_abc_1.abstractmethod
     def Explain(
@@ -157,7 +161,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.ExplainRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.ExplainResponse, _abc.Awaitable[_monitoring_pb2.ExplainResponse]]:
-        """Why a partition, a group, a node or an operation is as it is, and what to do about it."""
+        """Diagnoses a partition, group, node or operation, and suggests next steps."""
 
     @_abc_1.abstractmethod
     def TraceRecord(
@@ -165,7 +169,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.TraceRecordRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.TraceRecordResponse, _abc.Awaitable[_monitoring_pb2.TraceRecordResponse]]:
-        """What became of one record: when it was appended, who received it, which attempts failed, who is done with it."""
+        """Returns the history of one record: its append, deliveries, failures and acknowledgements."""
 
     @_abc_1.abstractmethod
     def SearchRecords(
@@ -173,7 +177,9 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.SearchRecordsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.SearchRecordsResponse, _abc.Awaitable[_monitoring_pb2.SearchRecordsResponse]]:
-        """Records of a topic by key, text, time or offset, in pages. The partitions' leaders look, and send only what they find."""
+        """Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
+        the matches.
+        """
 
     @_abc_1.abstractmethod
     def ScanPartition(
@@ -181,7 +187,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.ScanPartitionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.ScanPartitionResponse, _abc.Awaitable[_monitoring_pb2.ScanPartitionResponse]]:
-        """The part of SearchRecords that the leader of one partition does."""
+        """Runs the part of SearchRecords for one partition, on its leader."""
 
     @_abc_1.abstractmethod
     def FindKey(
@@ -189,7 +195,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.FindKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.FindKeyResponse, _abc.Awaitable[_monitoring_pb2.FindKeyResponse]]:
-        """The newest record of a key in each topic that the caller may read."""
+        """Finds the latest record with a key in each topic that the caller may read."""
 
     @_abc_1.abstractmethod
     def ListConcerns(
@@ -197,7 +203,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.ListConcernsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.ListConcernsResponse, _abc.Awaitable[_monitoring_pb2.ListConcernsResponse]]:
-        """What needs somebody, the worst first. Costs little however many topics there are."""
+        """Lists alerts, the most urgent first. It is cheap however many topics there are."""
 
     @_abc_1.abstractmethod
     def CountDeadLetters(
@@ -205,7 +211,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.CountDeadLettersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.CountDeadLettersResponse, _abc.Awaitable[_monitoring_pb2.CountDeadLettersResponse]]:
-        """The dead letters of a queue group, counted by cause."""
+        """Counts the dead letters of a queue group by cause."""
 
     @_abc_1.abstractmethod
     def ListMessages(
@@ -213,7 +219,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.ListMessagesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.ListMessagesResponse, _abc.Awaitable[_monitoring_pb2.ListMessagesResponse]]:
-        """The messages of a queue group that are in one state, of all partitions, in pages."""
+        """Lists a queue group's messages in one state, across partitions, in pages."""
 
     @_abc_1.abstractmethod
     def DescribeSettings(
@@ -221,6 +227,6 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.DescribeSettingsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.DescribeSettingsResponse, _abc.Awaitable[_monitoring_pb2.DescribeSettingsResponse]]:
-        """The settings that topics or queue groups have, with their values as text."""
+        """Describes the settings of topics or queue groups, with their values as text."""
 
 def add_MonitoringServicer_to_server(servicer: MonitoringServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -54,7 +54,7 @@ class MakePlanRequest(_message.Message):
     ABORT_TRANSACTION_FIELD_NUMBER: _builtins.int
     PURGE_FIELD_NUMBER: _builtins.int
     delete_topic: _builtins.str
-    """Its name."""
+    """The name of the topic."""
     @_builtins.property
     def create_topic(self) -> Global___TopicChange: ...
     @_builtins.property
@@ -69,13 +69,13 @@ class MakePlanRequest(_message.Message):
     def close_breaker(self) -> _queue_pb2.ResumeGroupRequest: ...
     @_builtins.property
     def redrive(self) -> Global___LettersChange:
-        """The dead letters that are chosen now; not those that are parked later."""
+        """Covers the dead letters that match now, and none that are parked later."""
 
     @_builtins.property
     def drop(self) -> Global___LettersChange: ...
     @_builtins.property
     def reset_offsets(self) -> _groups_pb2.ResetOffsetsRequest:
-        """`latest` is the end as it is now."""
+        """`latest` means the end of the log when the plan is made."""
 
     @_builtins.property
     def delete_consumer_group(self) -> _groups_pb2.DeleteConsumerGroupRequest: ...
@@ -103,7 +103,9 @@ class MakePlanRequest(_message.Message):
     def abort_transaction(self) -> _transactions_pb2.AbortTransactionRequest: ...
     @_builtins.property
     def purge(self) -> _queue_pb2.PurgeRequest:
-        """All that waits when it is carried out: a queue does not stand still for a question."""
+        """Purges everything that is waiting when the plan is applied, including messages that arrive in
+        between.
+        """
 
     def __init__(
         self,
@@ -152,9 +154,9 @@ class TopicChange(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     partitions: _builtins.int
-    """0: the cluster's default, or as many as it has."""
+    """The partition count. 0 means the cluster's default for a new topic, and no change otherwise."""
     replication_factor: _builtins.int
-    """Of a new topic; 0: the cluster's default."""
+    """The replication factor of a new topic. 0 means the cluster's default."""
     @_builtins.property
     def settings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As on the command line: "retention=7d". See Monitoring.DescribeSettings. What is not named stays as it is."""
@@ -215,9 +217,11 @@ class LettersChange(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
-    """Unset: all partitions."""
+    """The partition, or unset for all."""
     max_messages: _builtins.int
-    """Most messages of each partition, the first ones; 0: no such limit. A plan has at most 100,000 in all."""
+    """Maximum number of dead letters per partition, lowest offsets first. 0 means no limit, but a
+    plan covers at most 100,000 in total.
+    """
     @_builtins.property
     def filter(self) -> _monitoring_pb2.LetterFilter: ...
     def __init__(
@@ -253,12 +257,12 @@ class Plan(_message.Message):
     summary: _builtins.str
     """What will happen, in a sentence."""
     loses_data: _builtins.bool
-    """Records, messages or positions are lost by it, for good."""
+    """Applying the plan permanently loses records, messages or offsets."""
     command: _builtins.str
-    """For a shell: does the same with what is there by then. Empty: there is none."""
+    """An equivalent shell command, if there is one. It acts on the state at the time it is run."""
     @_builtins.property
     def details(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """More of it, a line each."""
+        """Further details, one line each."""
 
     @_builtins.property
     def expires_in(self) -> _duration_pb2.Duration: ...
@@ -312,7 +316,7 @@ class ApplyPlanRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     plan_id: _builtins.str
     validate_only: _builtins.bool
-    """Only tell whether it still holds."""
+    """Only check that the plan still holds."""
     def __init__(
         self,
         *,

@@ -26,10 +26,12 @@ if _version_not_supported:
 
 
 class PlansStub:
-    """Changes in two steps: a plan says what will happen, and just that is carried out, or nothing.
+    """Two-step changes. A plan describes what will happen, and then exactly that is applied, or
+    nothing.
 
-    A plan takes the rights that the change itself takes, when it is made and again when it is carried out. The node that made it
-    keeps it in memory, for its maker alone; any node hands ApplyPlan on to that one.
+    A plan needs the same permissions as the change, both when it is made and when it is applied. The
+    node that made it keeps it in memory, for its creator only. Any node forwards ApplyPlan to that
+    node.
     """
 
     def __init__(self, channel):
@@ -51,22 +53,26 @@ class PlansStub:
 
 
 class PlansServicer:
-    """Changes in two steps: a plan says what will happen, and just that is carried out, or nothing.
+    """Two-step changes. A plan describes what will happen, and then exactly that is applied, or
+    nothing.
 
-    A plan takes the rights that the change itself takes, when it is made and again when it is carried out. The node that made it
-    keeps it in memory, for its maker alone; any node hands ApplyPlan on to that one.
+    A plan needs the same permissions as the change, both when it is made and when it is applied. The
+    node that made it keeps it in memory, for its creator only. Any node forwards ApplyPlan to that
+    node.
     """
 
     def MakePlan(self, request, context):
-        """Changes nothing. Refuses what the change would be refused for, as far as that can be told beforehand.
+        """Makes a plan without changing anything. It fails with any error that can be predicted for the
+        change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ApplyPlan(self, request, context):
-        """PLAN_OUTDATED (ABORTED) where what the plan says does not hold any more, UNKNOWN_PLAN where it has expired, or its node has
-        started again. Safe to repeat: a plan is carried out once, and asked again the answer is the same.
+        """Applies a plan. It fails with PLAN_OUTDATED (ABORTED) if the plan no longer holds, and with
+        UNKNOWN_PLAN if it has expired or its node has restarted. Retries are safe: a plan is applied
+        once, and a retry gets the same response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -94,10 +100,12 @@ def add_PlansServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Plans:
-    """Changes in two steps: a plan says what will happen, and just that is carried out, or nothing.
+    """Two-step changes. A plan describes what will happen, and then exactly that is applied, or
+    nothing.
 
-    A plan takes the rights that the change itself takes, when it is made and again when it is carried out. The node that made it
-    keeps it in memory, for its maker alone; any node hands ApplyPlan on to that one.
+    A plan needs the same permissions as the change, both when it is made and when it is applied. The
+    node that made it keeps it in memory, for its creator only. Any node forwards ApplyPlan to that
+    node.
     """
 
     @staticmethod

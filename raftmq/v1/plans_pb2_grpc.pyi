@@ -27,10 +27,12 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class PlansStub:
-    """Changes in two steps: a plan says what will happen, and just that is carried out, or nothing.
+    """Two-step changes. A plan describes what will happen, and then exactly that is applied, or
+    nothing.
 
-    A plan takes the rights that the change itself takes, when it is made and again when it is carried out. The node that made it
-    keeps it in memory, for its maker alone; any node hands ApplyPlan on to that one.
+    A plan needs the same permissions as the change, both when it is made and when it is applied. The
+    node that made it keeps it in memory, for its creator only. Any node forwards ApplyPlan to that
+    node.
     """
 
     @_typing.overload
@@ -38,33 +40,43 @@ class PlansStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> PlansAsyncStub: ...
     MakePlan: _grpc.UnaryUnaryMultiCallable[_plans_pb2.MakePlanRequest, _plans_pb2.MakePlanResponse]
-    """Changes nothing. Refuses what the change would be refused for, as far as that can be told beforehand."""
+    """Makes a plan without changing anything. It fails with any error that can be predicted for the
+    change.
+    """
     ApplyPlan: _grpc.UnaryUnaryMultiCallable[_plans_pb2.ApplyPlanRequest, _plans_pb2.ApplyPlanResponse]
-    """PLAN_OUTDATED (ABORTED) where what the plan says does not hold any more, UNKNOWN_PLAN where it has expired, or its node has
-    started again. Safe to repeat: a plan is carried out once, and asked again the answer is the same.
+    """Applies a plan. It fails with PLAN_OUTDATED (ABORTED) if the plan no longer holds, and with
+    UNKNOWN_PLAN if it has expired or its node has restarted. Retries are safe: a plan is applied
+    once, and a retry gets the same response.
     """
 
 @_typing.type_check_only
 class PlansAsyncStub(PlansStub):
-    """Changes in two steps: a plan says what will happen, and just that is carried out, or nothing.
+    """Two-step changes. A plan describes what will happen, and then exactly that is applied, or
+    nothing.
 
-    A plan takes the rights that the change itself takes, when it is made and again when it is carried out. The node that made it
-    keeps it in memory, for its maker alone; any node hands ApplyPlan on to that one.
+    A plan needs the same permissions as the change, both when it is made and when it is applied. The
+    node that made it keeps it in memory, for its creator only. Any node forwards ApplyPlan to that
+    node.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     MakePlan: _aio.UnaryUnaryMultiCallable[_plans_pb2.MakePlanRequest, _plans_pb2.MakePlanResponse]  # type: ignore[assignment]
-    """Changes nothing. Refuses what the change would be refused for, as far as that can be told beforehand."""
+    """Makes a plan without changing anything. It fails with any error that can be predicted for the
+    change.
+    """
     ApplyPlan: _aio.UnaryUnaryMultiCallable[_plans_pb2.ApplyPlanRequest, _plans_pb2.ApplyPlanResponse]  # type: ignore[assignment]
-    """PLAN_OUTDATED (ABORTED) where what the plan says does not hold any more, UNKNOWN_PLAN where it has expired, or its node has
-    started again. Safe to repeat: a plan is carried out once, and asked again the answer is the same.
+    """Applies a plan. It fails with PLAN_OUTDATED (ABORTED) if the plan no longer holds, and with
+    UNKNOWN_PLAN if it has expired or its node has restarted. Retries are safe: a plan is applied
+    once, and a retry gets the same response.
     """
 
 class PlansServicer(metaclass=_abc_1.ABCMeta):
-    """Changes in two steps: a plan says what will happen, and just that is carried out, or nothing.
+    """Two-step changes. A plan describes what will happen, and then exactly that is applied, or
+    nothing.
 
-    A plan takes the rights that the change itself takes, when it is made and again when it is carried out. The node that made it
-    keeps it in memory, for its maker alone; any node hands ApplyPlan on to that one.
+    A plan needs the same permissions as the change, both when it is made and when it is applied. The
+    node that made it keeps it in memory, for its creator only. Any node forwards ApplyPlan to that
+    node.
     """
 
     @_abc_1.abstractmethod
@@ -73,7 +85,9 @@ class PlansServicer(metaclass=_abc_1.ABCMeta):
         request: _plans_pb2.MakePlanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_plans_pb2.MakePlanResponse, _abc.Awaitable[_plans_pb2.MakePlanResponse]]:
-        """Changes nothing. Refuses what the change would be refused for, as far as that can be told beforehand."""
+        """Makes a plan without changing anything. It fails with any error that can be predicted for the
+        change.
+        """
 
     @_abc_1.abstractmethod
     def ApplyPlan(
@@ -81,8 +95,9 @@ class PlansServicer(metaclass=_abc_1.ABCMeta):
         request: _plans_pb2.ApplyPlanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_plans_pb2.ApplyPlanResponse, _abc.Awaitable[_plans_pb2.ApplyPlanResponse]]:
-        """PLAN_OUTDATED (ABORTED) where what the plan says does not hold any more, UNKNOWN_PLAN where it has expired, or its node has
-        started again. Safe to repeat: a plan is carried out once, and asked again the answer is the same.
+        """Applies a plan. It fails with PLAN_OUTDATED (ABORTED) if the plan no longer holds, and with
+        UNKNOWN_PLAN if it has expired or its node has restarted. Retries are safe: a plan is applied
+        once, and a retry gets the same response.
         """
 
 def add_PlansServicer_to_server(servicer: PlansServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -32,9 +32,9 @@ class _AtEndEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AtEnd.ValueType
     AT_END_UNSPECIFIED: _AtEnd.ValueType  # 0
     """AT_END_PARK."""
     AT_END_PARK: _AtEnd.ValueType  # 1
-    """It is a dead letter, for as long as nobody redrives it: nothing is dropped."""
+    """It is kept as a dead letter until it is redriven."""
     AT_END_DROP: _AtEnd.ValueType  # 2
-    """It is gone."""
+    """It is dropped."""
 
 class AtEnd(_AtEnd, metaclass=_AtEndEnumTypeWrapper):
     """What is done with a message whose last attempt has failed."""
@@ -42,9 +42,9 @@ class AtEnd(_AtEnd, metaclass=_AtEndEnumTypeWrapper):
 AT_END_UNSPECIFIED: AtEnd.ValueType  # 0
 """AT_END_PARK."""
 AT_END_PARK: AtEnd.ValueType  # 1
-"""It is a dead letter, for as long as nobody redrives it: nothing is dropped."""
+"""It is kept as a dead letter until it is redriven."""
 AT_END_DROP: AtEnd.ValueType  # 2
-"""It is gone."""
+"""It is dropped."""
 Global___AtEnd: _TypeAlias = AtEnd  # noqa: Y015
 
 class _AtLoss:
@@ -56,19 +56,19 @@ class _AtLossEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AtLoss.ValueTy
     AT_LOSS_UNSPECIFIED: _AtLoss.ValueType  # 0
     """AT_LOSS_DROP."""
     AT_LOSS_DROP: _AtLoss.ValueType  # 1
-    """It is gone."""
+    """It is dropped."""
     AT_LOSS_PARK: _AtLoss.ValueType  # 2
-    """It is a dead letter."""
+    """It is kept as a dead letter."""
 
 class AtLoss(_AtLoss, metaclass=_AtLossEnumTypeWrapper):
-    """What is done with a message that no worker is to get: it has expired, or the group has too much before it."""
+    """What happens to a message that has expired or exceeds the group's depth limit."""
 
 AT_LOSS_UNSPECIFIED: AtLoss.ValueType  # 0
 """AT_LOSS_DROP."""
 AT_LOSS_DROP: AtLoss.ValueType  # 1
-"""It is gone."""
+"""It is dropped."""
 AT_LOSS_PARK: AtLoss.ValueType  # 2
-"""It is a dead letter."""
+"""It is kept as a dead letter."""
 Global___AtLoss: _TypeAlias = AtLoss  # noqa: Y015
 
 class _QueueOrdering:
@@ -78,19 +78,19 @@ class _QueueOrdering:
 class _QueueOrderingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_QueueOrdering.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     QUEUE_ORDERING_UNSPECIFIED: _QueueOrdering.ValueType  # 0
-    """Messages are handed out roughly as they came; those that come back, later."""
+    """Messages are delivered roughly in append order, and redeliveries come later."""
     QUEUE_ORDERING_KEY: _QueueOrdering.ValueType  # 1
-    """A key's next message is handed out only when the one before is acknowledged or parked. Other keys flow past, until
-    1,048,576 messages of a partition wait so (QueueCounts.waiting).
+    """A key's next message is delivered only once the previous one is acknowledged or parked. Other
+    keys are not blocked until 1,048,576 messages of a partition are waiting (QueueCounts.waiting).
     """
 
 class QueueOrdering(_QueueOrdering, metaclass=_QueueOrderingEnumTypeWrapper): ...
 
 QUEUE_ORDERING_UNSPECIFIED: QueueOrdering.ValueType  # 0
-"""Messages are handed out roughly as they came; those that come back, later."""
+"""Messages are delivered roughly in append order, and redeliveries come later."""
 QUEUE_ORDERING_KEY: QueueOrdering.ValueType  # 1
-"""A key's next message is handed out only when the one before is acknowledged or parked. Other keys flow past, until
-1,048,576 messages of a partition wait so (QueueCounts.waiting).
+"""A key's next message is delivered only once the previous one is acknowledged or parked. Other
+keys are not blocked until 1,048,576 messages of a partition are waiting (QueueCounts.waiting).
 """
 Global___QueueOrdering: _TypeAlias = QueueOrdering  # noqa: Y015
 
@@ -101,30 +101,34 @@ class _QueueRetention:
 class _QueueRetentionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_QueueRetention.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     QUEUE_RETENTION_UNSPECIFIED: _QueueRetention.ValueType  # 0
-    """Not for that: as the topic's own retention says."""
+    """Only the topic's own retention applies."""
     QUEUE_RETENTION_DELETE_ON_ACK: _QueueRetention.ValueType  # 1
-    """As soon as this group and all other queue groups of the topic have done with them. Consumer groups are not waited for.
-    What this group has yet to do is not removed for its age, nor for the size of the log.
+    """Records are removed once all queue groups of the topic have finished with them, without waiting
+    for consumer groups. Records that this group still needs are exempt from retention by age and
+    size.
     """
     QUEUE_RETENTION_ALL_GROUPS: _QueueRetention.ValueType  # 2
-    """As soon as all groups of the topic have done with them: queue groups, and consumer groups by what they have committed.
-    Nothing is removed while one that reads a partition has committed nothing of it, or the coordinators do not answer.
-    A consumer group that comes later finds everything from `PartitionOffsets.group_start_offset` on.
+    """Records are removed once all queue groups have finished with them and all consumer groups have
+    committed past them. Nothing is removed while a group that reads the partition has no commit
+    for it, or while the coordinators do not respond. A later consumer group finds everything from
+    `PartitionOffsets.group_start_offset` on.
     """
 
 class QueueRetention(_QueueRetention, metaclass=_QueueRetentionEnumTypeWrapper):
-    """When the records of a topic may be removed for what groups have done with them."""
+    """Whether records are removed from the topic once groups have finished with them."""
 
 QUEUE_RETENTION_UNSPECIFIED: QueueRetention.ValueType  # 0
-"""Not for that: as the topic's own retention says."""
+"""Only the topic's own retention applies."""
 QUEUE_RETENTION_DELETE_ON_ACK: QueueRetention.ValueType  # 1
-"""As soon as this group and all other queue groups of the topic have done with them. Consumer groups are not waited for.
-What this group has yet to do is not removed for its age, nor for the size of the log.
+"""Records are removed once all queue groups of the topic have finished with them, without waiting
+for consumer groups. Records that this group still needs are exempt from retention by age and
+size.
 """
 QUEUE_RETENTION_ALL_GROUPS: QueueRetention.ValueType  # 2
-"""As soon as all groups of the topic have done with them: queue groups, and consumer groups by what they have committed.
-Nothing is removed while one that reads a partition has committed nothing of it, or the coordinators do not answer.
-A consumer group that comes later finds everything from `PartitionOffsets.group_start_offset` on.
+"""Records are removed once all queue groups have finished with them and all consumer groups have
+committed past them. Nothing is removed while a group that reads the partition has no commit
+for it, or while the coordinators do not respond. A later consumer group finds everything from
+`PartitionOffsets.group_start_offset` on.
 """
 Global___QueueRetention: _TypeAlias = QueueRetention  # noqa: Y015
 
@@ -138,7 +142,9 @@ class _QueueStartEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_QueueStart
     """QUEUE_START_EARLIEST."""
     QUEUE_START_EARLIEST: _QueueStart.ValueType  # 1
     QUEUE_START_LATEST: _QueueStart.ValueType  # 2
-    """With what comes after the partition's leader has heard of the group: within a second or so."""
+    """With the records appended after the partition's leader learns of the group, which takes about a
+    second.
+    """
 
 class QueueStart(_QueueStart, metaclass=_QueueStartEnumTypeWrapper):
     """Where a new group begins in each partition."""
@@ -147,7 +153,9 @@ QUEUE_START_UNSPECIFIED: QueueStart.ValueType  # 0
 """QUEUE_START_EARLIEST."""
 QUEUE_START_EARLIEST: QueueStart.ValueType  # 1
 QUEUE_START_LATEST: QueueStart.ValueType  # 2
-"""With what comes after the partition's leader has heard of the group: within a second or so."""
+"""With the records appended after the partition's leader learns of the group, which takes about a
+second.
+"""
 Global___QueueStart: _TypeAlias = QueueStart  # noqa: Y015
 
 class _MessageState:
@@ -163,7 +171,7 @@ class _MessageStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MessageS
     MESSAGE_STATE_PARKED: _MessageState.ValueType  # 4
 
 class MessageState(_MessageState, metaclass=_MessageStateEnumTypeWrapper):
-    """Where a record of a queue is."""
+    """The state of a message in a queue group."""
 
 MESSAGE_STATE_UNSPECIFIED: MessageState.ValueType  # 0
 MESSAGE_STATE_READY: MessageState.ValueType  # 1
@@ -183,16 +191,18 @@ class Backoff(_message.Message):
     MAX_FIELD_NUMBER: _builtins.int
     JITTER_PERCENT_FIELD_NUMBER: _builtins.int
     factor_percent: _builtins.int
-    """In hundredths: 200 doubles it each time. Unset: 200. 100 to 10,000."""
+    """The growth factor in percent, from 100 to 10,000. The default, 200, doubles the delay each
+    time.
+    """
     jitter_percent: _builtins.int
     """How much of it is random, in percent; unset: 20. At most 100."""
     @_builtins.property
     def first(self) -> _duration_pb2.Duration:
-        """Unset: 1 s."""
+        """The first delay. The default is 1 s."""
 
     @_builtins.property
     def max(self) -> _duration_pb2.Duration:
-        """Unset: 10 minutes."""
+        """The longest delay. The default is 10 minutes."""
 
     def __init__(
         self,
@@ -253,104 +263,124 @@ class QueueGroupSettings(_message.Message):
     ordering: Global___QueueOrdering.ValueType
     """Cannot be altered."""
     attempts_max: _builtins.int
-    """Failures after which a message is at its end; 0: it never is, unset: 5. At most 10,000."""
+    """Number of failures after which `at_end` applies, at most 10,000. The default is 5, and 0 means
+    no limit.
+    """
     at_end: Global___AtEnd.ValueType
     drain_per_s: _builtins.int
-    """Most messages handed out in a second, 0: without limit. Each partition has an even share of it, and saves up to 100 ms of
-    that share, or one message, while nobody asks. What one of them does not use is not given to another: to keep an API
-    from being called more often than it allows, and to use all of that, give the topic one partition.
+    """Maximum deliveries per second, or 0 for no limit. Each partition gets an equal share and can
+    save up 100 ms of it, or one message, while idle. Unused shares are not redistributed, so to
+    use a downstream rate limit in full without exceeding it, give the topic one partition.
     """
     fair_by: _builtins.str
-    """"key", or "header:NAME": those who differ in it get turns, so that one of them with many messages does not keep the
-    others waiting: among the 1,048,576 messages of a partition that are looked at ahead. A higher
-    priority (Record.priority) goes before turns. Empty: in the order in which they came. Cannot be altered.
+    """Fair scheduling by "key" or "header:NAME". Distinct values take turns, so that one with many
+    messages cannot starve the others, within a lookahead of 1,048,576 messages per partition.
+    Record.priority takes precedence. Empty means append order. Cannot be altered.
     """
     retention: Global___QueueRetention.ValueType
     processed_keys_max: _builtins.int
     """How many processed keys (Ack) each partition remembers; unset: 10,000. 1 to 1,000,000."""
     breaker_failures: _builtins.int
-    """After so many failures in a row, with no success between them, a partition hands out nothing for `breaker_pause`, then
-    one message at a time until one is acknowledged; 0: never. Receive waits meanwhile as if there were no messages;
-    verdicts are taken. QueueCounts tells of it.
+    """Number of consecutive failures that opens a partition's circuit breaker, or 0 to disable it.
+    The partition then delivers nothing for `breaker_pause`, and after that one message at a time
+    until one is acknowledged. Meanwhile Receive waits as if the queue were empty, and settlements
+    are accepted. QueueCounts reports the state.
     """
     paused: _builtins.bool
-    """Nothing is handed out until this is taken back: Receive is told QUEUE_PAUSED. What is leased stays so."""
+    """Stop deliveries. Receive fails with QUEUE_PAUSED, and existing leases continue."""
     expiry_is_no_failure: _builtins.bool
-    """A lease that expires is no failure; it counts as an attempt only."""
+    """Count an expired lease as an attempt but not as a failure."""
     redrives_max: _builtins.int
-    """How often one message may be redriven: what comes back again and again goes round in a loop. Unset: 10. 1 to 255."""
+    """Maximum number of redrives per message, which stops loops. It is 1 to 255, and 10 by default."""
     dead_letter_topic: _builtins.str
-    """Parked messages are also copied to this topic, by their keys, at least once: under a message id, so that the topic's
-    window makes it once. A topic that exists, other than the group's own, and from which no dead letters lead back here.
-    Headers tell where each comes from and what went wrong: raftmq-dead-letter-topic, -partition, -offset, -group, -reason,
-    -error, -attempts, -failures, as text. Where the copy would be too large for the topic with all of them, it has the
-    first four, or none. Empty: none. What cannot be copied is tried again, and stays parked meanwhile
-    (QueueCounts.unrouted).
+    """A topic to which parked messages are copied, partitioned by key. It must exist, differ from the
+    group's own topic, and not send dead letters back here. Copies are sent at least once with a
+    message id, so the topic's window deduplicates them. A message that cannot be copied stays
+    parked and is retried (QueueCounts.unrouted).
+
+    Text headers give the origin and the failure: raftmq-dead-letter-topic, -partition, -offset,
+    -group, -reason, -error, -attempts and -failures. If the copy would be too large with all of
+    them, it gets the first four, or none.
     """
     dead_letter_remove: _builtins.bool
-    """A message whose copy is acknowledged is done here, also where it was copied before this was set; else it stays parked
-    as well.
+    """Remove a parked message once its copy is acknowledged, even if it was copied before this was
+    set. Otherwise it also stays parked.
     """
     depth_counts_leased: _builtins.bool
-    """Unset: true. False: `depth` counts only messages that no worker has. Under DROP_OLDEST it then holds exactly: nothing is
-    handed out, and nothing counted, that is beyond it.
+    """Whether `depth` counts leased messages, as it does by default. If false, DROP_OLDEST is exact:
+    nothing beyond the limit is delivered or counted.
     """
     at_overflow: Global___AtLoss.ValueType
-    """What becomes of the messages that `depth` takes from the group. Parked, their reason is OVERFLOWED."""
+    """What happens to the messages that `depth` removes. If they are parked, the reason is
+    OVERFLOWED.
+    """
     at_expiry: Global___AtLoss.ValueType
-    """What becomes of a message that expires. Parked, its reason is EXPIRED; that happens on time, whether or not a worker asks
-    for messages. One that a worker has expires when it comes back.
+    """What happens to an expired message. If it is parked, the reason is EXPIRED, and this happens on
+    time even if no worker is receiving. A leased message expires when it returns to the queue.
     """
     deliveries_max: _builtins.int
-    """A message that comes back after so many deliveries (released, retried, or its lease ran out) is at its end (`at_end`), with
-    the reason TOO_MANY_DELIVERIES; 0: never. At most 1,000,000.
+    """Number of deliveries after which `at_end` applies to a message that is released, retried or
+    whose lease expires. The reason is TOO_MANY_DELIVERIES. At most 1,000,000; 0 means no limit.
     """
     dead_letter_exchange: _builtins.str
-    """Parked messages are published to this exchange, as they are copied to `dead_letter_topic`; not both. It need not exist yet.
-    What it routes nowhere stays parked, and is tried again (QueueCounts.unrouted). A message that expired or overflowed is not
-    sent to a topic where that has happened to it since a worker last gave it up (header raftmq-dead-letter-path).
+    """An exchange to which parked messages are published, instead of `dead_letter_topic`. It need not
+    exist yet. Unroutable messages stay parked and are retried (QueueCounts.unrouted). An expired
+    or overflowed message is not sent to a topic in which it has already expired or overflowed
+    since a worker last failed it (header raftmq-dead-letter-path).
     """
     dead_letter_routing_key: _builtins.str
-    """Their routing key. Empty: each message's own header `raftmq-routing-key`."""
+    """The routing key for `dead_letter_exchange`. If empty, each message's `raftmq-routing-key`
+    header is used.
+    """
     priority_turns: _builtins.int
-    """One of so many deliveries goes to the oldest ready message, whatever its priority; 0: none. At most 1,000,000."""
+    """One in this many deliveries is of the oldest ready message, whatever its priority. At most
+    1,000,000; 0 disables it.
+    """
     single_active_worker: _builtins.bool
-    """Only one worker (ReceiveRequest.worker) gets the messages of a partition: the first to ask. The others wait in the order in
-    which they came. The next takes over when that one leaves (ReceiveRequest.leave), or has had neither a waiting call nor a
-    lease for a while. After a change of the partition's leader, the one that holds leases stays active.
+    """Deliver a partition's messages to only one worker (ReceiveRequest.worker), the first to ask.
+    The others wait in arrival order. The next takes over when the active one leaves
+    (ReceiveRequest.leave), or has had neither a waiting call nor a lease for a while. After a
+    leader change, the worker that holds leases stays active.
     """
     late_acks: _builtins.bool
-    """Ack counts after the lease has ended, too, unless the message is leased again at that moment: it is done then, whether it is
-    ready, delayed or parked; and one that is done already is no failure. Not in transactions, nor with AckAndPublish; with
-    QUEUE_ORDERING_KEY not before the earlier messages of its key.
+    """Accept an Ack after its lease has expired, unless the message is currently leased again. The
+    message is completed whether it is ready, delayed or parked, and one that is already done is
+    not an error. This does not apply to transactions or AckAndPublish, nor, with
+    QUEUE_ORDERING_KEY, before the key's earlier messages are done.
     """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
-        """How long a worker has a message, unless it asks otherwise; unset: 30 s. 100 ms to 12 h."""
+        """The default lease duration (visibility timeout), from 100 ms to 12 h. If unset, it is 30 s."""
 
     @_builtins.property
     def backoff(self) -> Global___Backoff: ...
     @_builtins.property
     def breaker_pause(self) -> _duration_pb2.Duration:
-        """Unset: 30 s."""
+        """How long the circuit breaker stays open. The default is 30 s."""
 
     @_builtins.property
     def depth(self) -> _broker_pb2.DepthLimit:
-        """How much this group may have before it in each partition, and what is done about more; unset: without limit. What counts
-        is what it has yet to do: messages that are ready, wait behind their key, are with workers, or are unseen; not those that
-        are delayed or parked. Bytes are those of the log there, by the group's share of its records.
-        REJECT and BLOCK hold back whoever produces to the partition: a batch is taken where the group has room for all of it, or
-        nothing to do at all. QUEUE_FULL says in its metadata which group it is, as `queue_group`.
-        The others take messages that no worker has from this group alone, and count them (QueueCounts.overflowed). The records
-        stay, other groups and consumers get them, and nobody who produces notices. Leaders look every second, so that for a
-        moment there is more. DROP_OLDEST: the oldest. DROP_LOWEST_PRIORITY: those of the lowest priority, the oldest first.
-        SAMPLE: of the oldest, all but one of `sample_one_in`; beyond twice the limit all. What is older than `max_age` goes
-        under each of the three. The last two look among the 100,000 oldest, and have the leader read every record.
+        """Limits this group's backlog in each partition. Unset means no limit. The backlog is the ready,
+        waiting, leased and unseen messages, but not the delayed or parked ones. Its bytes are the
+        log's bytes times the group's share of the records.
+
+        REJECT and BLOCK apply back-pressure to producers: a batch is accepted if all of it fits or the
+        backlog is empty. QUEUE_FULL names the group in its `queue_group` metadata.
+
+        The other policies remove unleased messages from this group only, and count them in
+        QueueCounts.overflowed. The records stay for other groups and consumers, and producers are
+        unaffected. Leaders check every second, so the limit can be exceeded briefly. DROP_OLDEST
+        removes the oldest. DROP_LOWEST_PRIORITY removes the lowest priority, oldest first. SAMPLE
+        keeps one in `sample_one_in` of the oldest, and none beyond twice the limit. All three remove
+        messages older than `max_age`. The last two consider the 100,000 oldest messages and make the
+        leader read every record.
         """
 
     @_builtins.property
     def message_ttl(self) -> _duration_pb2.Duration:
-        """Every message expires so long after it was appended, or at its own `expires_at_ms` if that is earlier. Unset: only then."""
+        """Messages expire this long after they are appended, or at their own `expires_at_ms` if earlier.
+        If unset, only `expires_at_ms` applies.
+        """
 
     def __init__(
         self,
@@ -460,46 +490,51 @@ class ReceiveRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
-    """Unset: from any partition that has messages, in turns."""
+    """If unset, the node takes turns among the partitions that have messages."""
     max_messages: _builtins.int
-    """0: 1. At most 10,000."""
+    """Maximum number of messages, up to 10,000. 0 means 1."""
     max_bytes: _builtins.int
-    """Soft limit of the answer's records in bytes; 0: 1 MiB. At most 4 MiB."""
+    """Soft limit on the size of the records, at most 4 MiB. 0 means 1 MiB."""
     worker: _builtins.str
-    """Who it is, for people who look at the queue; at most 128 bytes."""
+    """The worker's name, shown to operators. At most 128 bytes."""
     no_forward: _builtins.bool
-    """Answer NOT_LEADER instead of forwarding; needs `partition`."""
+    """Fail with NOT_LEADER instead of forwarding. Needs `partition`."""
     attempt_id: _builtins.str
-    """An id of the client's choice for this call, 1 to 256 bytes; needs `partition`. Where the answer was lost, the same call
-    again under it gets what the first one got: the same messages with the same tokens, but for those that were settled since, or
-    have left its lease. If the first one still waits, it is answered with nothing, and this one waits in its place, for
-    as long as its own `max_wait` says: so a long poll is ended without a loss.
-    The partition's leader remembers the last 1,024 ids, each for two minutes or
-    until the lease is over; under one that it does not know, the call is a new one. Not for the subscription of a Work stream.
+    """An idempotency id for this call, 1 to 256 bytes. Needs `partition`, and is not allowed in a
+    Work subscription.
+
+    If the response is lost, a retry with the same id returns the same messages and tokens, except
+    those that have since been settled or left the lease. If the first call is still waiting, it
+    returns empty and the retry waits in its place, for its own `max_wait`. A long poll can thus be
+    ended without losing messages. The leader remembers the last 1,024 ids, each for two minutes or
+    until the lease ends. An unknown id starts a new call.
     """
     leave: _builtins.bool
-    """This `worker` is gone: its calls that wait end with nothing, and it is the active one no more (`single_active_worker`).
-    Nothing is leased; what it has leased stays so. Not for the subscription of a Work stream.
+    """Report that `worker` is leaving. Its waiting calls return empty, and it stops being the active
+    worker (`single_active_worker`). Nothing is leased, and its existing leases continue. Not
+    allowed in a Work subscription.
     """
     key_run_max: _builtins.int
-    """With QUEUE_ORDERING_KEY: up to so many messages of one key, in their order; 0: one. The worker keeps that order itself: where
-    one fails, it gives back those behind it. Further ones of the key come when all of these are settled. At most 10,000.
+    """With QUEUE_ORDERING_KEY, the maximum number of messages of one key to deliver together, in
+    order. At most 10,000; 0 means 1. The worker must keep that order, and release the later ones
+    if one fails. More of the key are delivered once all of these are settled.
     """
     fill: _builtins.bool
-    """Without `partition`: where the first partition with messages has too few, add what is ready in the others that the node
-    leads which is asked. Each partition's messages have a lease of their own; the answer tells of the shortest.
+    """Without `partition`, top up the response with ready messages from other partitions that the
+    node called leads. Each partition's messages have their own lease, and the response reports the
+    shortest.
     """
     only_existing_group: _builtins.bool
-    """A group that does not exist is not made: the call fails with UNKNOWN_QUEUE_GROUP. For workers that must not bring back a
-    group that somebody has deleted, which would get all records again.
+    """Fail with UNKNOWN_QUEUE_GROUP instead of creating a missing group. This keeps workers from
+    recreating a deleted group, which would redeliver all records.
     """
     reuse_attempt_id: _builtins.bool
-    """Where the earlier call under `attempt_id` has ended, and none of its messages is in its lease any more, or it had none, this
-    call is a new one, and is not answered with nothing.
+    """If the earlier call with `attempt_id` has finished and has no messages still leased, treat this
+    as a new call instead of returning empty.
     """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
-        """Unset: as the group's settings say. 100 ms to 12 h."""
+        """The lease duration, from 100 ms to 12 h. The default is the group's setting."""
 
     @_builtins.property
     def max_wait(self) -> _duration_pb2.Duration:
@@ -507,9 +542,10 @@ class ReceiveRequest(_message.Message):
 
     @_builtins.property
     def acks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Tokens of messages to acknowledge before others are leased, in the same entry of the log where there are some: half the cost of
-        two calls. At most 1,000, all of `partition`, which is needed. Where the call fails, or its answer has no `acked`, they may not
-        be acknowledged: do it by Ack, which does no harm where they are. Not for the subscription of a Work stream.
+        """Tokens to acknowledge first, in the same log entry as any new lease, at half the cost of two
+        calls. At most 1,000, all from `partition`, which must be set. If the call fails or the
+        response has no `acked`, they may not have been acknowledged; send an Ack, which is harmless if
+        they were. Not allowed in a Work subscription.
         """
 
     def __init__(
@@ -557,15 +593,19 @@ class QueueMessage(_message.Message):
     partition: _builtins.int
     offset: _builtins.int
     token: _builtins.bytes
-    """For Ack and the other verdicts. Opaque; of no use to anybody once the lease is over."""
+    """An opaque token for Ack and the other settlement calls. It is valid for the duration of the
+    lease.
+    """
     attempt: _builtins.int
-    """From 1: how often it has been handed out, this time included."""
+    """The delivery count, including this delivery."""
     failures: _builtins.int
     """How many of those have failed."""
     append_time_ms: _builtins.int
     """When it was appended, in milliseconds since the Unix epoch."""
     first_delivery_time_ms: _builtins.int
-    """When it was first handed out, by the same clock; a redrive does not change it. 0: before cluster version 12."""
+    """When it was first delivered, by the same clock. A redrive does not change it. It is 0 before
+    cluster version 12.
+    """
     @_builtins.property
     def record(self) -> _types_pb2.Record: ...
     def __init__(
@@ -609,19 +649,22 @@ class ReceiveResponse(_message.Message):
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueMessage]: ...
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
-        """How long the leases last from when they were granted, which was before this answer was sent; or, where they were granted
-        before this call came (`attempt_id`), what was left of them then.
+        """The lease duration, counted from the grant, which precedes this response. For a retry with
+        `attempt_id`, it is the time that was left when the retry arrived.
         """
 
     @_builtins.property
     def waited(self) -> _duration_pb2.Duration:
-        """How long the request waited for messages before it asked for these leases: they last until `waited` + `lease` after it
-        was sent, or longer. Counted from when the answer came, a worker could believe in a lease that is over.
+        """How long the request waited before the leases were requested. They last until at least `waited`
+        + `lease` after the request was sent. Do not count from the response's arrival, which
+        overestimates the lease.
         """
 
     @_builtins.property
     def acked(self) -> Global___AckResponse:
-        """What became of `acks`, by position. Absent: there were none, or the node is of an earlier version, and ignored them."""
+        """The results for `acks`, by position. It is absent if there were none, or if an older node
+        ignored them.
+        """
 
     def __init__(
         self,
@@ -644,17 +687,17 @@ Global___ReceiveResponse: _TypeAlias = ReceiveResponse  # noqa: Y015
 
 @_typing.final
 class VerdictFailure(_message.Message):
-    """A token whose verdict was not taken. The others were."""
+    """A token that could not be settled. Tokens that are not listed succeeded."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     POSITION_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     position: _builtins.int
-    """Of the token in the request, from 0."""
+    """Zero-based index of the token in the request."""
     @_builtins.property
     def error(self) -> _types_pb2.Error:
-        """LEASE_EXPIRED: the lease is over, and somebody else may have the message."""
+        """For example LEASE_EXPIRED, in which case another worker may have the message."""
 
     def __init__(
         self,
@@ -683,19 +726,19 @@ class AckRequest(_message.Message):
     group: _builtins.str
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """At most 10,000, of whatever partitions."""
+        """At most 10,000 tokens, from any partitions."""
 
     @_builtins.property
     def processed_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Empty, or one for each token (empty: none; at most 256 bytes): what the work is known by. Remembered together with the
-        acknowledgement, in one step, so that the same work under another message can be told.
+        """Optional idempotency keys, one per token, each empty or up to 256 bytes. They are stored
+        atomically with the acknowledgement, so that the same work in another message can be detected.
         """
 
     @_builtins.property
     def transaction(self) -> _types_pb2.Transaction:
-        """Have the acknowledgement count only if this transaction is committed. Until its end nobody else gets the messages,
-        however long that takes; if it is aborted, they go back to the queue at once, without a penalty. Not beside
-        `processed_keys`.
+        """The transaction that the acknowledgement belongs to. No other worker gets the messages until it
+        ends, however long that takes. If it aborts, they are released at once without counting a
+        failure. Cannot be combined with `processed_keys`.
         """
 
     def __init__(
@@ -728,7 +771,7 @@ class AckResponse(_message.Message):
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___VerdictFailure]: ...
     @_builtins.property
     def already_processed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Tokens, by position, whose keys had been remembered before. They are acknowledged all the same."""
+        """Indexes of the tokens whose keys were already recorded. They are still acknowledged."""
 
     def __init__(
         self,
@@ -759,11 +802,11 @@ class AckAndPublishRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     acks: _types_pb2.Acks.ValueType
-    """ALL or QUORUM: what is committed cannot be left out of the answer."""
+    """ALL or QUORUM, because an acknowledgement counts only once it is committed."""
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Of one partition, each of them once; 1 to 1,000. If the lease of any of them is over, the call ends with LEASE_EXPIRED
-        (FAILED_PRECONDITION), and nothing has happened to the others either.
+        """1 to 1,000 distinct tokens from one partition. If any lease has expired, the whole call fails
+        with LEASE_EXPIRED (FAILED_PRECONDITION) and nothing is applied.
         """
 
     @_builtins.property
@@ -772,14 +815,14 @@ class AckAndPublishRequest(_message.Message):
 
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Record]:
-        """Appended to the partition of the messages, as one batch; 1 to 10,000. That partition is not the one of their keys
-        unless the messages had the same: a reader who counts on the order of a key keeps the key.
+        """1 to 10,000 records, appended as one batch to the messages' partition, whatever their keys. To
+        preserve per-key order, keep the key of the original message.
         """
 
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """How long the server may wait; unset: 10 s. Under OVERFLOW_POLICY_BLOCK also for room in the partition, in turn with those
-        who produce; the leases are not extended meanwhile.
+        """How long the server may wait, 10 s by default. Under OVERFLOW_POLICY_BLOCK this includes
+        queueing with producers for capacity. Leases are not extended meanwhile.
         """
 
     def __init__(
@@ -812,12 +855,12 @@ class AckAndPublishResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def receipt(self) -> _types_pb2.Receipt:
-        """Unset: nothing was published, because `already_processed` names tokens."""
+        """Unset if nothing was published because `already_processed` is not empty."""
 
     @_builtins.property
     def already_processed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Tokens, by position, whose keys were remembered already, under other messages: their work was done before. They are
-        acknowledged now. Nothing else has happened: the others are leased as they were.
+        """Indexes of the tokens whose keys were already recorded for other messages. These are now
+        acknowledged. Nothing else was applied, and the other messages stay leased.
         """
 
     def __init__(
@@ -846,7 +889,9 @@ class ReleaseRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     undelivered: _builtins.bool
-    """Nobody has seen these messages: the delivery does not count, and the next one has the same `attempt`."""
+    """The messages were never handed to the application, so the delivery does not count and the next
+    has the same `attempt`.
+    """
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -907,12 +952,12 @@ class RetryRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     error: _builtins.str
-    """What went wrong, for people who find it parked one day; at most 1,024 bytes."""
+    """A description of the failure, shown if the message is parked. At most 1,024 bytes."""
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
     def delay(self) -> _duration_pb2.Duration:
-        """Unset: as the group's back-off says. At most 30 days."""
+        """The delay before redelivery, at most 30 days. The default follows the group's backoff."""
 
     def __init__(
         self,
@@ -973,7 +1018,7 @@ class ParkRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     reason: _builtins.str
-    """A word to find it by; at most 128 bytes."""
+    """A short label to filter dead letters by. At most 128 bytes."""
     error: _builtins.str
     """As in RetryRequest."""
     @_builtins.property
@@ -1031,15 +1076,16 @@ class ExtendRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     alone: _builtins.bool
-    """Only these messages, until exactly then, also if that is sooner than before; `lease` may be 0 then. Their tokens stay valid.
-    From now on only this extends them: without `alone`, any token stands for the lease that the others still share. When their
-    time is over, their lease has run out as any other.
+    """Give only these messages exactly this deadline, even if it is earlier; `lease` may then be 0.
+    Their tokens stay valid. From then on, only calls with `alone` extend them: without it, any
+    token refers to the lease that the other messages still share. At their deadline they expire
+    like any other lease.
     """
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
-        """Unset: as long as the group's settings say. 100 ms to 12 h."""
+        """The new duration from now, from 100 ms to 12 h. The default is the group's setting."""
 
     def __init__(
         self,
@@ -1071,8 +1117,8 @@ class ExtendResponse(_message.Message):
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___VerdictFailure]: ...
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
-        """How long the leases last from now on, the shortest of them; unset: none was extended. Never shorter than before, unless
-        `alone`.
+        """The shortest remaining lease, or unset if none was extended. Without `alone`, a lease is never
+        shortened.
         """
 
     def __init__(
@@ -1110,7 +1156,9 @@ class PeekRequest(_message.Message):
     offset: _builtins.int
     """From this offset on."""
     max_messages: _builtins.int
-    """0: 100. At most 1,000, and about a MiB: `next_offset` tells where to go on. One message always fits."""
+    """Maximum number of messages, up to 1,000 and about 1 MiB, but at least one. 0 means 100.
+    Continue from `next_offset`.
+    """
     no_forward: _builtins.bool
     def __init__(
         self,
@@ -1155,28 +1203,30 @@ class PeekedMessage(_message.Message):
     failures: _builtins.int
     append_time_ms: _builtins.int
     worker: _builtins.str
-    """Of leased messages."""
+    """The worker that holds a leased message."""
     reason: _builtins.str
-    """Of parked messages: the word given, or LEASE_EXPIRED, TOO_MANY_FAILURES, TOO_MANY_DELIVERIES, EXPIRED, OVERFLOWED."""
+    """Why the message was parked: the reason given to Park, or LEASE_EXPIRED, TOO_MANY_FAILURES,
+    TOO_MANY_DELIVERIES, EXPIRED or OVERFLOWED.
+    """
     error: _builtins.str
-    """What the last failure told."""
+    """The error text of the last failure."""
     redrives: _builtins.int
     """How often it was redriven."""
     routed: _builtins.bool
-    """Of parked messages: the copy in the group's `dead_letter_topic` is acknowledged."""
+    """The parked message's copy in the group's `dead_letter_topic` has been acknowledged."""
     waiting: _builtins.bool
-    """Of ready messages: its turn comes when those before it with the same key are done."""
+    """The message is ready, but waits for earlier messages with the same key."""
     @_builtins.property
     def record(self) -> _types_pb2.Record:
-        """Unset: it cannot be read."""
+        """Unset if the record cannot be read."""
 
     @_builtins.property
     def remaining(self) -> _duration_pb2.Duration:
-        """Of leased and delayed messages: how long they stay so, as far as it is known."""
+        """Time left for a leased or delayed message, if known."""
 
     @_builtins.property
     def parked_at(self) -> _timestamp_pb2.Timestamp:
-        """Of parked messages."""
+        """When the message was parked."""
 
     def __init__(
         self,
@@ -1212,7 +1262,7 @@ class PeekResponse(_message.Message):
     NEXT_OFFSET_FIELD_NUMBER: _builtins.int
     TOPIC_ID_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
-    """Where to go on, also where there are no messages here; unset: there are no more."""
+    """The offset to continue from, even if this page is empty. It is unset on the last page."""
     topic_id: _builtins.int
     """The id of the topic that these offsets belong to."""
     @_builtins.property
@@ -1251,14 +1301,14 @@ class WorkRequest(_message.Message):
     EXTEND_FIELD_NUMBER: _builtins.int
     ACK_AND_PUBLISH_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
-    """The client's own, told again in the result of a verdict."""
+    """An opaque client value that is echoed in the settlement's result."""
     @_builtins.property
     def subscription(self) -> Global___ReceiveRequest:
-        """In the first message, and in no other. `max_messages`, `max_bytes` and `max_wait` mean nothing here."""
+        """Set in the first message only. Its `max_messages`, `max_bytes` and `max_wait` are ignored."""
 
     @_builtins.property
     def credit(self) -> Global___WorkCredit:
-        """Added to what is left. Messages are sent while both balances are above zero."""
+        """Credit to add. Messages are sent while both balances are positive."""
 
     @_builtins.property
     def ack(self) -> Global___AckRequest: ...
@@ -1272,8 +1322,9 @@ class WorkRequest(_message.Message):
     def extend(self) -> Global___ExtendRequest: ...
     @_builtins.property
     def ack_and_publish(self) -> Global___AckAndPublishRequest:
-        """At most 64 of a stream are under way at once, with 16 MiB together (one alone may be larger): others are told
-        OVERLOADED. So what waits for room in its partition does not keep the verdicts behind it, which may make room.
+        """At most 64 of these, totalling 16 MiB, may be in flight per stream; a single one may be
+        larger. Further ones fail with OVERLOADED. A publish that waits for capacity thus never
+        blocks the settlements behind it, which may free that capacity.
         """
 
     def __init__(
@@ -1301,7 +1352,7 @@ Global___WorkRequest: _TypeAlias = WorkRequest  # noqa: Y015
 
 @_typing.final
 class WorkCredit(_message.Message):
-    """A kind that was never granted is no limit."""
+    """Flow-control credit. A balance that was never granted is unlimited."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1309,7 +1360,7 @@ class WorkCredit(_message.Message):
     BYTES_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     bytes: _builtins.int
-    """Of records; the message that exhausts it is always sent whole."""
+    """Credit in record bytes. The message that exhausts it is sent whole."""
     def __init__(
         self,
         *,
@@ -1352,7 +1403,7 @@ Global___WorkResponse: _TypeAlias = WorkResponse  # noqa: Y015
 
 @_typing.final
 class VerdictResult(_message.Message):
-    """What became of a verdict."""
+    """The result of a settlement request."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1416,14 +1467,18 @@ class SetGroupRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
-    """1 to 249 of a-z, A-Z, 0-9, '.', '_', '-'; names that begin with "__" are reserved."""
+    """The group name: 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-'. Names that begin with "__" are
+    reserved.
+    """
     expected_version: _builtins.int
-    """Only if the group is of this version (QueueGroupInfo.version), else UNEXPECTED_VERSION (ABORTED); 0: whatever it is."""
+    """Apply only if the group has this QueueGroupInfo.version, and otherwise fail with
+    UNEXPECTED_VERSION (ABORTED). 0 skips the check.
+    """
     validate_only: _builtins.bool
     """Check only."""
     @_builtins.property
     def settings(self) -> Global___QueueGroupSettings:
-        """All settings: what is unset takes its default, whatever it was before."""
+        """The complete settings. Unset fields revert to their defaults."""
 
     def __init__(
         self,
@@ -1514,7 +1569,7 @@ class ListGroupsRequest(_message.Message):
 
     TOPIC_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
-    """Empty: of all topics."""
+    """The topic, or empty for all topics."""
     def __init__(
         self,
         *,
@@ -1563,7 +1618,7 @@ class DescribeGroupRequest(_message.Message):
     group: _builtins.str
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Empty: all."""
+        """The partitions to include, or empty for all."""
 
     def __init__(
         self,
@@ -1619,15 +1674,17 @@ class QueueCounts(_message.Message):
     unseen: _builtins.int
     """Records that the group does not know of yet: new ones, which are as good as ready."""
     lowest_unfinished: _builtins.int
-    """Everything below is done."""
+    """All messages below this offset are done."""
     waiting: _builtins.int
-    """Behind an earlier message of their key."""
+    """Messages that wait for an earlier one with the same key."""
     leases: _builtins.int
     """Leases; each may hold many messages."""
     start: _builtins.int
     """Where the group began in this partition."""
     acked: _builtins.int
-    """Counted since the group was made, seeks or not: acknowledgements, failures told by Retry, leases that expired."""
+    """Counters since the group was created, which a seek does not reset: acknowledgements, failures
+    reported by Retry, expired leases and so on.
+    """
     retried: _builtins.int
     expired_leases: _builtins.int
     dropped: _builtins.int
@@ -1636,17 +1693,19 @@ class QueueCounts(_message.Message):
     unrouted: _builtins.int
     """Parked, and not yet sent to the group's `dead_letter_topic` or `dead_letter_exchange`; 0 where it has neither."""
     breaker_trying: _builtins.bool
-    """The breaker was open, and no message has been acknowledged since: they are handed out one at a time."""
+    """The circuit breaker is half-open: messages are delivered one at a time until one is
+    acknowledged.
+    """
     breaker_opened: _builtins.int
     """How often it has opened, counted as above."""
     overflowed: _builtins.int
-    """Dropped or parked, because the group had too much before it (QueueGroupSettings.depth); counted as above."""
+    """Messages dropped or parked by QueueGroupSettings.depth, counted as above."""
     purged: _builtins.int
-    """By Purge; counted as above."""
+    """Messages removed by Purge, counted as above."""
     @_builtins.property
     def breaker_open_until(self) -> _timestamp_pb2.Timestamp:
-        """The circuit breaker is open, and nothing is handed out, until then, by the clock of the partition's leader. Unset: it is
-        not open.
+        """When the open circuit breaker's pause ends, by the partition leader's clock. It is unset if the
+        breaker is not open.
         """
 
     def __init__(
@@ -1714,7 +1773,7 @@ Global___DescribeGroupResponse: _TypeAlias = DescribeGroupResponse  # noqa: Y015
 
 @_typing.final
 class ParkedFilter(_message.Message):
-    """Which parked messages: those for which all of it holds. Empty: all."""
+    """Selects the parked messages that meet all conditions. An empty filter selects all."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1768,13 +1827,15 @@ class RedriveRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
-    """Unset: all partitions."""
+    """The partition, or unset for all."""
     max_messages: _builtins.int
-    """Most messages of each partition; 0: 1,000. At most 100,000."""
+    """Maximum number of dead letters to redrive per partition, up to 100,000. 0 means 1,000."""
     rate_per_s: _builtins.int
-    """Most messages a second and partition; 0: all at once. A call ends when its time is over: `remaining` tells what is left."""
+    """Maximum messages per second per partition, or 0 for no limit. If the call times out,
+    `remaining` reports what is left.
+    """
     dry_run: _builtins.bool
-    """Only tell how many there are."""
+    """Only count the matching messages."""
     topic_id: _builtins.int
     """The id of the topic that the offsets came from (PeekResponse.topic_id). If the topic was deleted and created again since,
     the call fails with UNKNOWN_TOPIC. 0 means whichever topic has the name now.
@@ -1847,9 +1908,9 @@ class RedrivenPartition(_message.Message):
     """Parked messages that the filter chose."""
     redriven: _builtins.int
     looping: _builtins.int
-    """Redriven as often as the group's settings allow: left parked."""
+    """Messages left parked because they have reached the group's redrive limit."""
     remaining: _builtins.int
-    """Chosen, and not redriven yet: for `max_messages` or for want of time."""
+    """Matching messages that were not redriven because of `max_messages` or the timeout."""
     @_builtins.property
     def error(self) -> _types_pb2.Error: ...
     def __init__(
@@ -1884,11 +1945,11 @@ class DropParkedRequest(_message.Message):
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
-    """Unset: all partitions."""
+    """The partition, or unset for all."""
     max_messages: _builtins.int
-    """Most messages of each partition; 0: 1,000. At most 100,000."""
+    """Maximum number of dead letters to drop per partition, up to 100,000. 0 means 1,000."""
     dry_run: _builtins.bool
-    """Only tell how many there are."""
+    """Only count the matching messages."""
     topic_id: _builtins.int
     """As in RedriveRequest."""
     @_builtins.property
@@ -1979,7 +2040,7 @@ class PurgeRequest(_message.Message):
     group: _builtins.str
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Empty: all."""
+        """The partitions to include, or empty for all."""
 
     def __init__(
         self,
@@ -2003,7 +2064,7 @@ class PurgeResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     PURGED_FIELD_NUMBER: _builtins.int
     purged: _builtins.int
-    """Messages, of all partitions."""
+    """Number of messages purged in all partitions."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     def __init__(
@@ -2041,7 +2102,7 @@ class SeekGroupRequest(_message.Message):
     """As in RedriveRequest."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Empty: all."""
+        """The partitions to include, or empty for all."""
 
     @_builtins.property
     def appended_at(self) -> _timestamp_pb2.Timestamp:
@@ -2102,7 +2163,7 @@ class SoughtPartition(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     offset: _builtins.int
-    """Where the group begins now: the position asked for, or what the log still has of it."""
+    """The group's new start: the requested position, clamped to the log."""
     @_builtins.property
     def error(self) -> _types_pb2.Error: ...
     def __init__(
@@ -2131,7 +2192,7 @@ class ResumeGroupRequest(_message.Message):
     group: _builtins.str
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Empty: all."""
+        """The partitions to include, or empty for all."""
 
     def __init__(
         self,
@@ -2174,7 +2235,7 @@ Global___ResumeGroupResponse: _TypeAlias = ResumeGroupResponse  # noqa: Y015
 
 @_typing.final
 class ResumedPartition(_message.Message):
-    """Where it failed."""
+    """A partition in which resuming failed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2209,9 +2270,9 @@ class CancelScheduledRequest(_message.Message):
     TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
-    """Empty: all groups of the topic."""
+    """The group, or empty for all groups of the topic."""
     partition: _builtins.int
-    """Required, as the receipt of the produce told it."""
+    """The partition from the produce receipt. Required."""
     offset: _builtins.int
     """Required."""
     no_forward: _builtins.bool
@@ -2283,9 +2344,9 @@ class ListTemporaryQueuesRequest(_message.Message):
     NAME_CONTAINS_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     name_contains: _builtins.str
-    """Empty: all."""
+    """Return only queues whose name contains this text."""
     node_id: _builtins.int
-    """0: of all nodes."""
+    """The node to report on, or 0 for all nodes."""
     def __init__(
         self,
         *,
@@ -2312,14 +2373,16 @@ class TemporaryQueue(_message.Message):
     READY_FIELD_NUMBER: _builtins.int
     READY_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """Of a name that a node has made up only the beginning, and "...": to know all of it is the right to use its queue."""
+    """The queue name. A server-generated name is truncated with "...", because knowing it in full
+    grants access to the queue.
+    """
     node_id: _builtins.int
     exclusive: _builtins.bool
     auto_delete: _builtins.bool
     consumers: _builtins.int
-    """At all nodes."""
+    """Number of consumers on all nodes."""
     ready: _builtins.int
-    """Messages that wait for one, and the bytes of their bodies."""
+    """Number of messages waiting for a consumer. `ready_bytes` is the size of their bodies."""
     ready_bytes: _builtins.int
     def __init__(
         self,
@@ -2358,7 +2421,7 @@ class ListTemporaryQueuesResponse(_message.Message):
 
     @_builtins.property
     def silent_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Those that did not answer: their queues are missing."""
+        """Nodes that did not respond. Their queues are missing."""
 
     def __init__(
         self,
@@ -2392,7 +2455,7 @@ class FindProcessedKeysRequest(_message.Message):
 
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Empty: all. Each partition remembers keys of its own."""
+        """The partitions to check, or empty for all. Each remembers its own keys."""
 
     def __init__(
         self,
@@ -2412,7 +2475,9 @@ Global___FindProcessedKeysRequest: _TypeAlias = FindProcessedKeysRequest  # noqa
 
 @_typing.final
 class ProcessedKey(_message.Message):
-    """A key that is remembered. One that is not may have been forgotten (`QueueGroupSettings.processed_keys_max`)."""
+    """A processed key that the group remembers. A missing key may have been evicted
+    (`QueueGroupSettings.processed_keys_max`).
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2421,10 +2486,10 @@ class ProcessedKey(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     PROCESSED_AT_FIELD_NUMBER: _builtins.int
     position: _builtins.int
-    """In the request, from 0."""
+    """Zero-based index of the key in the request."""
     partition: _builtins.int
     offset: _builtins.int
-    """Of the message that was acknowledged with it."""
+    """Offset of the message that was acknowledged with the key."""
     @_builtins.property
     def processed_at(self) -> _timestamp_pb2.Timestamp:
         """When that was, by the partition's clock."""

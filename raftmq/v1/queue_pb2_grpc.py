@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class QueueStub:
-    """A topic as a queue: its records are handed out to the workers of a group one by one, each leased to one worker at a
-    time, and handed out again until somebody has acknowledged it. Any number of workers shares a partition. A topic may
-    have several groups, each of which gets every record, and consumers beside them.
+    """Uses a topic as a work queue. Each record is leased to one worker of a queue group at a time, and
+    is redelivered until it is acknowledged. Any number of workers can share a partition. A topic can
+    have several groups, each of which gets every record, as well as ordinary consumers.
 
     ready ──Receive──> leased ──Ack──> done
     ^                  │
@@ -36,8 +36,8 @@ class QueueStub:
     ├── lease expires ─┤            (a failure, unless the group's settings say otherwise)
     └── delayed <─Retry┴─> parked   (a dead letter: after `attempts_max` failures, or by Park)
 
-    All of it is state in the partition's own replicated log: it survives whatever the records survive, and a lease never
-    runs while the partition has no leader.
+    Queue state is kept in the partition's replicated log, so it is as durable as the records. Leases
+    do not run down while the partition has no leader.
     """
 
     def __init__(self, channel):
@@ -154,9 +154,9 @@ class QueueStub:
 
 
 class QueueServicer:
-    """A topic as a queue: its records are handed out to the workers of a group one by one, each leased to one worker at a
-    time, and handed out again until somebody has acknowledged it. Any number of workers shares a partition. A topic may
-    have several groups, each of which gets every record, and consumers beside them.
+    """Uses a topic as a work queue. Each record is leased to one worker of a queue group at a time, and
+    is redelivered until it is acknowledged. Any number of workers can share a partition. A topic can
+    have several groups, each of which gets every record, as well as ordinary consumers.
 
     ready ──Receive──> leased ──Ack──> done
     ^                  │
@@ -164,137 +164,149 @@ class QueueServicer:
     ├── lease expires ─┤            (a failure, unless the group's settings say otherwise)
     └── delayed <─Retry┴─> parked   (a dead letter: after `attempts_max` failures, or by Park)
 
-    All of it is state in the partition's own replicated log: it survives whatever the records survive, and a lease never
-    runs while the partition has no leader.
+    Queue state is kept in the partition's replicated log, so it is as durable as the records. Leases
+    do not run down while the partition has no leader.
     """
 
     def Receive(self, request, context):
-        """Leases up to `max_messages` messages to a worker; waits for some if there are none (long poll). A call that its client
-        cancels gives back what it was about to get; but an answer that is on its way already is lost with its messages, until
-        their lease is over. Whoever cannot have that names the call (`attempt_id`), and asks again.
+        """Leases up to `max_messages` messages to a worker, and waits if there are none (long poll).
+        Cancelling the call releases what it was about to get, but messages in a response that is
+        already in flight stay leased until the lease expires. To avoid that, set `attempt_id` and
+        retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Work(self, request_iterator, context):
-        """Messages pushed as far as the worker has granted credit, and verdicts on them, in one stream. A verdict that comes too
-        late is a result like any other; the stream goes on. Results come in the order in which they are known.
+        """Receives and settles messages in one stream. Messages are pushed while the worker has credit. A
+        late settlement gets an error result, and the stream continues. Results arrive in order of
+        completion.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Ack(self, request, context):
-        """The messages are done. Safe to repeat: a message that this very token has acknowledged already is no failure, for as long
-        as its lease would have lasted, unless 4,096 others of the group were settled since: then it may be told LEASE_EXPIRED.
+        """Acknowledges messages. Retrying with the same token succeeds for as long as the lease would
+        have lasted, unless 4,096 other messages of the group were settled since; then it may fail with
+        LEASE_EXPIRED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AckAndPublish(self, request, context):
-        """Acknowledges messages of one partition and appends records to that partition, as one entry of its log: both have
-        happened, or neither has. Whoever turns messages into records by it does so effectively once: of all the workers that
-        a message was handed out to, the records of exactly one are in the log. Safe to repeat while the partition remembers
-        message ids (`TopicInfo.message_id_window`): the same call again is a duplicate, and is answered so. One whose work was
-        done before (`already_processed`) left no records to be known by: repeated, it may be told LEASE_EXPIRED. Where the depth
-        of the partition is limited, what it acknowledges makes room only for what comes after it: a limit leaves room for the
-        records of all messages that are worked on at once, or they wait for each other.
+        """Atomically acknowledges messages of one partition and appends records to that partition, in one
+        log entry. This makes processing effectively once: of all workers that received a message,
+        exactly one gets its records into the log.
+
+        Retries are safe within `TopicInfo.message_id_window`, and are reported as duplicates. A call
+        that returned `already_processed` appended nothing to deduplicate by, so its retry may fail
+        with LEASE_EXPIRED. Under a depth limit, the acknowledgement frees capacity only for later
+        appends. Leave enough capacity for the output of all messages in flight, or the workers block
+        each other.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """Back to the queue at once, without a penalty.
+        """Returns messages to the queue immediately, without counting a failure.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Retry(self, request, context):
-        """Back to the queue after a delay; counts as a failure, and the last one parks the message.
+        """Returns messages to the queue after a delay and counts a failure. The last allowed failure
+        parks or drops the message.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Park(self, request, context):
-        """Out of the way, for somebody to look at: see Peek and Redrive.
+        """Parks messages as dead letters. See Peek and Redrive.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Extend(self, request, context):
-        """Leases last so much longer, from now: all messages of a lease at once. Or single messages get an end of their own.
+        """Extends leases from now, for all messages of each lease. With `alone`, individual messages get
+        their own deadline.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetGroup(self, request, context):
-        """Makes a group, or gives it other settings. A group that Receive is the first to name is made with the defaults.
+        """Creates a group or replaces its settings. Receive also creates a missing group, with the
+        defaults.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteGroup(self, request, context):
-        """The group's state is gone afterwards; the records are not. Workers that go on to receive make it anew, with the defaults.
+        """Deletes a group's state, but not the records. Workers that keep receiving recreate the group
+        with the defaults.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListGroups(self, request, context):
-        """Settings of all groups of a topic, or of all topics. Any node answers, as with ListTopics.
+        """Lists the groups of one topic or all topics, with their settings. Any node answers, as with
+        ListTopics.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeGroup(self, request, context):
-        """A group's settings, and how many of its records are in which state, by partition. Covers everything that was acknowledged
-        before the call, and every message that had expired: by `expires_at_ms`, among the 65,536 oldest of a partition.
+        """Returns a group's settings and its message counts by state and partition. The counts reflect
+        everything acknowledged before the call and every expired message, though `expires_at_ms` is
+        checked only among a partition's 65,536 oldest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Peek(self, request, context):
-        """Looks at records of a partition that are in one state, the parked ones (dead letters) above all. Changes nothing.
+        """Reads a partition's messages in one state, typically the dead letters, without changing
+        anything.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Redrive(self, request, context):
-        """Parked messages are delivered again, with their failures forgotten: those that a filter chooses, as fast as told. Also
-        those whose `expires_at` has passed: they do not expire any more.
+        """Redelivers the parked messages that match a filter, at a given rate, and resets their failure
+        counts. This includes expired messages, which then no longer expire.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DropParked(self, request, context):
-        """Parked messages are done for this group: nobody works on them any more. The records stay.
+        """Discards parked messages from this group. The records stay in the topic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Purge(self, request, context):
-        """All messages that are ready, wait behind their key, are delayed or unseen are done for this group. Those that are leased or
-        parked stay, and so do the records.
+        """Discards the group's ready, waiting, delayed and unseen messages. Leased and parked messages
+        stay, and so do the records.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SeekGroup(self, request, context):
-        """The group's state begins anew at an offset or a time: leases end, and what is parked is forgotten.
+        """Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -308,24 +320,24 @@ class QueueServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CancelScheduled(self, request, context):
-        """A message that waits for its `deliver_at` is not delivered: not to this group, or to none that the topic has. Asked
-        again, the answer is the same until that time.
+        """Cancels a message that is waiting for its `deliver_at`, for one group or for all. Until that
+        time, a retry gets the same response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindProcessedKeys(self, request, context):
-        """Which of these processed keys (Ack, AckAndPublish) the group remembers, where, and since when. Covers everything that
-        was acknowledged before the call.
+        """Looks up processed keys (see Ack and AckAndPublish), and returns where and when each was
+        recorded. It covers everything acknowledged before the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTemporaryQueues(self, request, context):
-        """Queues of RabbitMQ's clients that do not last. They are no topics, but in the memory of a node; those are listed whose
-        names, as those of topics, the caller may describe.
+        """Lists the transient queues of AMQP clients, which live in a node's memory instead of a topic.
+        Their names are subject to the same describe permission as topic names.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -448,9 +460,9 @@ def add_QueueServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Queue:
-    """A topic as a queue: its records are handed out to the workers of a group one by one, each leased to one worker at a
-    time, and handed out again until somebody has acknowledged it. Any number of workers shares a partition. A topic may
-    have several groups, each of which gets every record, and consumers beside them.
+    """Uses a topic as a work queue. Each record is leased to one worker of a queue group at a time, and
+    is redelivered until it is acknowledged. Any number of workers can share a partition. A topic can
+    have several groups, each of which gets every record, as well as ordinary consumers.
 
     ready ──Receive──> leased ──Ack──> done
     ^                  │
@@ -458,8 +470,8 @@ class Queue:
     ├── lease expires ─┤            (a failure, unless the group's settings say otherwise)
     └── delayed <─Retry┴─> parked   (a dead letter: after `attempts_max` failures, or by Park)
 
-    All of it is state in the partition's own replicated log: it survives whatever the records survive, and a lease never
-    runs while the partition has no leader.
+    Queue state is kept in the partition's replicated log, so it is as durable as the records. Leases
+    do not run down while the partition has no leader.
     """
 
     @staticmethod

@@ -27,9 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class QueueStub:
-    """A topic as a queue: its records are handed out to the workers of a group one by one, each leased to one worker at a
-    time, and handed out again until somebody has acknowledged it. Any number of workers shares a partition. A topic may
-    have several groups, each of which gets every record, and consumers beside them.
+    """Uses a topic as a work queue. Each record is leased to one worker of a queue group at a time, and
+    is redelivered until it is acknowledged. Any number of workers can share a partition. A topic can
+    have several groups, each of which gets every record, as well as ordinary consumers.
 
       ready ──Receive──> leased ──Ack──> done
         ^                  │
@@ -37,8 +37,8 @@ class QueueStub:
         ├── lease expires ─┤            (a failure, unless the group's settings say otherwise)
         └── delayed <─Retry┴─> parked   (a dead letter: after `attempts_max` failures, or by Park)
 
-    All of it is state in the partition's own replicated log: it survives whatever the records survive, and a lease never
-    runs while the partition has no leader.
+    Queue state is kept in the partition's replicated log, so it is as durable as the records. Leases
+    do not run down while the partition has no leader.
     """
 
     @_typing.overload
@@ -46,79 +46,97 @@ class QueueStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> QueueAsyncStub: ...
     Receive: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ReceiveRequest, _queue_pb2.ReceiveResponse]
-    """Leases up to `max_messages` messages to a worker; waits for some if there are none (long poll). A call that its client
-    cancels gives back what it was about to get; but an answer that is on its way already is lost with its messages, until
-    their lease is over. Whoever cannot have that names the call (`attempt_id`), and asks again.
+    """Leases up to `max_messages` messages to a worker, and waits if there are none (long poll).
+    Cancelling the call releases what it was about to get, but messages in a response that is
+    already in flight stay leased until the lease expires. To avoid that, set `attempt_id` and
+    retry.
     """
     Work: _grpc.StreamStreamMultiCallable[_queue_pb2.WorkRequest, _queue_pb2.WorkResponse]
-    """Messages pushed as far as the worker has granted credit, and verdicts on them, in one stream. A verdict that comes too
-    late is a result like any other; the stream goes on. Results come in the order in which they are known.
+    """Receives and settles messages in one stream. Messages are pushed while the worker has credit. A
+    late settlement gets an error result, and the stream continues. Results arrive in order of
+    completion.
     """
     Ack: _grpc.UnaryUnaryMultiCallable[_queue_pb2.AckRequest, _queue_pb2.AckResponse]
-    """The messages are done. Safe to repeat: a message that this very token has acknowledged already is no failure, for as long
-    as its lease would have lasted, unless 4,096 others of the group were settled since: then it may be told LEASE_EXPIRED.
+    """Acknowledges messages. Retrying with the same token succeeds for as long as the lease would
+    have lasted, unless 4,096 other messages of the group were settled since; then it may fail with
+    LEASE_EXPIRED.
     """
     AckAndPublish: _grpc.UnaryUnaryMultiCallable[_queue_pb2.AckAndPublishRequest, _queue_pb2.AckAndPublishResponse]
-    """Acknowledges messages of one partition and appends records to that partition, as one entry of its log: both have
-    happened, or neither has. Whoever turns messages into records by it does so effectively once: of all the workers that
-    a message was handed out to, the records of exactly one are in the log. Safe to repeat while the partition remembers
-    message ids (`TopicInfo.message_id_window`): the same call again is a duplicate, and is answered so. One whose work was
-    done before (`already_processed`) left no records to be known by: repeated, it may be told LEASE_EXPIRED. Where the depth
-    of the partition is limited, what it acknowledges makes room only for what comes after it: a limit leaves room for the
-    records of all messages that are worked on at once, or they wait for each other.
+    """Atomically acknowledges messages of one partition and appends records to that partition, in one
+    log entry. This makes processing effectively once: of all workers that received a message,
+    exactly one gets its records into the log.
+
+    Retries are safe within `TopicInfo.message_id_window`, and are reported as duplicates. A call
+    that returned `already_processed` appended nothing to deduplicate by, so its retry may fail
+    with LEASE_EXPIRED. Under a depth limit, the acknowledgement frees capacity only for later
+    appends. Leave enough capacity for the output of all messages in flight, or the workers block
+    each other.
     """
     Release: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ReleaseRequest, _queue_pb2.ReleaseResponse]
-    """Back to the queue at once, without a penalty."""
+    """Returns messages to the queue immediately, without counting a failure."""
     Retry: _grpc.UnaryUnaryMultiCallable[_queue_pb2.RetryRequest, _queue_pb2.RetryResponse]
-    """Back to the queue after a delay; counts as a failure, and the last one parks the message."""
+    """Returns messages to the queue after a delay and counts a failure. The last allowed failure
+    parks or drops the message.
+    """
     Park: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ParkRequest, _queue_pb2.ParkResponse]
-    """Out of the way, for somebody to look at: see Peek and Redrive."""
+    """Parks messages as dead letters. See Peek and Redrive."""
     Extend: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ExtendRequest, _queue_pb2.ExtendResponse]
-    """Leases last so much longer, from now: all messages of a lease at once. Or single messages get an end of their own."""
+    """Extends leases from now, for all messages of each lease. With `alone`, individual messages get
+    their own deadline.
+    """
     SetGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.SetGroupRequest, _queue_pb2.SetGroupResponse]
-    """Makes a group, or gives it other settings. A group that Receive is the first to name is made with the defaults."""
+    """Creates a group or replaces its settings. Receive also creates a missing group, with the
+    defaults.
+    """
     DeleteGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.DeleteGroupRequest, _queue_pb2.DeleteGroupResponse]
-    """The group's state is gone afterwards; the records are not. Workers that go on to receive make it anew, with the defaults."""
+    """Deletes a group's state, but not the records. Workers that keep receiving recreate the group
+    with the defaults.
+    """
     ListGroups: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ListGroupsRequest, _queue_pb2.ListGroupsResponse]
-    """Settings of all groups of a topic, or of all topics. Any node answers, as with ListTopics."""
+    """Lists the groups of one topic or all topics, with their settings. Any node answers, as with
+    ListTopics.
+    """
     DescribeGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.DescribeGroupRequest, _queue_pb2.DescribeGroupResponse]
-    """A group's settings, and how many of its records are in which state, by partition. Covers everything that was acknowledged
-    before the call, and every message that had expired: by `expires_at_ms`, among the 65,536 oldest of a partition.
+    """Returns a group's settings and its message counts by state and partition. The counts reflect
+    everything acknowledged before the call and every expired message, though `expires_at_ms` is
+    checked only among a partition's 65,536 oldest.
     """
     Peek: _grpc.UnaryUnaryMultiCallable[_queue_pb2.PeekRequest, _queue_pb2.PeekResponse]
-    """Looks at records of a partition that are in one state, the parked ones (dead letters) above all. Changes nothing."""
+    """Reads a partition's messages in one state, typically the dead letters, without changing
+    anything.
+    """
     Redrive: _grpc.UnaryUnaryMultiCallable[_queue_pb2.RedriveRequest, _queue_pb2.RedriveResponse]
-    """Parked messages are delivered again, with their failures forgotten: those that a filter chooses, as fast as told. Also
-    those whose `expires_at` has passed: they do not expire any more.
+    """Redelivers the parked messages that match a filter, at a given rate, and resets their failure
+    counts. This includes expired messages, which then no longer expire.
     """
     DropParked: _grpc.UnaryUnaryMultiCallable[_queue_pb2.DropParkedRequest, _queue_pb2.DropParkedResponse]
-    """Parked messages are done for this group: nobody works on them any more. The records stay."""
+    """Discards parked messages from this group. The records stay in the topic."""
     Purge: _grpc.UnaryUnaryMultiCallable[_queue_pb2.PurgeRequest, _queue_pb2.PurgeResponse]
-    """All messages that are ready, wait behind their key, are delayed or unseen are done for this group. Those that are leased or
-    parked stay, and so do the records.
+    """Discards the group's ready, waiting, delayed and unseen messages. Leased and parked messages
+    stay, and so do the records.
     """
     SeekGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.SeekGroupRequest, _queue_pb2.SeekGroupResponse]
-    """The group's state begins anew at an offset or a time: leases end, and what is parked is forgotten."""
+    """Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten."""
     ResumeGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ResumeGroupRequest, _queue_pb2.ResumeGroupResponse]
     """Closes the circuit breaker in every partition, before its pause is over."""
     CancelScheduled: _grpc.UnaryUnaryMultiCallable[_queue_pb2.CancelScheduledRequest, _queue_pb2.CancelScheduledResponse]
-    """A message that waits for its `deliver_at` is not delivered: not to this group, or to none that the topic has. Asked
-    again, the answer is the same until that time.
+    """Cancels a message that is waiting for its `deliver_at`, for one group or for all. Until that
+    time, a retry gets the same response.
     """
     FindProcessedKeys: _grpc.UnaryUnaryMultiCallable[_queue_pb2.FindProcessedKeysRequest, _queue_pb2.FindProcessedKeysResponse]
-    """Which of these processed keys (Ack, AckAndPublish) the group remembers, where, and since when. Covers everything that
-    was acknowledged before the call.
+    """Looks up processed keys (see Ack and AckAndPublish), and returns where and when each was
+    recorded. It covers everything acknowledged before the call.
     """
     ListTemporaryQueues: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ListTemporaryQueuesRequest, _queue_pb2.ListTemporaryQueuesResponse]
-    """Queues of RabbitMQ's clients that do not last. They are no topics, but in the memory of a node; those are listed whose
-    names, as those of topics, the caller may describe.
+    """Lists the transient queues of AMQP clients, which live in a node's memory instead of a topic.
+    Their names are subject to the same describe permission as topic names.
     """
 
 @_typing.type_check_only
 class QueueAsyncStub(QueueStub):
-    """A topic as a queue: its records are handed out to the workers of a group one by one, each leased to one worker at a
-    time, and handed out again until somebody has acknowledged it. Any number of workers shares a partition. A topic may
-    have several groups, each of which gets every record, and consumers beside them.
+    """Uses a topic as a work queue. Each record is leased to one worker of a queue group at a time, and
+    is redelivered until it is acknowledged. Any number of workers can share a partition. A topic can
+    have several groups, each of which gets every record, as well as ordinary consumers.
 
       ready ──Receive──> leased ──Ack──> done
         ^                  │
@@ -126,84 +144,102 @@ class QueueAsyncStub(QueueStub):
         ├── lease expires ─┤            (a failure, unless the group's settings say otherwise)
         └── delayed <─Retry┴─> parked   (a dead letter: after `attempts_max` failures, or by Park)
 
-    All of it is state in the partition's own replicated log: it survives whatever the records survive, and a lease never
-    runs while the partition has no leader.
+    Queue state is kept in the partition's replicated log, so it is as durable as the records. Leases
+    do not run down while the partition has no leader.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Receive: _aio.UnaryUnaryMultiCallable[_queue_pb2.ReceiveRequest, _queue_pb2.ReceiveResponse]  # type: ignore[assignment]
-    """Leases up to `max_messages` messages to a worker; waits for some if there are none (long poll). A call that its client
-    cancels gives back what it was about to get; but an answer that is on its way already is lost with its messages, until
-    their lease is over. Whoever cannot have that names the call (`attempt_id`), and asks again.
+    """Leases up to `max_messages` messages to a worker, and waits if there are none (long poll).
+    Cancelling the call releases what it was about to get, but messages in a response that is
+    already in flight stay leased until the lease expires. To avoid that, set `attempt_id` and
+    retry.
     """
     Work: _aio.StreamStreamMultiCallable[_queue_pb2.WorkRequest, _queue_pb2.WorkResponse]  # type: ignore[assignment]
-    """Messages pushed as far as the worker has granted credit, and verdicts on them, in one stream. A verdict that comes too
-    late is a result like any other; the stream goes on. Results come in the order in which they are known.
+    """Receives and settles messages in one stream. Messages are pushed while the worker has credit. A
+    late settlement gets an error result, and the stream continues. Results arrive in order of
+    completion.
     """
     Ack: _aio.UnaryUnaryMultiCallable[_queue_pb2.AckRequest, _queue_pb2.AckResponse]  # type: ignore[assignment]
-    """The messages are done. Safe to repeat: a message that this very token has acknowledged already is no failure, for as long
-    as its lease would have lasted, unless 4,096 others of the group were settled since: then it may be told LEASE_EXPIRED.
+    """Acknowledges messages. Retrying with the same token succeeds for as long as the lease would
+    have lasted, unless 4,096 other messages of the group were settled since; then it may fail with
+    LEASE_EXPIRED.
     """
     AckAndPublish: _aio.UnaryUnaryMultiCallable[_queue_pb2.AckAndPublishRequest, _queue_pb2.AckAndPublishResponse]  # type: ignore[assignment]
-    """Acknowledges messages of one partition and appends records to that partition, as one entry of its log: both have
-    happened, or neither has. Whoever turns messages into records by it does so effectively once: of all the workers that
-    a message was handed out to, the records of exactly one are in the log. Safe to repeat while the partition remembers
-    message ids (`TopicInfo.message_id_window`): the same call again is a duplicate, and is answered so. One whose work was
-    done before (`already_processed`) left no records to be known by: repeated, it may be told LEASE_EXPIRED. Where the depth
-    of the partition is limited, what it acknowledges makes room only for what comes after it: a limit leaves room for the
-    records of all messages that are worked on at once, or they wait for each other.
+    """Atomically acknowledges messages of one partition and appends records to that partition, in one
+    log entry. This makes processing effectively once: of all workers that received a message,
+    exactly one gets its records into the log.
+
+    Retries are safe within `TopicInfo.message_id_window`, and are reported as duplicates. A call
+    that returned `already_processed` appended nothing to deduplicate by, so its retry may fail
+    with LEASE_EXPIRED. Under a depth limit, the acknowledgement frees capacity only for later
+    appends. Leave enough capacity for the output of all messages in flight, or the workers block
+    each other.
     """
     Release: _aio.UnaryUnaryMultiCallable[_queue_pb2.ReleaseRequest, _queue_pb2.ReleaseResponse]  # type: ignore[assignment]
-    """Back to the queue at once, without a penalty."""
+    """Returns messages to the queue immediately, without counting a failure."""
     Retry: _aio.UnaryUnaryMultiCallable[_queue_pb2.RetryRequest, _queue_pb2.RetryResponse]  # type: ignore[assignment]
-    """Back to the queue after a delay; counts as a failure, and the last one parks the message."""
+    """Returns messages to the queue after a delay and counts a failure. The last allowed failure
+    parks or drops the message.
+    """
     Park: _aio.UnaryUnaryMultiCallable[_queue_pb2.ParkRequest, _queue_pb2.ParkResponse]  # type: ignore[assignment]
-    """Out of the way, for somebody to look at: see Peek and Redrive."""
+    """Parks messages as dead letters. See Peek and Redrive."""
     Extend: _aio.UnaryUnaryMultiCallable[_queue_pb2.ExtendRequest, _queue_pb2.ExtendResponse]  # type: ignore[assignment]
-    """Leases last so much longer, from now: all messages of a lease at once. Or single messages get an end of their own."""
+    """Extends leases from now, for all messages of each lease. With `alone`, individual messages get
+    their own deadline.
+    """
     SetGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.SetGroupRequest, _queue_pb2.SetGroupResponse]  # type: ignore[assignment]
-    """Makes a group, or gives it other settings. A group that Receive is the first to name is made with the defaults."""
+    """Creates a group or replaces its settings. Receive also creates a missing group, with the
+    defaults.
+    """
     DeleteGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.DeleteGroupRequest, _queue_pb2.DeleteGroupResponse]  # type: ignore[assignment]
-    """The group's state is gone afterwards; the records are not. Workers that go on to receive make it anew, with the defaults."""
+    """Deletes a group's state, but not the records. Workers that keep receiving recreate the group
+    with the defaults.
+    """
     ListGroups: _aio.UnaryUnaryMultiCallable[_queue_pb2.ListGroupsRequest, _queue_pb2.ListGroupsResponse]  # type: ignore[assignment]
-    """Settings of all groups of a topic, or of all topics. Any node answers, as with ListTopics."""
+    """Lists the groups of one topic or all topics, with their settings. Any node answers, as with
+    ListTopics.
+    """
     DescribeGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.DescribeGroupRequest, _queue_pb2.DescribeGroupResponse]  # type: ignore[assignment]
-    """A group's settings, and how many of its records are in which state, by partition. Covers everything that was acknowledged
-    before the call, and every message that had expired: by `expires_at_ms`, among the 65,536 oldest of a partition.
+    """Returns a group's settings and its message counts by state and partition. The counts reflect
+    everything acknowledged before the call and every expired message, though `expires_at_ms` is
+    checked only among a partition's 65,536 oldest.
     """
     Peek: _aio.UnaryUnaryMultiCallable[_queue_pb2.PeekRequest, _queue_pb2.PeekResponse]  # type: ignore[assignment]
-    """Looks at records of a partition that are in one state, the parked ones (dead letters) above all. Changes nothing."""
+    """Reads a partition's messages in one state, typically the dead letters, without changing
+    anything.
+    """
     Redrive: _aio.UnaryUnaryMultiCallable[_queue_pb2.RedriveRequest, _queue_pb2.RedriveResponse]  # type: ignore[assignment]
-    """Parked messages are delivered again, with their failures forgotten: those that a filter chooses, as fast as told. Also
-    those whose `expires_at` has passed: they do not expire any more.
+    """Redelivers the parked messages that match a filter, at a given rate, and resets their failure
+    counts. This includes expired messages, which then no longer expire.
     """
     DropParked: _aio.UnaryUnaryMultiCallable[_queue_pb2.DropParkedRequest, _queue_pb2.DropParkedResponse]  # type: ignore[assignment]
-    """Parked messages are done for this group: nobody works on them any more. The records stay."""
+    """Discards parked messages from this group. The records stay in the topic."""
     Purge: _aio.UnaryUnaryMultiCallable[_queue_pb2.PurgeRequest, _queue_pb2.PurgeResponse]  # type: ignore[assignment]
-    """All messages that are ready, wait behind their key, are delayed or unseen are done for this group. Those that are leased or
-    parked stay, and so do the records.
+    """Discards the group's ready, waiting, delayed and unseen messages. Leased and parked messages
+    stay, and so do the records.
     """
     SeekGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.SeekGroupRequest, _queue_pb2.SeekGroupResponse]  # type: ignore[assignment]
-    """The group's state begins anew at an offset or a time: leases end, and what is parked is forgotten."""
+    """Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten."""
     ResumeGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.ResumeGroupRequest, _queue_pb2.ResumeGroupResponse]  # type: ignore[assignment]
     """Closes the circuit breaker in every partition, before its pause is over."""
     CancelScheduled: _aio.UnaryUnaryMultiCallable[_queue_pb2.CancelScheduledRequest, _queue_pb2.CancelScheduledResponse]  # type: ignore[assignment]
-    """A message that waits for its `deliver_at` is not delivered: not to this group, or to none that the topic has. Asked
-    again, the answer is the same until that time.
+    """Cancels a message that is waiting for its `deliver_at`, for one group or for all. Until that
+    time, a retry gets the same response.
     """
     FindProcessedKeys: _aio.UnaryUnaryMultiCallable[_queue_pb2.FindProcessedKeysRequest, _queue_pb2.FindProcessedKeysResponse]  # type: ignore[assignment]
-    """Which of these processed keys (Ack, AckAndPublish) the group remembers, where, and since when. Covers everything that
-    was acknowledged before the call.
+    """Looks up processed keys (see Ack and AckAndPublish), and returns where and when each was
+    recorded. It covers everything acknowledged before the call.
     """
     ListTemporaryQueues: _aio.UnaryUnaryMultiCallable[_queue_pb2.ListTemporaryQueuesRequest, _queue_pb2.ListTemporaryQueuesResponse]  # type: ignore[assignment]
-    """Queues of RabbitMQ's clients that do not last. They are no topics, but in the memory of a node; those are listed whose
-    names, as those of topics, the caller may describe.
+    """Lists the transient queues of AMQP clients, which live in a node's memory instead of a topic.
+    Their names are subject to the same describe permission as topic names.
     """
 
 class QueueServicer(metaclass=_abc_1.ABCMeta):
-    """A topic as a queue: its records are handed out to the workers of a group one by one, each leased to one worker at a
-    time, and handed out again until somebody has acknowledged it. Any number of workers shares a partition. A topic may
-    have several groups, each of which gets every record, and consumers beside them.
+    """Uses a topic as a work queue. Each record is leased to one worker of a queue group at a time, and
+    is redelivered until it is acknowledged. Any number of workers can share a partition. A topic can
+    have several groups, each of which gets every record, as well as ordinary consumers.
 
       ready ──Receive──> leased ──Ack──> done
         ^                  │
@@ -211,8 +247,8 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         ├── lease expires ─┤            (a failure, unless the group's settings say otherwise)
         └── delayed <─Retry┴─> parked   (a dead letter: after `attempts_max` failures, or by Park)
 
-    All of it is state in the partition's own replicated log: it survives whatever the records survive, and a lease never
-    runs while the partition has no leader.
+    Queue state is kept in the partition's replicated log, so it is as durable as the records. Leases
+    do not run down while the partition has no leader.
     """
 
     @_abc_1.abstractmethod
@@ -221,9 +257,10 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.ReceiveRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.ReceiveResponse, _abc.Awaitable[_queue_pb2.ReceiveResponse]]:
-        """Leases up to `max_messages` messages to a worker; waits for some if there are none (long poll). A call that its client
-        cancels gives back what it was about to get; but an answer that is on its way already is lost with its messages, until
-        their lease is over. Whoever cannot have that names the call (`attempt_id`), and asks again.
+        """Leases up to `max_messages` messages to a worker, and waits if there are none (long poll).
+        Cancelling the call releases what it was about to get, but messages in a response that is
+        already in flight stay leased until the lease expires. To avoid that, set `attempt_id` and
+        retry.
         """
 
     @_abc_1.abstractmethod
@@ -232,8 +269,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_queue_pb2.WorkRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_queue_pb2.WorkResponse], _abc.AsyncIterator[_queue_pb2.WorkResponse]]:
-        """Messages pushed as far as the worker has granted credit, and verdicts on them, in one stream. A verdict that comes too
-        late is a result like any other; the stream goes on. Results come in the order in which they are known.
+        """Receives and settles messages in one stream. Messages are pushed while the worker has credit. A
+        late settlement gets an error result, and the stream continues. Results arrive in order of
+        completion.
         """
 
     @_abc_1.abstractmethod
@@ -242,8 +280,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.AckRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.AckResponse, _abc.Awaitable[_queue_pb2.AckResponse]]:
-        """The messages are done. Safe to repeat: a message that this very token has acknowledged already is no failure, for as long
-        as its lease would have lasted, unless 4,096 others of the group were settled since: then it may be told LEASE_EXPIRED.
+        """Acknowledges messages. Retrying with the same token succeeds for as long as the lease would
+        have lasted, unless 4,096 other messages of the group were settled since; then it may fail with
+        LEASE_EXPIRED.
         """
 
     @_abc_1.abstractmethod
@@ -252,13 +291,15 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.AckAndPublishRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.AckAndPublishResponse, _abc.Awaitable[_queue_pb2.AckAndPublishResponse]]:
-        """Acknowledges messages of one partition and appends records to that partition, as one entry of its log: both have
-        happened, or neither has. Whoever turns messages into records by it does so effectively once: of all the workers that
-        a message was handed out to, the records of exactly one are in the log. Safe to repeat while the partition remembers
-        message ids (`TopicInfo.message_id_window`): the same call again is a duplicate, and is answered so. One whose work was
-        done before (`already_processed`) left no records to be known by: repeated, it may be told LEASE_EXPIRED. Where the depth
-        of the partition is limited, what it acknowledges makes room only for what comes after it: a limit leaves room for the
-        records of all messages that are worked on at once, or they wait for each other.
+        """Atomically acknowledges messages of one partition and appends records to that partition, in one
+        log entry. This makes processing effectively once: of all workers that received a message,
+        exactly one gets its records into the log.
+
+        Retries are safe within `TopicInfo.message_id_window`, and are reported as duplicates. A call
+        that returned `already_processed` appended nothing to deduplicate by, so its retry may fail
+        with LEASE_EXPIRED. Under a depth limit, the acknowledgement frees capacity only for later
+        appends. Leave enough capacity for the output of all messages in flight, or the workers block
+        each other.
         """
 
     @_abc_1.abstractmethod
@@ -267,7 +308,7 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.ReleaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.ReleaseResponse, _abc.Awaitable[_queue_pb2.ReleaseResponse]]:
-        """Back to the queue at once, without a penalty."""
+        """Returns messages to the queue immediately, without counting a failure."""
 
     @_abc_1.abstractmethod
     def Retry(
@@ -275,7 +316,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.RetryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.RetryResponse, _abc.Awaitable[_queue_pb2.RetryResponse]]:
-        """Back to the queue after a delay; counts as a failure, and the last one parks the message."""
+        """Returns messages to the queue after a delay and counts a failure. The last allowed failure
+        parks or drops the message.
+        """
 
     @_abc_1.abstractmethod
     def Park(
@@ -283,7 +326,7 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.ParkRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.ParkResponse, _abc.Awaitable[_queue_pb2.ParkResponse]]:
-        """Out of the way, for somebody to look at: see Peek and Redrive."""
+        """Parks messages as dead letters. See Peek and Redrive."""
 
     @_abc_1.abstractmethod
     def Extend(
@@ -291,7 +334,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.ExtendRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.ExtendResponse, _abc.Awaitable[_queue_pb2.ExtendResponse]]:
-        """Leases last so much longer, from now: all messages of a lease at once. Or single messages get an end of their own."""
+        """Extends leases from now, for all messages of each lease. With `alone`, individual messages get
+        their own deadline.
+        """
 
     @_abc_1.abstractmethod
     def SetGroup(
@@ -299,7 +344,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.SetGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.SetGroupResponse, _abc.Awaitable[_queue_pb2.SetGroupResponse]]:
-        """Makes a group, or gives it other settings. A group that Receive is the first to name is made with the defaults."""
+        """Creates a group or replaces its settings. Receive also creates a missing group, with the
+        defaults.
+        """
 
     @_abc_1.abstractmethod
     def DeleteGroup(
@@ -307,7 +354,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.DeleteGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.DeleteGroupResponse, _abc.Awaitable[_queue_pb2.DeleteGroupResponse]]:
-        """The group's state is gone afterwards; the records are not. Workers that go on to receive make it anew, with the defaults."""
+        """Deletes a group's state, but not the records. Workers that keep receiving recreate the group
+        with the defaults.
+        """
 
     @_abc_1.abstractmethod
     def ListGroups(
@@ -315,7 +364,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.ListGroupsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.ListGroupsResponse, _abc.Awaitable[_queue_pb2.ListGroupsResponse]]:
-        """Settings of all groups of a topic, or of all topics. Any node answers, as with ListTopics."""
+        """Lists the groups of one topic or all topics, with their settings. Any node answers, as with
+        ListTopics.
+        """
 
     @_abc_1.abstractmethod
     def DescribeGroup(
@@ -323,8 +374,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.DescribeGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.DescribeGroupResponse, _abc.Awaitable[_queue_pb2.DescribeGroupResponse]]:
-        """A group's settings, and how many of its records are in which state, by partition. Covers everything that was acknowledged
-        before the call, and every message that had expired: by `expires_at_ms`, among the 65,536 oldest of a partition.
+        """Returns a group's settings and its message counts by state and partition. The counts reflect
+        everything acknowledged before the call and every expired message, though `expires_at_ms` is
+        checked only among a partition's 65,536 oldest.
         """
 
     @_abc_1.abstractmethod
@@ -333,7 +385,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.PeekRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.PeekResponse, _abc.Awaitable[_queue_pb2.PeekResponse]]:
-        """Looks at records of a partition that are in one state, the parked ones (dead letters) above all. Changes nothing."""
+        """Reads a partition's messages in one state, typically the dead letters, without changing
+        anything.
+        """
 
     @_abc_1.abstractmethod
     def Redrive(
@@ -341,8 +395,8 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.RedriveRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.RedriveResponse, _abc.Awaitable[_queue_pb2.RedriveResponse]]:
-        """Parked messages are delivered again, with their failures forgotten: those that a filter chooses, as fast as told. Also
-        those whose `expires_at` has passed: they do not expire any more.
+        """Redelivers the parked messages that match a filter, at a given rate, and resets their failure
+        counts. This includes expired messages, which then no longer expire.
         """
 
     @_abc_1.abstractmethod
@@ -351,7 +405,7 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.DropParkedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.DropParkedResponse, _abc.Awaitable[_queue_pb2.DropParkedResponse]]:
-        """Parked messages are done for this group: nobody works on them any more. The records stay."""
+        """Discards parked messages from this group. The records stay in the topic."""
 
     @_abc_1.abstractmethod
     def Purge(
@@ -359,8 +413,8 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.PurgeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.PurgeResponse, _abc.Awaitable[_queue_pb2.PurgeResponse]]:
-        """All messages that are ready, wait behind their key, are delayed or unseen are done for this group. Those that are leased or
-        parked stay, and so do the records.
+        """Discards the group's ready, waiting, delayed and unseen messages. Leased and parked messages
+        stay, and so do the records.
         """
 
     @_abc_1.abstractmethod
@@ -369,7 +423,7 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.SeekGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.SeekGroupResponse, _abc.Awaitable[_queue_pb2.SeekGroupResponse]]:
-        """The group's state begins anew at an offset or a time: leases end, and what is parked is forgotten."""
+        """Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten."""
 
     @_abc_1.abstractmethod
     def ResumeGroup(
@@ -385,8 +439,8 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.CancelScheduledRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.CancelScheduledResponse, _abc.Awaitable[_queue_pb2.CancelScheduledResponse]]:
-        """A message that waits for its `deliver_at` is not delivered: not to this group, or to none that the topic has. Asked
-        again, the answer is the same until that time.
+        """Cancels a message that is waiting for its `deliver_at`, for one group or for all. Until that
+        time, a retry gets the same response.
         """
 
     @_abc_1.abstractmethod
@@ -395,8 +449,8 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.FindProcessedKeysRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.FindProcessedKeysResponse, _abc.Awaitable[_queue_pb2.FindProcessedKeysResponse]]:
-        """Which of these processed keys (Ack, AckAndPublish) the group remembers, where, and since when. Covers everything that
-        was acknowledged before the call.
+        """Looks up processed keys (see Ack and AckAndPublish), and returns where and when each was
+        recorded. It covers everything acknowledged before the call.
         """
 
     @_abc_1.abstractmethod
@@ -405,8 +459,8 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.ListTemporaryQueuesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.ListTemporaryQueuesResponse, _abc.Awaitable[_queue_pb2.ListTemporaryQueuesResponse]]:
-        """Queues of RabbitMQ's clients that do not last. They are no topics, but in the memory of a node; those are listed whose
-        names, as those of topics, the caller may describe.
+        """Lists the transient queues of AMQP clients, which live in a node's memory instead of a topic.
+        Their names are subject to the same describe permission as topic names.
         """
 
 def add_QueueServicer_to_server(servicer: QueueServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -59,7 +59,7 @@ class _AccessOperationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Acces
     ACCESS_OPERATION_ALTER: _AccessOperation.ValueType  # 4
     ACCESS_OPERATION_DELETE: _AccessOperation.ValueType  # 5
     ACCESS_OPERATION_DESCRIBE: _AccessOperation.ValueType  # 6
-    """Allowed to whoever is allowed anything else."""
+    """Implied by any other allowed operation."""
 
 class AccessOperation(_AccessOperation, metaclass=_AccessOperationEnumTypeWrapper): ...
 
@@ -71,12 +71,14 @@ ACCESS_OPERATION_CREATE: AccessOperation.ValueType  # 3
 ACCESS_OPERATION_ALTER: AccessOperation.ValueType  # 4
 ACCESS_OPERATION_DELETE: AccessOperation.ValueType  # 5
 ACCESS_OPERATION_DESCRIBE: AccessOperation.ValueType  # 6
-"""Allowed to whoever is allowed anything else."""
+"""Implied by any other allowed operation."""
 Global___AccessOperation: _TypeAlias = AccessOperation  # noqa: Y015
 
 @_typing.final
 class AccessRule(_message.Message):
-    """What users may do, where cluster.yml has `permissions`. Methods: raftmq.v1.Access."""
+    """An ACL rule. Rules are enforced if cluster.yml has `permissions`, and are managed through
+    raftmq.v1.Access.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -89,7 +91,9 @@ class AccessRule(_message.Message):
     """"*": all users."""
     resource: Global___ResourceKind.ValueType
     name: _builtins.str
-    """A name; a prefix with "*" behind it, as "orders.*"; or "*", all names. Of the cluster: "*"."""
+    """A resource name, a prefix followed by "*" (such as "orders.*"), or "*" for all names. For the
+    cluster, use "*".
+    """
     @_builtins.property
     def allow(self) -> _containers.RepeatedScalarFieldContainer[Global___AccessOperation.ValueType]: ...
     @_builtins.property
@@ -120,7 +124,7 @@ class AddRulesRequest(_message.Message):
     RULES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def rules(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessRule]:
-        """At most 1,000. What they say holds besides what held before."""
+        """At most 1,000 rules, which are merged with the existing ones."""
 
     def __init__(
         self,
@@ -145,7 +149,7 @@ class AddRulesResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def rules(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessRule]:
-        """Of the same users and names, as they are now."""
+        """The resulting rules for the same users and names."""
 
     def __init__(
         self,
@@ -168,7 +172,9 @@ class RemoveRulesRequest(_message.Message):
     RULES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def rules(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessRule]:
-        """At most 1,000. What they allow is not allowed by a rule of the same user and name any more, nor denied what they deny."""
+        """At most 1,000 rules. Their allowed and denied operations are removed from the existing rules
+        with the same user and name.
+        """
 
     def __init__(
         self,
@@ -238,16 +244,16 @@ class ListRulesResponse(_message.Message):
     ARE_ENFORCED_FIELD_NUMBER: _builtins.int
     ADMINISTRATORS_FIELD_NUMBER: _builtins.int
     are_enforced: _builtins.bool
-    """The answering node goes by them: its cluster.yml has `permissions`."""
+    """The responding node enforces the rules, because its cluster.yml has `permissions`."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def rules(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessRule]:
-        """By user, resource and name."""
+        """Sorted by user, resource and name."""
 
     @_builtins.property
     def administrators(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Who may do everything, by that node's cluster.yml."""
+        """The users who may do everything, according to that node's cluster.yml."""
 
     def __init__(
         self,

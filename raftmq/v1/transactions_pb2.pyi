@@ -33,10 +33,10 @@ class _TransactionStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Tran
     """Nothing belongs to it yet."""
     TRANSACTION_STATE_OPEN: _TransactionState.ValueType  # 2
     TRANSACTION_STATE_COMMITTING: _TransactionState.ValueType  # 3
-    """Decided; the partitions are being told."""
+    """The outcome is decided, and the transaction markers are being written."""
     TRANSACTION_STATE_ABORTING: _TransactionState.ValueType  # 4
     TRANSACTION_STATE_COMMITTED: _TransactionState.ValueType  # 5
-    """Ended, and all partitions know."""
+    """The transaction has ended, and all partitions have its marker."""
     TRANSACTION_STATE_ABORTED: _TransactionState.ValueType  # 6
 
 class TransactionState(_TransactionState, metaclass=_TransactionStateEnumTypeWrapper): ...
@@ -46,10 +46,10 @@ TRANSACTION_STATE_EMPTY: TransactionState.ValueType  # 1
 """Nothing belongs to it yet."""
 TRANSACTION_STATE_OPEN: TransactionState.ValueType  # 2
 TRANSACTION_STATE_COMMITTING: TransactionState.ValueType  # 3
-"""Decided; the partitions are being told."""
+"""The outcome is decided, and the transaction markers are being written."""
 TRANSACTION_STATE_ABORTING: TransactionState.ValueType  # 4
 TRANSACTION_STATE_COMMITTED: TransactionState.ValueType  # 5
-"""Ended, and all partitions know."""
+"""The transaction has ended, and all partitions have its marker."""
 TRANSACTION_STATE_ABORTED: TransactionState.ValueType  # 6
 Global___TransactionState: _TypeAlias = TransactionState  # noqa: Y015
 
@@ -62,15 +62,17 @@ class BeginTransactionRequest(_message.Message):
     PRODUCER_ID_FIELD_NUMBER: _builtins.int
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """1 to 249 characters that can be seen, or spaces; no '*'. Of one process, and of the one that takes its place."""
+    """The transactional id: 1 to 249 printable characters or spaces, without '*'. It identifies one
+    process and its successors.
+    """
     producer_id: _builtins.int
-    """Only if the id still has this producer: otherwise FENCED_PRODUCER. For a user that goes on after an error. 0: whoever
-    has it.
+    """Fail with FENCED_PRODUCER unless the id still has this producer, for a client that resumes
+    after an error. 0 skips the check.
     """
     producer_epoch: _builtins.int
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """A transaction that is open for so long is aborted. Unset: 60 s; from 1 s to 15 min."""
+        """A transaction that is open for this long is aborted. From 1 s to 15 min; the default is 60 s."""
 
     def __init__(
         self,
@@ -122,10 +124,10 @@ class EndTransactionRequest(_message.Message):
     COMMIT_FIELD_NUMBER: _builtins.int
     KEEP_EPOCH_FIELD_NUMBER: _builtins.int
     commit: _builtins.bool
-    """false: abort."""
+    """True commits, and false aborts."""
     keep_epoch: _builtins.bool
-    """The next transaction has the same epoch. Then what arrives late of this one may be taken for a part of the next one:
-    only for those who speak Kafka's older protocol.
+    """Keep the epoch for the next transaction. Late writes of this one may then be mistaken for part
+    of the next, so use this only for Kafka's older protocol.
     """
     @_builtins.property
     def transaction(self) -> _types_pb2.Transaction: ...
@@ -152,7 +154,9 @@ class EndTransactionResponse(_message.Message):
     PRODUCER_ID_FIELD_NUMBER: _builtins.int
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.int
-    """To be named in the next transaction. They differ from those of this one."""
+    """The producer id and epoch for the next transaction. The pair differs from this one's unless
+    `keep_epoch` was set.
+    """
     producer_epoch: _builtins.int
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
@@ -292,7 +296,9 @@ class TransactionListing(_message.Message):
     state: Global___TransactionState.ValueType
     @_builtins.property
     def open_for(self) -> _duration_pb2.Duration:
-        """Since its first record, offset or acknowledgement; unset: it is not open."""
+        """Time since its first record, offset or acknowledgement. It is unset if the transaction is not
+        open.
+        """
 
     def __init__(
         self,
@@ -374,7 +380,7 @@ class DescribeTransactionResponse(_message.Message):
     def timeout(self) -> _duration_pb2.Duration: ...
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionPartition]:
-        """What belongs to it, and has yet to learn its end."""
+        """The partitions and groups that are enlisted and have not yet learned the outcome."""
 
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...

@@ -26,14 +26,14 @@ if _version_not_supported:
 
 
 class TransactionsStub:
-    """Records of any partitions, committed offsets of consumer groups and acknowledgements of queue messages that count
-    together, or not at all. Every call may be sent to any node.
+    """Transactions make records in any partitions, consumer offsets and queue acknowledgements atomic.
+    Any node accepts any call.
 
-    BeginTransaction ──> calls with a `Transaction`: Produce, CommitOffsets, Ack ──> EndTransaction ──> the next one
+    BeginTransaction ──> Produce, CommitOffsets, Ack with a `Transaction` ──> EndTransaction
 
-    Whoever calls BeginTransaction with an id takes it over: what was open under it is aborted, and its former user can do no more. So a
-    process that starts again goes on under the same id, and no copy of it that was taken for dead can do its work twice.
-    Readers see nothing of a transaction before its end, and nothing at all if it is aborted.
+    BeginTransaction takes over a transactional id: it aborts the open transaction and fences the
+    previous producer. A restarted process can thus reuse its id, and a zombie instance cannot
+    duplicate its work. Readers see nothing of a transaction until it commits.
     """
 
     def __init__(self, channel):
@@ -75,56 +75,57 @@ class TransactionsStub:
 
 
 class TransactionsServicer:
-    """Records of any partitions, committed offsets of consumer groups and acknowledgements of queue messages that count
-    together, or not at all. Every call may be sent to any node.
+    """Transactions make records in any partitions, consumer offsets and queue acknowledgements atomic.
+    Any node accepts any call.
 
-    BeginTransaction ──> calls with a `Transaction`: Produce, CommitOffsets, Ack ──> EndTransaction ──> the next one
+    BeginTransaction ──> Produce, CommitOffsets, Ack with a `Transaction` ──> EndTransaction
 
-    Whoever calls BeginTransaction with an id takes it over: what was open under it is aborted, and its former user can do no more. So a
-    process that starts again goes on under the same id, and no copy of it that was taken for dead can do its work twice.
-    Readers see nothing of a transaction before its end, and nothing at all if it is aborted.
+    BeginTransaction takes over a transactional id: it aborts the open transaction and fences the
+    previous producer. A restarted process can thus reuse its id, and a zombie instance cannot
+    duplicate its work. Readers see nothing of a transaction until it commits.
     """
 
     def BeginTransaction(self, request, context):
-        """Takes an id over, and tells the producer to name in calls. While an earlier transaction is still being ended: NOT_READY,
-        to be repeated.
+        """Takes over an id and returns the producer id and epoch to use. While an earlier transaction is
+        still completing, it fails with NOT_READY and should be retried.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EndTransaction(self, request, context):
-        """Commits, or aborts. Once it is answered, that is decided for good; readers see it a moment later. Safe to repeat: the
-        same end again is answered as the first time, until the id is used again; the other one is refused.
+        """Commits or aborts. The decision is final once the call returns, and readers see it a moment
+        later. Until the id is used again, a retry gets the same response, and the opposite decision is
+        rejected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Enlist(self, request, context):
-        """Names partitions and groups that belong to the transaction. Clients need not call this: the leaders do it for them
-        before they take anything that belongs to it.
+        """Adds partitions and groups to the transaction. Clients need not call this, because leaders do
+        so before accepting its first write.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTransactions(self, request, context):
-        """All ids that are known, the longest open first.
+        """Lists all known transactional ids, the longest open first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeTransaction(self, request, context):
-        """What belongs to the open, or the last, transaction of an id.
+        """Describes the open or most recent transaction of an id.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AbortTransaction(self, request, context):
-        """Ends what is open under an id, whoever uses it, and lets its user do no more.
+        """Aborts the open transaction of an id and fences its producer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -172,14 +173,14 @@ def add_TransactionsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Transactions:
-    """Records of any partitions, committed offsets of consumer groups and acknowledgements of queue messages that count
-    together, or not at all. Every call may be sent to any node.
+    """Transactions make records in any partitions, consumer offsets and queue acknowledgements atomic.
+    Any node accepts any call.
 
-    BeginTransaction ──> calls with a `Transaction`: Produce, CommitOffsets, Ack ──> EndTransaction ──> the next one
+    BeginTransaction ──> Produce, CommitOffsets, Ack with a `Transaction` ──> EndTransaction
 
-    Whoever calls BeginTransaction with an id takes it over: what was open under it is aborted, and its former user can do no more. So a
-    process that starts again goes on under the same id, and no copy of it that was taken for dead can do its work twice.
-    Readers see nothing of a transaction before its end, and nothing at all if it is aborted.
+    BeginTransaction takes over a transactional id: it aborts the open transaction and fences the
+    previous producer. A restarted process can thus reuse its id, and a zombie instance cannot
+    duplicate its work. Readers see nothing of a transaction until it commits.
     """
 
     @staticmethod

@@ -27,14 +27,14 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class TransactionsStub:
-    """Records of any partitions, committed offsets of consumer groups and acknowledgements of queue messages that count
-    together, or not at all. Every call may be sent to any node.
+    """Transactions make records in any partitions, consumer offsets and queue acknowledgements atomic.
+    Any node accepts any call.
 
-        BeginTransaction ──> calls with a `Transaction`: Produce, CommitOffsets, Ack ──> EndTransaction ──> the next one
+      BeginTransaction ──> Produce, CommitOffsets, Ack with a `Transaction` ──> EndTransaction
 
-    Whoever calls BeginTransaction with an id takes it over: what was open under it is aborted, and its former user can do no more. So a
-    process that starts again goes on under the same id, and no copy of it that was taken for dead can do its work twice.
-    Readers see nothing of a transaction before its end, and nothing at all if it is aborted.
+    BeginTransaction takes over a transactional id: it aborts the open transaction and fences the
+    previous producer. A restarted process can thus reuse its id, and a zombie instance cannot
+    duplicate its work. Readers see nothing of a transaction until it commits.
     """
 
     @_typing.overload
@@ -42,65 +42,67 @@ class TransactionsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> TransactionsAsyncStub: ...
     BeginTransaction: _grpc.UnaryUnaryMultiCallable[_transactions_pb2.BeginTransactionRequest, _transactions_pb2.BeginTransactionResponse]
-    """Takes an id over, and tells the producer to name in calls. While an earlier transaction is still being ended: NOT_READY,
-    to be repeated.
+    """Takes over an id and returns the producer id and epoch to use. While an earlier transaction is
+    still completing, it fails with NOT_READY and should be retried.
     """
     EndTransaction: _grpc.UnaryUnaryMultiCallable[_transactions_pb2.EndTransactionRequest, _transactions_pb2.EndTransactionResponse]
-    """Commits, or aborts. Once it is answered, that is decided for good; readers see it a moment later. Safe to repeat: the
-    same end again is answered as the first time, until the id is used again; the other one is refused.
+    """Commits or aborts. The decision is final once the call returns, and readers see it a moment
+    later. Until the id is used again, a retry gets the same response, and the opposite decision is
+    rejected.
     """
     Enlist: _grpc.UnaryUnaryMultiCallable[_transactions_pb2.EnlistRequest, _transactions_pb2.EnlistResponse]
-    """Names partitions and groups that belong to the transaction. Clients need not call this: the leaders do it for them
-    before they take anything that belongs to it.
+    """Adds partitions and groups to the transaction. Clients need not call this, because leaders do
+    so before accepting its first write.
     """
     ListTransactions: _grpc.UnaryUnaryMultiCallable[_transactions_pb2.ListTransactionsRequest, _transactions_pb2.ListTransactionsResponse]
-    """All ids that are known, the longest open first."""
+    """Lists all known transactional ids, the longest open first."""
     DescribeTransaction: _grpc.UnaryUnaryMultiCallable[_transactions_pb2.DescribeTransactionRequest, _transactions_pb2.DescribeTransactionResponse]
-    """What belongs to the open, or the last, transaction of an id."""
+    """Describes the open or most recent transaction of an id."""
     AbortTransaction: _grpc.UnaryUnaryMultiCallable[_transactions_pb2.AbortTransactionRequest, _transactions_pb2.AbortTransactionResponse]
-    """Ends what is open under an id, whoever uses it, and lets its user do no more."""
+    """Aborts the open transaction of an id and fences its producer."""
 
 @_typing.type_check_only
 class TransactionsAsyncStub(TransactionsStub):
-    """Records of any partitions, committed offsets of consumer groups and acknowledgements of queue messages that count
-    together, or not at all. Every call may be sent to any node.
+    """Transactions make records in any partitions, consumer offsets and queue acknowledgements atomic.
+    Any node accepts any call.
 
-        BeginTransaction ──> calls with a `Transaction`: Produce, CommitOffsets, Ack ──> EndTransaction ──> the next one
+      BeginTransaction ──> Produce, CommitOffsets, Ack with a `Transaction` ──> EndTransaction
 
-    Whoever calls BeginTransaction with an id takes it over: what was open under it is aborted, and its former user can do no more. So a
-    process that starts again goes on under the same id, and no copy of it that was taken for dead can do its work twice.
-    Readers see nothing of a transaction before its end, and nothing at all if it is aborted.
+    BeginTransaction takes over a transactional id: it aborts the open transaction and fences the
+    previous producer. A restarted process can thus reuse its id, and a zombie instance cannot
+    duplicate its work. Readers see nothing of a transaction until it commits.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     BeginTransaction: _aio.UnaryUnaryMultiCallable[_transactions_pb2.BeginTransactionRequest, _transactions_pb2.BeginTransactionResponse]  # type: ignore[assignment]
-    """Takes an id over, and tells the producer to name in calls. While an earlier transaction is still being ended: NOT_READY,
-    to be repeated.
+    """Takes over an id and returns the producer id and epoch to use. While an earlier transaction is
+    still completing, it fails with NOT_READY and should be retried.
     """
     EndTransaction: _aio.UnaryUnaryMultiCallable[_transactions_pb2.EndTransactionRequest, _transactions_pb2.EndTransactionResponse]  # type: ignore[assignment]
-    """Commits, or aborts. Once it is answered, that is decided for good; readers see it a moment later. Safe to repeat: the
-    same end again is answered as the first time, until the id is used again; the other one is refused.
+    """Commits or aborts. The decision is final once the call returns, and readers see it a moment
+    later. Until the id is used again, a retry gets the same response, and the opposite decision is
+    rejected.
     """
     Enlist: _aio.UnaryUnaryMultiCallable[_transactions_pb2.EnlistRequest, _transactions_pb2.EnlistResponse]  # type: ignore[assignment]
-    """Names partitions and groups that belong to the transaction. Clients need not call this: the leaders do it for them
-    before they take anything that belongs to it.
+    """Adds partitions and groups to the transaction. Clients need not call this, because leaders do
+    so before accepting its first write.
     """
     ListTransactions: _aio.UnaryUnaryMultiCallable[_transactions_pb2.ListTransactionsRequest, _transactions_pb2.ListTransactionsResponse]  # type: ignore[assignment]
-    """All ids that are known, the longest open first."""
+    """Lists all known transactional ids, the longest open first."""
     DescribeTransaction: _aio.UnaryUnaryMultiCallable[_transactions_pb2.DescribeTransactionRequest, _transactions_pb2.DescribeTransactionResponse]  # type: ignore[assignment]
-    """What belongs to the open, or the last, transaction of an id."""
+    """Describes the open or most recent transaction of an id."""
     AbortTransaction: _aio.UnaryUnaryMultiCallable[_transactions_pb2.AbortTransactionRequest, _transactions_pb2.AbortTransactionResponse]  # type: ignore[assignment]
-    """Ends what is open under an id, whoever uses it, and lets its user do no more."""
+    """Aborts the open transaction of an id and fences its producer."""
 
 class TransactionsServicer(metaclass=_abc_1.ABCMeta):
-    """Records of any partitions, committed offsets of consumer groups and acknowledgements of queue messages that count
-    together, or not at all. Every call may be sent to any node.
+    """Transactions make records in any partitions, consumer offsets and queue acknowledgements atomic.
+    Any node accepts any call.
 
-        BeginTransaction ──> calls with a `Transaction`: Produce, CommitOffsets, Ack ──> EndTransaction ──> the next one
+      BeginTransaction ──> Produce, CommitOffsets, Ack with a `Transaction` ──> EndTransaction
 
-    Whoever calls BeginTransaction with an id takes it over: what was open under it is aborted, and its former user can do no more. So a
-    process that starts again goes on under the same id, and no copy of it that was taken for dead can do its work twice.
-    Readers see nothing of a transaction before its end, and nothing at all if it is aborted.
+    BeginTransaction takes over a transactional id: it aborts the open transaction and fences the
+    previous producer. A restarted process can thus reuse its id, and a zombie instance cannot
+    duplicate its work. Readers see nothing of a transaction until it commits.
     """
 
     @_abc_1.abstractmethod
@@ -109,8 +111,8 @@ class TransactionsServicer(metaclass=_abc_1.ABCMeta):
         request: _transactions_pb2.BeginTransactionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_transactions_pb2.BeginTransactionResponse, _abc.Awaitable[_transactions_pb2.BeginTransactionResponse]]:
-        """Takes an id over, and tells the producer to name in calls. While an earlier transaction is still being ended: NOT_READY,
-        to be repeated.
+        """Takes over an id and returns the producer id and epoch to use. While an earlier transaction is
+        still completing, it fails with NOT_READY and should be retried.
         """
 
     @_abc_1.abstractmethod
@@ -119,8 +121,9 @@ class TransactionsServicer(metaclass=_abc_1.ABCMeta):
         request: _transactions_pb2.EndTransactionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_transactions_pb2.EndTransactionResponse, _abc.Awaitable[_transactions_pb2.EndTransactionResponse]]:
-        """Commits, or aborts. Once it is answered, that is decided for good; readers see it a moment later. Safe to repeat: the
-        same end again is answered as the first time, until the id is used again; the other one is refused.
+        """Commits or aborts. The decision is final once the call returns, and readers see it a moment
+        later. Until the id is used again, a retry gets the same response, and the opposite decision is
+        rejected.
         """
 
     @_abc_1.abstractmethod
@@ -129,8 +132,8 @@ class TransactionsServicer(metaclass=_abc_1.ABCMeta):
         request: _transactions_pb2.EnlistRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_transactions_pb2.EnlistResponse, _abc.Awaitable[_transactions_pb2.EnlistResponse]]:
-        """Names partitions and groups that belong to the transaction. Clients need not call this: the leaders do it for them
-        before they take anything that belongs to it.
+        """Adds partitions and groups to the transaction. Clients need not call this, because leaders do
+        so before accepting its first write.
         """
 
     @_abc_1.abstractmethod
@@ -139,7 +142,7 @@ class TransactionsServicer(metaclass=_abc_1.ABCMeta):
         request: _transactions_pb2.ListTransactionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_transactions_pb2.ListTransactionsResponse, _abc.Awaitable[_transactions_pb2.ListTransactionsResponse]]:
-        """All ids that are known, the longest open first."""
+        """Lists all known transactional ids, the longest open first."""
 
     @_abc_1.abstractmethod
     def DescribeTransaction(
@@ -147,7 +150,7 @@ class TransactionsServicer(metaclass=_abc_1.ABCMeta):
         request: _transactions_pb2.DescribeTransactionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_transactions_pb2.DescribeTransactionResponse, _abc.Awaitable[_transactions_pb2.DescribeTransactionResponse]]:
-        """What belongs to the open, or the last, transaction of an id."""
+        """Describes the open or most recent transaction of an id."""
 
     @_abc_1.abstractmethod
     def AbortTransaction(
@@ -155,6 +158,6 @@ class TransactionsServicer(metaclass=_abc_1.ABCMeta):
         request: _transactions_pb2.AbortTransactionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_transactions_pb2.AbortTransactionResponse, _abc.Awaitable[_transactions_pb2.AbortTransactionResponse]]:
-        """Ends what is open under an id, whoever uses it, and lets its user do no more."""
+        """Aborts the open transaction of an id and fences its producer."""
 
 def add_TransactionsServicer_to_server(servicer: TransactionsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

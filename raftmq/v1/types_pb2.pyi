@@ -33,27 +33,27 @@ class _AcksEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Acks.ValueType],
     ACKS_UNSPECIFIED: _Acks.ValueType  # 0
     """ACKS_ALL."""
     ACKS_ALL: _Acks.ValueType  # 1
-    """Committed by the majority AND durable on every replica that is in sync now."""
+    """Committed by a majority, and durable on every replica that is currently in sync (the ISR)."""
     ACKS_QUORUM: _Acks.ValueType  # 2
     """Committed: durable on a majority of the replicas."""
     ACKS_LEADER: _Acks.ValueType  # 3
-    """Durable on the leader only. May be lost with the leader: named, never the default."""
+    """Durable on the leader only, so it may be lost with the leader. This is never the default."""
     ACKS_NONE: _Acks.ValueType  # 4
-    """Not waited for at all. May be lost."""
+    """Acknowledged without waiting. The record may be lost."""
 
 class Acks(_Acks, metaclass=_AcksEnumTypeWrapper):
-    """How far a record must have come before its producer is answered."""
+    """How durable a record must be before it is acknowledged to its producer."""
 
 ACKS_UNSPECIFIED: Acks.ValueType  # 0
 """ACKS_ALL."""
 ACKS_ALL: Acks.ValueType  # 1
-"""Committed by the majority AND durable on every replica that is in sync now."""
+"""Committed by a majority, and durable on every replica that is currently in sync (the ISR)."""
 ACKS_QUORUM: Acks.ValueType  # 2
 """Committed: durable on a majority of the replicas."""
 ACKS_LEADER: Acks.ValueType  # 3
-"""Durable on the leader only. May be lost with the leader: named, never the default."""
+"""Durable on the leader only, so it may be lost with the leader. This is never the default."""
 ACKS_NONE: Acks.ValueType  # 4
-"""Not waited for at all. May be lost."""
+"""Acknowledged without waiting. The record may be lost."""
 Global___Acks: _TypeAlias = Acks  # noqa: Y015
 
 class _Outcome:
@@ -63,21 +63,21 @@ class _Outcome:
 class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     OUTCOME_UNSPECIFIED: _Outcome.ValueType  # 0
-    """Not told: treat as OUTCOME_UNKNOWN."""
+    """Not reported. Treat it as OUTCOME_UNKNOWN."""
     OUTCOME_NOT_APPLIED: _Outcome.ValueType  # 1
-    """Surely nothing happened."""
+    """It was definitely not applied."""
     OUTCOME_UNKNOWN: _Outcome.ValueType  # 2
     """It may have happened, or may still happen."""
     OUTCOME_APPLIED: _Outcome.ValueType  # 3
     """It happened."""
 
 class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper):
-    """What became of a request that was answered with an error."""
+    """Whether a request that failed was applied."""
 
 OUTCOME_UNSPECIFIED: Outcome.ValueType  # 0
-"""Not told: treat as OUTCOME_UNKNOWN."""
+"""Not reported. Treat it as OUTCOME_UNKNOWN."""
 OUTCOME_NOT_APPLIED: Outcome.ValueType  # 1
-"""Surely nothing happened."""
+"""It was definitely not applied."""
 OUTCOME_UNKNOWN: Outcome.ValueType  # 2
 """It may have happened, or may still happen."""
 OUTCOME_APPLIED: Outcome.ValueType  # 3
@@ -95,20 +95,20 @@ class _CodecEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Codec.ValueType
     CODEC_ZSTD: _Codec.ValueType  # 1
     CODEC_LZ4: _Codec.ValueType  # 2
     CODEC_KAFKA: _Codec.ValueType  # 3
-    """No RecordSet, but a batch as Kafka's clients make it (format 2), from its attributes on; `raw_size` is its length. Who
-    reads batches gets it only after saying `kafka_batches`.
+    """A Kafka record batch (format 2) from its attributes field on, instead of a RecordSet.
+    `raw_size` is its length. Readers get this codec only if they set `kafka_batches`.
     """
 
 class Codec(_Codec, metaclass=_CodecEnumTypeWrapper):
-    """How the bytes of a batch are compressed. The broker does not undo it on its way to the log."""
+    """How a batch is compressed. The broker stores it without decompressing."""
 
 CODEC_UNSPECIFIED: Codec.ValueType  # 0
 """Not compressed."""
 CODEC_ZSTD: Codec.ValueType  # 1
 CODEC_LZ4: Codec.ValueType  # 2
 CODEC_KAFKA: Codec.ValueType  # 3
-"""No RecordSet, but a batch as Kafka's clients make it (format 2), from its attributes on; `raw_size` is its length. Who
-reads batches gets it only after saying `kafka_batches`.
+"""A Kafka record batch (format 2) from its attributes field on, instead of a RecordSet.
+`raw_size` is its length. Readers get this codec only if they set `kafka_batches`.
 """
 Global___Codec: _TypeAlias = Codec  # noqa: Y015
 
@@ -138,7 +138,7 @@ Global___IsolationLevel: _TypeAlias = IsolationLevel  # noqa: Y015
 
 @_typing.final
 class Transaction(_message.Message):
-    """What a call belongs to that is to count only if its transaction is committed: see the service Transactions."""
+    """Identifies the transaction that a call belongs to. See the Transactions service."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -149,11 +149,12 @@ class Transaction(_message.Message):
     id: _builtins.str
     """As given to BeginTransaction."""
     producer_id: _builtins.int
-    """As told by BeginTransaction, or by the EndTransaction before."""
+    """As returned by BeginTransaction or the previous EndTransaction."""
     producer_epoch: _builtins.int
     enlisted: _builtins.bool
-    """Whoever calls has named the partition, or the group, by Transactions.Enlist before: if it does not belong to the open
-    transaction, the call comes too late, and is refused. For those who end transactions with `keep_epoch`.
+    """The caller has already added the partition or group with Transactions.Enlist. If it is not part
+    of the open transaction, the call is late and is rejected. This is for clients that use
+    `keep_epoch`.
     """
     def __init__(
         self,
@@ -173,7 +174,7 @@ Global___Transaction: _TypeAlias = Transaction  # noqa: Y015
 
 @_typing.final
 class ResponseHeader(_message.Message):
-    """Stands on every reply."""
+    """The header of every response."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -190,8 +191,8 @@ class ResponseHeader(_message.Message):
     leader_node_id: _builtins.int
     """The leader as far as the answering node knows, 0 if it knows none."""
     topic_partitions: _builtins.int
-    """How many partitions the topic has that the answer is about, as far as the answering node knows. More than the client
-    knows: it grew, and GetMetadata tells of the new ones. 0 where the answer is about no topic.
+    """The partition count of the response's topic as this node knows it, or 0 if there is no topic.
+    If it exceeds the client's count, call GetMetadata for the new partitions.
     """
     def __init__(
         self,
@@ -222,7 +223,7 @@ class ErrorDetail(_message.Message):
     REFRESH_METADATA_FIELD_NUMBER: _builtins.int
     outcome: Global___Outcome.ValueType
     field: _builtins.str
-    """Path of the request's field that was refused, empty where no field is to blame."""
+    """Path of the offending request field, or empty if there is none."""
     retriable: _builtins.bool
     """The same request may succeed later, unchanged."""
     refresh_metadata: _builtins.bool
@@ -245,7 +246,9 @@ Global___ErrorDetail: _TypeAlias = ErrorDetail  # noqa: Y015
 
 @_typing.final
 class Error(_message.Message):
-    """An error inside an answer, where it must not end the stream that carries it. Says what a status with its details says."""
+    """An error embedded in a response, so that it does not end the call or stream. It has the same
+    content as a status with its details.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -278,13 +281,13 @@ class Error(_message.Message):
     code: _builtins.int
     """Number of the gRPC status code."""
     reason: _builtins.str
-    """Stable, upper case, what programs compare."""
+    """A stable, upper-case error code for programs to compare."""
     message: _builtins.str
     @_builtins.property
     def detail(self) -> Global___ErrorDetail: ...
     @_builtins.property
     def retry_after(self) -> _duration_pb2.Duration:
-        """Try again no earlier; unset: no such advice."""
+        """The minimum time to wait before retrying, if any."""
 
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -330,7 +333,7 @@ Global___Header: _TypeAlias = Header  # noqa: Y015
 
 @_typing.final
 class Record(_message.Message):
-    """One record. `key` and `value` tell absent from empty."""
+    """One record. For `key` and `value`, absent is distinct from empty."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -349,9 +352,10 @@ class Record(_message.Message):
     offset_delta: _builtins.int
     """Distance from the batch's base offset; absent: its position in the batch."""
     deliver_at_ms: _builtins.int
-    """For queues: not before, not after (milliseconds since the Unix epoch; seconds are refused where records come one by
-    one); 0 to 9, higher ones first among the ready messages that a partition looks at ahead: 4,096, or more where a group
-    says `fair_by`.
+    """These three fields are for queues. The message is not delivered before `deliver_at_ms` or after
+    `expires_at_ms`, both in milliseconds since the Unix epoch; in plain records, values that look
+    like seconds are rejected. `priority` is 0 to 9. Higher priorities are delivered first within a
+    partition's lookahead of 4,096 ready messages, or more with `fair_by`.
     """
     expires_at_ms: _builtins.int
     priority: _builtins.int
@@ -443,15 +447,16 @@ class BatchHeader(_message.Message):
     first_timestamp_ms: _builtins.int
     last_timestamp_ms: _builtins.int
     flags: _builtins.int
-    """Bit 0: part of a transaction, that of `producer_id`. Bit 2: sparse (offset_delta in use). Bit 1: no records, but a gap
-    between offsets (FetchRequest.kafka_batches). Only bit 0 may be set in a request. Others mean something in a log alone:
-    readers get neither the ends of transactions nor what was aborted.
+    """Bit 0 marks a batch in a transaction of `producer_id`. Bit 1 marks a gap between offsets,
+    without records (FetchRequest.kafka_batches). Bit 2 marks a sparse batch, which uses
+    offset_delta. Only bit 0 may be set in a request. Other bits are used only in the log: by
+    default, readers get neither transaction markers nor aborted records.
     """
     message_id: _builtins.str
     """For deduplication without a producer id, as ProduceRequest.message_id; never with one."""
     priority: _builtins.int
-    """The highest priority of its records, 0 to 9: where a partition that runs full drops the lowest (OverflowPolicy), the
-    batch is judged by it.
+    """The highest priority of its records, 0 to 9. OVERFLOW_POLICY_DROP_LOWEST_PRIORITY judges the
+    batch by it.
     """
     def __init__(
         self,
@@ -597,7 +602,7 @@ class Receipt(_message.Message):
     log_index: _builtins.int
     append_time_ms: _builtins.int
     duplicate: _builtins.bool
-    """The batch had been accepted before; the receipt tells where it went then."""
+    """The batch was accepted before, and the receipt describes the original append."""
     queue_us: _builtins.int
     """Where the time went, in microseconds: waiting for the round, the leader's sync, the other replicas."""
     sync_us: _builtins.int
@@ -610,8 +615,9 @@ class Receipt(_message.Message):
 
     @_builtins.property
     def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordPlace]:
-        """Where the request had `record_ids`: one for each of its records. The fields above are about those that were appended now;
-        if none was, `duplicate` is set, `count` is 0, and the rest is about the newest of the originals.
+        """With `record_ids`, one entry per record. The fields above then describe the newly appended
+        records. If there were none, `duplicate` is set, `count` is 0, and the rest describes the
+        newest original.
         """
 
     def __init__(
@@ -644,7 +650,7 @@ Global___Receipt: _TypeAlias = Receipt  # noqa: Y015
 
 @_typing.final
 class RecordPlace(_message.Message):
-    """Where the record of an id is."""
+    """The location of the record with a given id."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -653,7 +659,7 @@ class RecordPlace(_message.Message):
     APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     duplicate: _builtins.bool
-    """Another one came first under this id, and that is the one at `offset`."""
+    """An earlier record has this id, and `offset` refers to that one."""
     append_time_ms: _builtins.int
     def __init__(
         self,

@@ -70,14 +70,15 @@ class PeerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Forward(self, request, context):
-        """A call that reached a node which cannot answer it. At most one hop.
+        """Forwards a call that the sending node cannot handle. A call takes at most one hop.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Identify(self, request, context):
-        """Who are you? Asked by nodes that are about to form or join a cluster, before any stream.
+        """Returns a node's identity. Nodes call it before opening streams, when forming or joining a
+        cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -164,8 +164,9 @@ Global___QueueReserve: _TypeAlias = QueueReserve  # noqa: Y015
 
 @_typing.final
 class BatchVerdicts(_message.Message):
-    """Verdicts that are one entry with a batch: appended to the serialised BatchHeader of a stored batch of version 2, whose
-    own fields are all below 100. Never taken from a client, never given to one.
+    """Settlements that share a log entry with a batch. They are appended to the serialised BatchHeader
+    of a version 2 stored batch, whose own field numbers are all below 100. They are never accepted
+    from or sent to a client.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -188,7 +189,7 @@ Global___BatchVerdicts: _TypeAlias = BatchVerdicts  # noqa: Y015
 
 @_typing.final
 class QueueSettings(_message.Message):
-    """How a group delivers. Numbers of enums: raftmq.partition.queues.settings."""
+    """How a group delivers. Numbers of enums: raftmq.core.partition.queues.settings."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -221,7 +222,7 @@ class QueueSettings(_message.Message):
     ordering: _builtins.int
     lease_ms: _builtins.int
     attempts_max: _builtins.int
-    """Failures after which a record is at its end; 0: it never is."""
+    """Number of failures after which `at_end` applies, or 0 for no limit."""
     at_end: _builtins.int
     backoff_first_ms: _builtins.int
     backoff_factor_percent: _builtins.int
@@ -240,16 +241,18 @@ class QueueSettings(_message.Message):
     redrives_max: _builtins.int
     """Redrives of one record; 0: without limit."""
     drain_parts: _builtins.int
-    """How many partitions share drain_per_s evenly; 0: it is all of this one. Since cluster version 4."""
+    """Number of partitions that share drain_per_s evenly, or 0 if this one has all of it. Since
+    cluster version 4.
+    """
     rules: _builtins.int
-    """Cluster version that brought the rules by which the partition decides; 0: those of before 6."""
+    """The cluster version whose queue rules the partition applies, or 0 for those before version 6."""
     parks_expired: _builtins.bool
     """The rest from command version 8 on. Records that expire, or are too many, are parked instead of closed."""
     parks_overflowed: _builtins.bool
     deliveries_max: _builtins.int
-    """Deliveries after which a record that comes back is at its end; 0: it never is."""
+    """Number of deliveries after which `at_end` applies to a returned record, or 0 for no limit."""
     priority_turns: _builtins.int
-    """One of so many deliveries is of the oldest ready record; 0: none."""
+    """One in this many deliveries is of the oldest ready record. 0 disables it."""
     late_acks: _builtins.bool
     """An acknowledgement counts after its lease, unless the record is leased again."""
     def __init__(
@@ -345,13 +348,15 @@ class QueueIntroduce(_message.Message):
 
     @_builtins.property
     def lanes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Hash of what each record's turn goes by. Empty: all 0."""
+        """Hash of each record's fairness key. Empty means that all are 0."""
 
     @_builtins.property
     def specials(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueSpecial]: ...
     @_builtins.property
     def hidden(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """From command version 7 on: offsets at which there is no message: ends of transactions, and what was aborted. Ascending."""
+        """From command version 7 on, the offsets without a message (transaction markers and aborted
+        records), ascending.
+        """
 
     def __init__(
         self,
@@ -452,16 +457,16 @@ class QueueSettle(_message.Message):
     secret: _builtins.bytes
     verdict: _builtins.int
     delay_ms: _builtins.int
-    """Of a retry; unset: the group's backoff."""
+    """The delay of a retry. If unset, the group's backoff applies."""
     reason: _builtins.str
     error: _builtins.str
     undelivered: _builtins.bool
-    """Of a release: it counts as no delivery. From command version 8 on."""
+    """For a release, do not count the delivery. From command version 8 on."""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def processed_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Of an ack: empty, or one for each offset."""
+        """For an ack, either empty or one key per offset."""
 
     def __init__(
         self,
@@ -648,7 +653,7 @@ Global___QueueRouted: _TypeAlias = QueueRouted  # noqa: Y015
 
 @_typing.final
 class QueueDrop(_message.Message):
-    """From command version 5 on. Of what nobody has, and what waits for no time:"""
+    """Drops records that are neither leased nor delayed. From command version 5 on."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -684,10 +689,10 @@ class QueueSweep(_message.Message):
     BELOW_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
     cause: _builtins.int
-    """Numbers of raftmq.partition.queues.commands.Cause."""
+    """Numbers of raftmq.core.partition.queues.commands.Cause."""
     below: _builtins.int
     keep: _builtins.int
-    """Of an overflow: so many stay, the newest."""
+    """For an overflow, the number of newest records to keep."""
     def __init__(
         self,
         *,
@@ -762,12 +767,12 @@ class QueueGroupRow(_message.Message):
     def settings(self) -> Global___QueueSettings: ...
     @_builtins.property
     def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """By raftmq.partition.queues.tally.Counter."""
+        """Indexed by raftmq.core.partition.queues.group.QueueCounter."""
 
     @_builtins.property
     def late(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueMoment]:
-        """Where more was due than fits into one entry, what is next: of what comes by log tick, of what comes by the wall
-        clock, and of what expires. Empty: nothing is late. From rules 6 on.
+        """If more was due than fits in one entry, the next pending event of each kind: due by log tick,
+        due by wall clock, and expiring. It is empty if nothing is overdue. From rules 6 on.
         """
 
     def __init__(
@@ -868,11 +873,13 @@ class QueueLeaseRow(_message.Message):
     retried: _builtins.bytes
     parked: _builtins.bytes
     reserved: _builtins.bytes
-    """Their fate is that of a transaction; another lease has them since."""
+    """Records that a transaction has reserved. They now belong to another lease."""
     producer_id: _builtins.int
     """The producer whose transaction has the messages, which end with it and not at the deadline; 0: none."""
     origin: _builtins.int
-    """Of a record with a deadline of its own: the lease that granted it, which its token names; 0: this one."""
+    """For a record with its own deadline, the lease that granted it, which its token names. 0 means
+    this lease.
+    """
     granted_ms: _builtins.int
     """Wall stamp of its grant. From rules 12 on."""
     @_builtins.property
@@ -974,7 +981,7 @@ class QueueParkedRow(_message.Message):
     log_tick: _builtins.int
     wall_ms: _builtins.int
     routed: _builtins.bool
-    """It stands in the group's topic of dead letters, too."""
+    """The record has been copied to the group's dead-letter topic."""
     def __init__(
         self,
         *,
@@ -1001,7 +1008,7 @@ class QueueProcessedRow(_message.Message):
     WALL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     offset: _builtins.int
-    """Of the record that was acknowledged with it."""
+    """Offset of the record that was acknowledged with the key."""
     wall_ms: _builtins.int
     """When that was."""
     def __init__(
