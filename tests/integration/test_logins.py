@@ -404,7 +404,7 @@ async def test_the_console_knows_its_users(home: Home) -> None:
         session = (("authorization", f"Bearer {cookie.partition('=')[2].partition(';')[0]}"),)
         async with raftmq.connect(home.addresses[1], tls=ca, token=session[0][1].removeprefix("Bearer ")) as thief:
             assert await thief.users.who_am_i() == "billing"
-            with pytest.raises(Unauthenticated, match="takes the old one"):
+            with pytest.raises(Unauthenticated, match="requires the old one"):
                 await thief.users.set_password("billing", "stolen password")
         # A browser goes on sending a password that it was once asked for.
         assert await status("/api/Monitoring/GetOverview", {}, Authorization=basic("billing", "old password")) == 200

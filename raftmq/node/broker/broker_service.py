@@ -157,7 +157,7 @@ class Producers:
                 raise InvalidArgument("means nothing without a producer id", field="producer_epoch")
             return await self._new(request.count or 1, context)
         if request.count > 1:
-            raise InvalidArgument("an epoch is of one producer: ask for each by itself", field="count")
+            raise InvalidArgument("request a new epoch for one producer at a time", field="count")
         _check_producer_id(request.producer_id)
         if request.producer_epoch >= PRODUCER_EPOCH_MAX:
             raise PreconditionFailed("this producer id has no epochs left: ask for a new one", field="producer_epoch")

@@ -235,7 +235,7 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
                     raise InvalidArgument("only the first message subscribes", field="subscription")
                 credit.grant(request.records, request.bytes)
             credit.close()
-        except Exception as error:  # noqa: BLE001  whatever it is, the sender must not wait for ever
+        except Exception as error:  # noqa: BLE001  whatever it is, the sender must not wait forever
             stream.end(error)
 
     granting = asyncio.create_task(follow(), name="subscribe-credit")

@@ -395,7 +395,7 @@ class GroupService:
         doubtful = [key for key in group.pending if _is_among(key, wanted)]
         if doubtful and not request.despite_transactions:
             raise NotReady(
-                f"a transaction is open that commits offsets of group {group.name}: they are told when it has ended",
+                f"an open transaction has pending offsets for group {group.name}: retry when it has ended",
                 retry_after_ms=DOUBT_RETRY_MS,
             )
         response.in_doubt.extend(partitions_of(doubtful, names))

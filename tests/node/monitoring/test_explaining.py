@@ -37,8 +37,8 @@ def commands(found: Explanation) -> str:
     ("seen", "level", "cause", "command"),
     [
         (snapshot(), Level.HEALTHY, "node 1 leads it", ""),
-        (snapshot(2, 3, topic=LOST), Level.UNAVAILABLE, "its replicas are away: nodes 2, 3", "cluster recover"),
-        (snapshot(topic=LOST), Level.UNAVAILABLE, "an election is under way", "explain partition orders 0"),
+        (snapshot(2, 3, topic=LOST), Level.UNAVAILABLE, "its replicas are down: nodes 2, 3", "cluster recover"),
+        (snapshot(topic=LOST), Level.UNAVAILABLE, "an election is in progress", "explain partition orders 0"),
         (snapshot(2, 3, topic=partition(in_sync=(1,))), Level.UNAVAILABLE, "takes no records", "explain node 2"),
         (snapshot(2, topic=partition(in_sync=(1, 3))), Level.DEGRADED, "node 2 not in sync", "explain node 2"),
         (snapshot(restraints=(BEHIND,)), Level.DEGRADED, "held back: billing", "group describe billing"),

@@ -67,11 +67,11 @@ def explain_partition(snapshot: Snapshot, topic: TopicDescription, partition: Pa
     to_start = [(f"start node {node}, or see what keeps it", f"raftmq explain node {node}") for node in silent]
     if partition.leader is None:
         if 2 * (len(replicas) - len(silent)) <= len(replicas):
-            cause = f"it has no leader, because most of its replicas are away: {name_nodes(silent)}"
+            cause = f"it has no leader, because most of its replicas are down: {name_nodes(silent)}"
             lost = "if their disks are lost for good: see what is left, and what going on without them would lose"
             return Explanation(Level.UNAVAILABLE, cause, evidence, [*to_start, (lost, "raftmq cluster recover")])
         soon = [("look again in a few seconds", again)]
-        return Explanation(Level.UNAVAILABLE, "it has no leader: an election is under way", evidence, soon)
+        return Explanation(Level.UNAVAILABLE, "it has no leader: an election is in progress", evidence, soon)
     evidence.insert(0, f"node {partition.leader} leads it, in term {partition.leader_epoch}")
     if 0 < len(partition.in_sync) < topic.min_in_sync_replicas:
         cause = (
@@ -143,7 +143,7 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
         return Explanation(Level.DEGRADED, f"it does not serve clients well: {unready[0]}", [*unready[1:], *evidence])
     if view is not None and view.suspect:
         cause = "replicas of it may have lost synced data: they do not count until they have caught up"
-        return Explanation(Level.DEGRADED, cause, evidence, [("wait: it fetches what it lacks by itself", "")])
+        return Explanation(Level.DEGRADED, cause, evidence, [("wait: it catches up automatically", "")])
     if node.info.fenced:
         cause = "the controller has not heard it for a while: it gets no new leaderships until it does"
         return Explanation(Level.DEGRADED, cause, evidence, [("look at its log, and at how busy its machine is", "")])
@@ -209,7 +209,7 @@ def explain_operation(operation: OperationDescription, now_ms: int) -> Explanati
         evidence.append(f"{done} of {count(operation.moves, 'replica')} moved")
     if operation.is_over:
         return Explanation(Level.HEALTHY, f"it is over ({operation.state}): {operation.reason or 'as asked'}", evidence)
-    steps = [("it goes on by itself: look again", f"raftmq explain operation {number}")]
+    steps = [("it continues automatically: check again", f"raftmq explain operation {number}")]
     if operation.state == "running":
         steps.append(("or end it, and take back what can be", f"raftmq cluster operations cancel {number}"))
     return Explanation(

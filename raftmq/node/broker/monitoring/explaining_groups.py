@@ -127,7 +127,7 @@ def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
     ]
     dead_letters = [
         ("see why they failed", f"raftmq queue peek {topic} {name}"),
-        ("deliver them again, once that is mended", f"raftmq queue redrive {topic} {name} --dry-run"),
+        ("deliver them again, once that is fixed", f"raftmq queue redrive {topic} {name} --dry-run"),
     ] * (parked > 0)  # fmt: skip
     if settings.paused:
         steps = [("let it go on", f"raftmq queue set {topic} {name} paused=false"), *dead_letters]
@@ -138,7 +138,7 @@ def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
         cause = f"its circuit breaker has opened in partition {broken[0]}, after {after}"
         steps = [
             ("see what fails", f"raftmq queue peek {topic} {name} --state delayed"),
-            ("once that is mended, do not wait for the pause to end", f"raftmq queue resume {topic} {name}"),
+            ("once that is fixed, do not wait for the pause to end", f"raftmq queue resume {topic} {name}"),
         ]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     if ready and not leased:

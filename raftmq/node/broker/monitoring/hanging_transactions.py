@@ -66,7 +66,7 @@ class HangingTransaction:
             return Explanation(Level.DEGRADED, cause, list(evidence), [end])
         name = quote(self.transaction)
         steps = [
-            ("see when it is aborted by itself, and what belongs to it", f"raftmq transaction describe {name}"),
+            ("see when it times out, and what belongs to it", f"raftmq transaction describe {name}"),
             ("or abort it now, if its program hangs: that gets an error", f"raftmq transaction abort {name}"),
         ]
         cause = f"{stand}: transaction {self.transaction} is open for {duration(self.open_ms)}"

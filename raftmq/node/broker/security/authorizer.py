@@ -108,7 +108,7 @@ def _is_own_password(request: Any, caller: Caller, _image: MetadataImage) -> boo
     if not request.replace or request.name != caller.name:
         return False
     if time.time() > caller.proven_until_s:
-        raise Unauthenticated("a new password takes the old one: sign in anew by it, and repeat this")
+        raise Unauthenticated("changing a password requires the old one: log in again with it, and retry")
     return True
 
 
