@@ -225,6 +225,7 @@ class Node:
         )
         amqp = self._observed.amqp = AmqpFrontEnd(context, connections_max)
         node_core.dead_letters.carrier = amqp.vhost.dead_letters.carrier
+        node_core.peer_methods.include(amqp.vhost.peer_methods)
         self._closers.push_async_callback(context.cancel)
         context.spawn(amqp.vhost.run()).add_done_callback(self._upkeep_ended)
         await self._listen(amqp, config.entry.amqp_port)
@@ -414,8 +415,6 @@ class Node:
     async def _forwarded(self, call: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
         if self._node_core is None:
             raise NotReady(self._observed.waiting or "this node is still starting")
-        if (amqp := self._observed.amqp) is not None and amqp.vhost.answers(call.method):
-            return peer_pb2.ForwardResponse(response=await amqp.vhost.answer(call.method, call.request))
         return await self._node_core.serve_forwarded(call)
 
 

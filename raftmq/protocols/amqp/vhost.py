@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from google.protobuf.message import DecodeError
 
 from raftmq.core.metadata import features
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.protocols.amqp.context import PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.dead_letters import DeadLetterRoutes
 from raftmq.protocols.amqp.errors import AmqpError, Code
@@ -87,12 +89,12 @@ class VirtualHost:
         if image.rules is not before.rules or image.users is not before.users:
             self._on_acl_change()
 
-    @staticmethod
-    def answers(method: str) -> bool:
-        return method in (TELL, PUT, CALL)
+    @property
+    def peer_methods(self) -> PeerMethods:
+        """The calls that other nodes make to this one for transient queues."""
+        return PeerMethods({method: partial(self._handle_peer, method) for method in (TELL, PUT, CALL)})
 
-    async def answer(self, method: str, request: bytes) -> bytes:
-        """Handle a peer's request. This can raise RaftmqError."""
+    async def _handle_peer(self, method: str, request: bytes, _timeout_ms: int) -> bytes:
         try:
             if method == TELL:
                 return await self.gossip.answer(request)

@@ -1,6 +1,7 @@
-"""Why a partition, a node or an operation is as it is: cause, evidence, next steps. Pure functions of what was asked.
+"""Diagnostics for the cluster, a partition, a node or an operation: cause, evidence and next steps.
 
-Each names the first cause that applies, the worst first. No step loses an acknowledged record, unless its text says so.
+These are pure functions. Each reports the most severe cause that applies. No suggested step loses an acknowledged
+record unless its text says so.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class Explanation:
     cause: str
     evidence: list[str] = field(default_factory=list)
     steps: list[tuple[str, str]] = field(default_factory=list)
-    """What to do, and its command; empty: there is none."""
+    """Pairs of advice and a command. The command is empty if there is none."""
 
 
 # -- the cluster -------------------------------------------------------------------------------------------------------
@@ -66,11 +67,11 @@ def explain_partition(snapshot: Snapshot, topic: TopicDescription, partition: Pa
     to_start = [(f"start node {node}, or see what keeps it", f"raftmq explain node {node}") for node in silent]
     if partition.leader is None:
         if 2 * (len(replicas) - len(silent)) <= len(replicas):
-            cause = f"it has no leader, because most of its replicas are away: {name_nodes(silent)}"
+            cause = f"it has no leader, because most of its replicas are down: {name_nodes(silent)}"
             lost = "if their disks are lost for good: see what is left, and what going on without them would lose"
             return Explanation(Level.UNAVAILABLE, cause, evidence, [*to_start, (lost, "raftmq cluster recover")])
         soon = [("look again in a few seconds", again)]
-        return Explanation(Level.UNAVAILABLE, "it has no leader: an election is under way", evidence, soon)
+        return Explanation(Level.UNAVAILABLE, "it has no leader: an election is in progress", evidence, soon)
     evidence.insert(0, f"node {partition.leader} leads it, in term {partition.leader_epoch}")
     if 0 < len(partition.in_sync) < topic.min_in_sync_replicas:
         cause = (
@@ -105,7 +106,7 @@ def explain_partition(snapshot: Snapshot, topic: TopicDescription, partition: Pa
 
 
 def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
-    """None: there is no such node."""
+    """Diagnose a node. Return None if there is no such node."""
     node = next((node for node in snapshot.cluster.nodes if node.info.node_id == number), None)
     view = snapshot.views.get(number)
     if node is None and view is None and number not in snapshot.silent:
@@ -142,7 +143,7 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
         return Explanation(Level.DEGRADED, f"it does not serve clients well: {unready[0]}", [*unready[1:], *evidence])
     if view is not None and view.suspect:
         cause = "replicas of it may have lost synced data: they do not count until they have caught up"
-        return Explanation(Level.DEGRADED, cause, evidence, [("wait: it fetches what it lacks by itself", "")])
+        return Explanation(Level.DEGRADED, cause, evidence, [("wait: it catches up automatically", "")])
     if node.info.fenced:
         cause = "the controller has not heard it for a while: it gets no new leaderships until it does"
         return Explanation(Level.DEGRADED, cause, evidence, [("look at its log, and at how busy its machine is", "")])
@@ -208,7 +209,7 @@ def explain_operation(operation: OperationDescription, now_ms: int) -> Explanati
         evidence.append(f"{done} of {count(operation.moves, 'replica')} moved")
     if operation.is_over:
         return Explanation(Level.HEALTHY, f"it is over ({operation.state}): {operation.reason or 'as asked'}", evidence)
-    steps = [("it goes on by itself: look again", f"raftmq explain operation {number}")]
+    steps = [("it continues automatically: check again", f"raftmq explain operation {number}")]
     if operation.state == "running":
         steps.append(("or end it, and take back what can be", f"raftmq cluster operations cancel {number}"))
     return Explanation(

@@ -1,4 +1,4 @@
-"""Why consumer groups and queue groups are as they are. Pure functions of what the groups' leaders say."""
+"""Diagnostics for consumer groups and queue groups. These are pure functions of their leaders' responses."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
 
 
 def standing(group: groups_pb2.DescribeConsumerGroupResponse) -> list[Position]:
-    """Where the group is in the partitions that it is furthest behind in."""
+    """Return the group's positions in the partitions where it lags most."""
     behind = sorted(
         (part for part in group.partitions if part.lag), key=lambda part: part.lag_time.ToMilliseconds(), reverse=True
     )
@@ -64,8 +64,11 @@ def standing(group: groups_pb2.DescribeConsumerGroupResponse) -> list[Position]:
 
 
 def is_stuck(lag_ms: int, silence_ms: int | None) -> bool:
-    """Whether the reader of a partition is, whose oldest unread record has waited for `lag_ms`. `silence_ms`: since its
-    last commit; None: there was none."""
+    """Return whether a partition's consumer is stuck.
+
+    `lag_ms` is the age of the oldest unread record, and `silence_ms` the time since the last commit, or None if there
+    was none.
+    """
     return lag_ms >= BEHIND_MS and (silence_ms is None or silence_ms > max(BEHIND_MS, lag_ms // 2))
 
 
@@ -124,7 +127,7 @@ def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
     ]
     dead_letters = [
         ("see why they failed", f"raftmq queue peek {topic} {name}"),
-        ("deliver them again, once that is mended", f"raftmq queue redrive {topic} {name} --dry-run"),
+        ("deliver them again, once that is fixed", f"raftmq queue redrive {topic} {name} --dry-run"),
     ] * (parked > 0)  # fmt: skip
     if settings.paused:
         steps = [("let it go on", f"raftmq queue set {topic} {name} paused=false"), *dead_letters]
@@ -135,7 +138,7 @@ def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
         cause = f"its circuit breaker has opened in partition {broken[0]}, after {after}"
         steps = [
             ("see what fails", f"raftmq queue peek {topic} {name} --state delayed"),
-            ("once that is mended, do not wait for the pause to end", f"raftmq queue resume {topic} {name}"),
+            ("once that is fixed, do not wait for the pause to end", f"raftmq queue resume {topic} {name}"),
         ]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     if ready and not leased:

@@ -25,7 +25,7 @@ async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteEx
 
     async def look(planning: PlanContext) -> exchanges_pb2.ExchangeInfo:
         asked = exchanges_pb2.ListExchangesRequest(names=[request.name])
-        found: list[exchanges_pb2.ExchangeInfo] = (await planning.read_as_node(rpc.LIST_EXCHANGES, asked)).exchanges
+        found = (await planning.read_as_node(rpc.LIST_EXCHANGES, asked)).exchanges
         if not found:
             raise UnknownExchange(f"there is no exchange {request.name[:100]!r}", field="name")
         return found[0]
@@ -73,7 +73,7 @@ def _records(request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -
 
 
 def _command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
-    """Empty for a binding with a label, which the command cannot name."""
+    """Return the equivalent command line, or "" for a binding with a label, which the command cannot name."""
     binding = request.binding
     return "" if binding.label else command(
         f"exchange {verb}", request.exchange, topic=binding.topic, to_exchange=binding.exchange,

@@ -26,7 +26,7 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
         return offsets
 
     def facts(offsets: Sequence[groups_pb2.ResetOffset]) -> list[object]:
-        """The end moves on, and is pinned instead."""
+        """Return what the guard compares. For "latest" the end keeps moving, so the requests pin it instead."""
         return [(one.partition, one.HasField("before"), one.before, to == "latest" or one.after) for one in offsets]
 
     async def look(planning: PlanContext) -> list[object]:
@@ -100,7 +100,7 @@ async def delete_consumer_group(planning: PlanContext, request: groups_pb2.Delet
     return Draft(
         f"Group {request.group} is deleted, with its committed offsets.", rpc.DELETE_CONSUMER_GROUP, [request],
         f"Group {request.group} is deleted.", command("group delete", request.group),
-        ["Records stay. Whoever reads in it again begins anew."], loses_data=True,
+        ["Records stay. A consumer that joins it again starts without offsets."], loses_data=True,
         guard=unless_changed(look, await look(planning), "the group has committed"),
     )  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""Plans for what moves replicas and leaderships."""
+"""Plans for operations that move replicas or leadership."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def _operation(
     planning: PlanContext, method: Rpc[RequestT, Any], request: RequestT, summary: str, line: str
 ) -> Draft:
     def moved(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:
-        """Where each goes is decided when its turn comes."""
+        """Return the moves without their target nodes, which are chosen only when each move starts."""
         return sorted((move.topic, move.partition, move.from_node_id) for move in plan.moves)
 
     async def look(planning: PlanContext) -> list[tuple[str, int, int]]:
@@ -95,7 +95,7 @@ async def cancel_operation(planning: PlanContext, request: cluster_pb2.CancelOpe
     if not await runs(planning):
         raise PreconditionFailed(f"operation {number} does not run", field="operation_id")
     return Draft(
-        f"Operation {number} begins no further step, and takes back those under way where that is possible.",
+        f"Operation {number} begins no further step, and takes back those in progress where that is possible.",
         rpc.CANCEL_OPERATION, [request], f"Operation {number} is being cancelled.",
         command("cluster operations cancel", number), ["What has moved stays where it is."],
         guard=unless_changed(runs, True, "the operation is over, or is being cancelled"),

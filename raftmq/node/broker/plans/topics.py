@@ -111,4 +111,4 @@ def _the_same(topic: broker_pb2.TopicInfo) -> Any:
         now = await _described(planning, name)
         return now.topic_id, now.version
 
-    return unless_changed(look, (topic.topic_id, topic.version), f"topic {name} was altered, or made anew")
+    return unless_changed(look, (topic.topic_id, topic.version), f"topic {name} was altered, or recreated")

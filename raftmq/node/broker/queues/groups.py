@@ -1,4 +1,4 @@
-"""SetGroup, DeleteGroup, ListGroups; and the settings of queue groups in the API."""
+"""SetGroup, DeleteGroup and ListGroups, and the conversion of queue group settings to and from protobuf."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class QueueGroupMethods:
         return found
 
     def expect_sweeps(self) -> None:
-        """Raises ClusterTooOld where some nodes may be unable to purge, or to give a message a lease of its own."""
+        """Raise ClusterTooOld unless all nodes support purging and per-message leases."""
         self._view.expect_version(SWEEPS)
 
     def info(self, topic: str, group: QueueGroupRecord) -> queue_pb2.QueueGroupInfo:
