@@ -207,9 +207,10 @@ class Resources(NamedTuple):
 
 
 class Strain(NamedTuple):
-    """How busy the machine was in the second before `time`, in microseconds. ``lag``: the greatest delay of the
-    experiment's own timer. ``waited``: how long the main thread of a node waited for a processor, for the node that
-    waited longest.
+    """The load on the machine in the second before `time`, in microseconds.
+
+    ``lag`` is the longest delay of the experiment's own timer. ``waited`` is the longest time that the main thread of
+    any node waited for a CPU.
     """
 
     time: int
@@ -410,7 +411,7 @@ class Queue:
     deliveries_max: int = 0
     """0: no limit."""
     late_acks: bool = False
-    """An acknowledgement counts after its lease, too, unless another worker has the message."""
+    """An acknowledgement also counts after its lease has expired, unless another worker holds the message."""
     key_runs: bool = False
     """Workers lease several messages of one key at once, and work on them in their order."""
 
@@ -453,12 +454,14 @@ class Queue:
 
 @dataclass(slots=True)
 class Transaction:
-    """Records that a client sent to count together, or not at all. Each also is a row of ``History.sends``, whose
-    outcome is that of its transaction."""
+    """Records that a client sent atomically.
+
+    Each is also a row of ``History.sends``, with the outcome of the transaction.
+    """
 
     name: str
     outcome: Outcome = Outcome.FAIL
-    """OK: the client was told that it is committed. FAIL: that it is aborted, or nobody ever asked to commit it."""
+    """OK if the client learned that it was committed. FAIL if it was aborted, or if no commit was requested."""
     stored: list[int] = field(default_factory=list)
     """The values of the records that were acknowledged before its end."""
     in_doubt: list[int] = field(default_factory=list)
@@ -501,7 +504,7 @@ class History:
     groups: dict[str, Group] = field(default_factory=dict)
     transactions: list[Transaction] = field(default_factory=list)
     sparse: set[int] = field(default_factory=set)
-    """Partitions with offsets that have no record for readers: ends of transactions, and what was aborted."""
+    """Partitions in which some offsets have no readable record, because of transaction markers and aborted records."""
     amiss: list[str] = field(default_factory=list)
     """Errors that no operation shows: a node whose process ended unexpectedly, or a log that cannot be read."""
     late: list[str] = field(default_factory=list)

@@ -52,9 +52,9 @@ Queue groups::
 ``left``: how many microseconds the worker's lease of the message still lasts, by the worker's clock. A delivery token
 consists of the partition, the message's offset and the number of the lease; lease numbers rise within a partition.
 ``results``: values of records to be published atomically with the acknowledgement; each also has a ``send`` line.
-A ``queue`` line may say ``"expiry_fails": false``, and ``"by_value": true``: its workers are told no offsets, and write
+A ``queue`` line may say ``"expiry_fails": false``, and ``"by_value": true``: its workers do not see offsets, and write
 a message's value for its ``offset``. ``attempts_max`` 0 is no limit. ``late_acks``, ``key_runs``: see
-``history.Queue``. An ``extend`` with ``alone`` asks for so many microseconds for this message only.
+``history.Queue``. An ``extend`` with ``alone`` requests that many microseconds for this message only.
 
 A value is a number that is used only once in the whole run; -1 stands for a record that no workload wrote. ``ok`` means
 certainly done, ``fail`` certainly not done, ``info`` that the outcome is unknown. ``due``, for scheduled records: the
@@ -404,8 +404,10 @@ class _QueueReader:
             self._by_value.append(queue)
 
     def place(self, history: History) -> None:
-        """Give messages that are known by their values the offsets of these in the last reading. One that is not there
-        gets an offset of its own below 0."""
+        """Assign offsets from the final read to the messages that are identified by value.
+
+        A message that is not in the log gets a unique negative offset.
+        """
         logs = history.final.values() if self._by_value else ()
         offsets = {value: offset for log in logs for offset, value, _ in log.rows()}
         for queue in self._by_value:

@@ -1,6 +1,6 @@
-"""Deterministic simulation: a whole cluster under virtual time, hurt in every way that one seed can think of.
+"""Deterministic simulation of a whole cluster under virtual time, with faults that are drawn from a seed.
 
-``Cluster`` is for your own tests; ``raftmq sim`` runs seeds. See README.md for how it works and what it has found.
+Use ``Cluster`` in your own tests, and ``raftmq sim`` to run seeds. README.md explains how the simulator works.
 """
 
 from raftmq.testing.sim.playground import Cluster

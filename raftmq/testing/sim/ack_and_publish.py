@@ -1,9 +1,10 @@
-"""Workers that acknowledge messages and publish what came of them as one entry (AckAndPublish).
+"""Simulated workers that acknowledge messages and publish their results in one log entry (AckAndPublish).
 
-A worker does it as a program would that counts on it, and some things besides: it does it again after a success, and
-when it had no answer; with other records than before; with several messages at once, and with one of them by itself in
-the same moment. What it publishes goes to the partition of the messages, so that it comes back to the group as a
-message: a *result*, of which nothing more comes. Everything is written down, for ``invariants.queues``."""
+Besides normal use, a worker repeats calls after a success or a lost response, retries with different records, and
+acknowledges a batch of messages while it concurrently acknowledges one of them alone. Results are published to the
+partition of the messages, so the group receives them as messages, which produce no further results. Every call is
+recorded for ``invariants.queues``.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from raftmq.testing.sim.workload import Task
 
 RESULT = b"result "
-"""What the value of a result begins with."""
+"""The prefix of the value of every result."""
 
 
 @frozen
@@ -35,19 +36,19 @@ class ResultPlan:
     """How often a group's workers publish results with their acknowledgements."""
 
     share: float = 0.0
-    """Of all acknowledgements of messages that are no results themselves."""
+    """The share of acknowledgements that publish a result, among those of messages that are not results."""
     works: int = 0
-    """So many neighbouring messages are the same work, known by one key; 0: no keys are sent."""
+    """The number of consecutive messages that share one deduplication key. 0 means that no keys are sent."""
 
 
 def draw_results(rng: Random) -> ResultPlan:
-    """Of two groups in five; half of those acknowledge nothing without a result."""
+    """Draw a plan. Two groups in five publish results, and half of those do so with every acknowledgement."""
     return ResultPlan(rng.choice((0.0, 0.0, 0.0, 0.5, 1.0)), rng.choice((0, 0, 2)))
 
 
 @dataclass(slots=True)
 class _Attempt:
-    """What was asked, to be asked again."""
+    """A request that is kept so that it can be retried."""
 
     messages: Sequence[QueueMessage]
     records: list[NewRecord]
@@ -55,11 +56,11 @@ class _Attempt:
     acks: Acks
     sends: list[Send]
     in_doubt: bool = False
-    """A call of it may have counted without an answer."""
+    """Whether an earlier call may have been applied although its response was lost."""
 
 
 class ResultPublisher:
-    """Of one worker. ``now``: microseconds of the time that is true for all."""
+    """Publishes the results of one worker. ``now`` returns the global virtual time in microseconds."""
 
     def __init__(self, task: Task, plan: ResultPlan, history: Queue, now: Callable[[], int]) -> None:
         self._task = task
@@ -75,13 +76,16 @@ class ResultPublisher:
         return not is_result(message.value) and self._task.rng.random() < self._plan.share
 
     def key(self, message: QueueMessage) -> bytes:
-        """What the work is known by; empty: by nothing. Results are no work."""
+        """Return the deduplication key of the message. It is empty for results, and if no keys are used."""
         works = 0 if is_result(message.value) else self._plan.works
         return b"work %d" % (message.offset // works) if works else b""
 
     async def one(self, worker: QueueWorker, message: QueueMessage) -> bool:
-        """Hand over. False: it has not happened, and the message is still held. What was asked of it before is asked
-        again, now and then with other records."""
+        """Acknowledge one message and publish its result.
+
+        Returns False if nothing happened and the message is still held. An earlier request for the message is retried,
+        sometimes with different records.
+        """
         known = self._made.get(message.token)
         attempt = self._new_attempt(message) if known is None or self._task.rng.random() < 0.3 else known
         done = await self._ask(worker, attempt)
@@ -96,8 +100,10 @@ class ResultPublisher:
         return made
 
     async def several(self, worker: QueueWorker, messages: Sequence[QueueMessage]) -> bool:
-        """All of them as one, and now and then the first of them by itself in the same moment. False: it has not
-        happened, and all but the first are surely still held."""
+        """Acknowledge the messages atomically, sometimes racing with a separate call for the first one.
+
+        Returns False if nothing happened, in which case all messages but the first are certainly still held.
+        """
         task, attempt = self._task, self._make(messages)
         task.oracle.counts["publications of several messages"] += 1
         if task.rng.random() < (0.05 if task.stopping() else 0.5):
@@ -178,7 +184,8 @@ class ResultPublisher:
         return not surely_not
 
     def _done_before(self, attempt: _Attempt, settlements: Sequence[Settlement], known: Sequence[int]) -> bool:
-        """Nothing was published: the work of some was done under other messages."""
+        """Handle a call that published nothing, because some of its keys were already processed under other messages.
+        """
         self._task.oracle.counts["publications of work done before"] += 1
         for send in attempt.sends:
             assert send.answer is not Answer.OK, f"{send}, and now the answer is that others did the work"
@@ -190,7 +197,7 @@ class ResultPublisher:
 
 
 def settlement(message: QueueMessage, kind: str, now: int, results: tuple[bytes, ...] = ()) -> Settlement:
-    """That a worker is about to ask for."""
+    """Return the history entry for a settlement that a worker is about to request."""
     partition, lease = Partition(message.topic, message.partition), unpack_token(message.token).lease
     return Settlement(kind, named(partition), message.offset, lease, now, results=results)
 

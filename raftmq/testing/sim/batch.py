@@ -1,12 +1,12 @@
-"""Many seeds over all cores: what they amount to, the file that keeps it, and how a failure is shrunk.
+"""Runs many seeds on all cores, stores their combined results, and shrinks failures.
 
-``Results`` adds up all batches on one state of the code. Its file is replaced as a whole every few seconds, so that a
-batch that is ended loses next to nothing; the hash of the simulated code stands in it, and another hash starts it anew.
-Several batches may add to one file at a time. No seed counts twice.
+``Results`` accumulates all batches that ran on one version of the code. Its file is replaced atomically every few
+seconds, so an interrupted batch loses almost nothing. The file holds a hash of the simulated code, and is reset when
+that hash changes. Several batches may add to one file concurrently, and no seed is counted twice.
 
-``shrink`` leaves out faults of a plan for as long as it still fails (ddmin, Zeller and Hildebrandt 2002). What the plan
-draws at random was drawn ahead, so that a run with some faults left out is the same run otherwise. The failure may be
-another one afterwards, which is printed.
+``shrink`` removes faults from a plan for as long as the run still fails (ddmin, Zeller and Hildebrandt 2002). The
+random choices of a plan are drawn in advance, so removing a fault changes nothing else. The shrunk plan may fail with a
+different error, which is printed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from raftmq.testing.sim.world.network import NetworkConditions
 
 PACKAGE = Path(__file__).parents[2]
 APART = ("__main__.py", "blocking.py", "cli", "protocols", "server", "testing/chaos")
-"""Parts of the package that no simulation comes near. Any other one may decide what becomes of a seed."""
+"""The parts of the package that no simulation runs. Any other module can affect the result of a seed."""
 
 WORTH_REACHING = (
     "leaders elected", "leader changes with uncommitted entries", "truncations", "suspect disks",
@@ -69,10 +69,10 @@ WORTH_REACHING = (
     "messages left to run to acknowledge", "records left out for their ids",
     "call QUEUE_FULL", "call OVERFLOW_DROPPED", "publication OVERFLOW_DROPPED", "records dropped for newer ones",
 )  # fmt: skip
-"""States that a batch should come through; one that is never reached is a hole in the workload."""
+"""States that a batch should reach. A state that is never reached is a gap in the coverage of the workload."""
 
 SEEDS_A_PROCESS = 1_000
-"""After so many a process is replaced by a fresh one."""
+"""The number of seeds after which a worker process is replaced."""
 
 
 def sources() -> Iterator[Path]:
@@ -82,7 +82,7 @@ def sources() -> Iterator[Path]:
 
 
 def source_hash() -> str:
-    """16 hexadecimal digits over every module that takes part."""
+    """Return a hash, in 16 hexadecimal digits, of every module that the simulation runs."""
     digest = blake2b(digest_size=8)
     for file in sources():
         digest.update(str(file.relative_to(PACKAGE)).encode() + b"\0" + file.read_bytes())
@@ -91,7 +91,7 @@ def source_hash() -> str:
 
 @dataclass(slots=True)
 class Summary:
-    """What became of some seeds, none of which counts twice. Times in seconds."""
+    """The combined results of a set of seeds, each counted once. Times are in seconds."""
 
     source: str
     clean: set[int] = field(default_factory=set)
@@ -104,7 +104,7 @@ class Summary:
     """What was wrong, by seed."""
 
     def add(self, result: Result, seconds: float) -> None:
-        """One more seed, that took `seconds` of a core, unless it is known."""
+        """Add the result of a seed that took `seconds` of CPU time, unless the seed is already counted."""
         if self.has(result.seed):
             return
         self.events += result.events
@@ -155,7 +155,7 @@ class Summary:
 
     @classmethod
     def from_json(cls, found: dict[str, Any]) -> Summary:
-        """What stands in a file: see ``Results``."""
+        """Parse the contents of a results file. See ``Results``."""
         return cls(
             source=found["source"],
             clean={seed for first, last in found["clean_seeds"] for seed in range(first, last + 1)},
@@ -169,7 +169,7 @@ class Summary:
 
 
 def run_batch(seeds: Sequence[int], jobs: int) -> Iterator[tuple[Result, float]]:
-    """Run `seeds` in `jobs` processes; yields what became of each, in no particular order, and its seconds of a core.
+    """Run `seeds` in `jobs` processes, and yield each result with its CPU time in seconds, in any order.
 
     The processes end when the caller takes no more results.
     """
@@ -211,7 +211,7 @@ WRITE_EVERY_S = 5.0
 
 
 class Results:
-    """The file of a batch. ``source``: the hash of the code."""
+    """The file that accumulates the results of batches. ``source`` is the hash of the simulated code."""
 
     def __init__(self, file: Path, source: str) -> None:
         self._file = file
@@ -220,7 +220,7 @@ class Results:
         self._written = time.monotonic()
 
     def read(self) -> Summary:
-        """What is known of this very code; nothing, if the file is about another one."""
+        """Return the results for this version of the code, which are empty if the file is for another version."""
         if self._file.exists():
             found = json.loads(self._file.read_text(encoding="utf-8"))
             if found.get("source") == self._source:
@@ -277,9 +277,9 @@ def faults_of(plan: Plan) -> list[Fault]:
 def shrink(
     seed: int, progress: Callable[[int, int], None] = lambda faults, runs: None, limit: int = 200
 ) -> tuple[Plan, Result]:
-    """The plan of `seed` with as few faults as still fail, and how it fails. At most `limit` runs.
+    """Return the plan of `seed` with the fewest faults that still fail, and its result, in at most `limit` runs.
 
-    ``progress``: how many faults are left after how many runs. Raises ValueError where the seed does not fail at all.
+    ``progress`` is called with the number of faults left and of runs made. Raises ValueError if the seed does not fail.
     """
     plan = draw(seed)
     faults = faults_of(plan)

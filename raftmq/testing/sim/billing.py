@@ -1,8 +1,9 @@
-"""Users of transactional ids that bill orders: beside its records, each of their transactions acknowledges messages of
-a queue, and commits an offset of a consumer group. What became of these is judged by ``invariants.transactions``.
+"""Transactional clients that also acknowledge queue messages and commit a consumer group offset in each transaction.
 
-Each writes a record first, by which the end of the run tells whether a transaction counted that nobody had an answer
-of. The queue is of the same topic: so its messages come of transactions, too."""
+``invariants.transactions`` checks the outcome. Each transaction writes a record first, which shows at the end of the
+run whether a transaction with an unknown outcome was committed. The queue is on the same topic, so its messages also
+come from transactions.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +22,11 @@ if TYPE_CHECKING:
     from raftmq.client.client import Client
 
 WORK_MS = 20
-"""How long all of it is open before its end, on average."""
+"""The average time for which a transaction stays open after its work is done."""
 
 
 async def create_queue(client: Client, lease_ms: int) -> None:
-    """However long it takes. Its messages are tried for ever, and at once."""
+    """Create the queue, retrying until it succeeds. Its messages are retried immediately and without limit."""
     settings = QueueSettings(lease_ms=lease_ms, attempts_max=1_000, backoff_first_ms=1)
     await until_done(client.__aenter__)
     await until_done(lambda: client.queues.set_group(ORDERS, BILLING, settings))
@@ -33,7 +34,7 @@ async def create_queue(client: Client, lease_ms: int) -> None:
 
 
 class Biller(User):
-    """See the module docstring."""
+    """A transactional client that acknowledges messages and commits an offset in each transaction."""
 
     async def _work_besides(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
         if not any(receipt is not None for _, receipt in unit.sends):
@@ -45,8 +46,11 @@ class Biller(User):
         await asyncio.sleep(self._rng.expovariate(1.0) * WORK_MS / 1000)
 
     async def _acknowledge(self, unit: Unit, transaction: types_pb2.Transaction, partition: int) -> None:
-        """Whatever the queue has at once. Some give the messages back afterwards, as a program does that is asked to
-        stop: too late, their fate is the transaction's."""
+        """Acknowledge the messages that are available now.
+
+        Some clients then release them, as an application does on shutdown. The release has no effect, because the
+        transaction decides their outcome.
+        """
         messages = await self._receive(partition)
         if not messages:
             return
@@ -65,7 +69,7 @@ class Biller(User):
             await self._try(lambda node: node.queue.Release, release)
 
     async def _receive(self, partition: int) -> list[queue_pb2.QueueMessage]:
-        """Some take so long over them that another has them by then."""
+        """Receive messages. Some clients hold them for so long that they are delivered to another client."""
         request = queue_pb2.ReceiveRequest(topic=ORDERS, group=BILLING, partition=partition, max_messages=2)
         answer = await self._try(lambda node: node.queue.Receive, request)
         if answer is None:
@@ -75,7 +79,7 @@ class Biller(User):
         return list(answer.messages)
 
     async def _try(self, select: Any, request: Any) -> Any:
-        """A call that is no part of the transaction, once. None: without success, whyever."""
+        """Make one attempt at a call outside the transaction. Returns None on any failure."""
         node = self._rng.choice(self._channels)
         try:
             return await node.call(select(node), request, timeout_ms=self._plan.timeout_ms)

@@ -1,7 +1,8 @@
-"""Looks at what each step changed, and has the invariants judge it.
+"""Observes what each simulation step changed, and checks the invariants against it.
 
-A disk that was put back from an older copy shows a state of the past until the node has found that out: nothing is
-asked of it but that it says nothing which others would count."""
+A disk that was restored from an older copy shows stale state until the node detects the rollback. Until then, the only
+requirement is that the node sends nothing that other nodes would count.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +22,13 @@ from raftmq.testing.sim.retaining import Histories
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 FULL_EVERY = 256
-"""Turns between two looks at everything."""
+"""The number of turns between two checks of all replicas."""
 MOMENTS = ("saw", "committed", "surveyed", "booted", "sent", "ended")
 """See ``Invariant``."""
 
 
 class Checker:
-    """Keeps the last sight of every replica. Reads only what lives: a dead process is not looked at."""
+    """Keeps the last observation of every replica and runs the invariants. Dead processes are not observed."""
 
     def __init__(self, nodes: dict[int, SimNode], clock: Callable[[], int]) -> None:
         self.states: Counter[str] = Counter()
@@ -42,11 +43,11 @@ class Checker:
         self._asked = {moment: self._interested(moment) for moment in MOMENTS}
 
     def mute(self) -> None:
-        """The run is over: what happens while it is taken apart means nothing."""
+        """Stop checking, so that the teardown of a finished run reports nothing."""
         self._asked = {moment: [] for moment in MOMENTS}
 
     def _interested(self, moment: str) -> list[Invariant]:
-        """Those that have something to say then."""
+        """Return the invariants that implement the hook `moment`."""
         inherited = getattr(Invariant, moment)
         return [invariant for invariant in self.invariants if getattr(type(invariant), moment) is not inherited]
 
@@ -151,7 +152,7 @@ class Checker:
             invariant.surveyed(sight)
 
     def require_running(self, process: NodeProcess, replica: Replica) -> None:
-        """A replica that halts does so for damage: there must have been some. Or its disk was given up."""
+        """Check that a replica has halted only if its disk was damaged or abandoned."""
         if process.core.recovery.trouble:
             return
         if process.node.store.corrupted:
@@ -184,7 +185,7 @@ class Checker:
         return sight
 
     def _entry(self, sight: ReplicaObservation, index: LogIndex) -> LogEntry:
-        """Of the log that was seen, payload and all."""
+        """Return an entry of the observed log, including its payload."""
         replica = sight.group
         if index < replica.row.raft_start:
             return self.histories.of(replica.id).entry(index)

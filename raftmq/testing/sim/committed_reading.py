@@ -1,5 +1,4 @@
-"""Readers of a topic with transactions, through bare stubs: in each way that there is to be given what is committed,
-from any node."""
+"""Read-committed consumers of a transactional topic. They use raw stubs to read from any node in every fetch mode."""
 
 from __future__ import annotations
 
@@ -18,13 +17,13 @@ from raftmq.v1 import broker_pb2
 
 @frozen
 class ReadMode:
-    """How a reader asks."""
+    """The options of a reader's fetch requests."""
 
     any_replica: bool = False
     plain: bool = False
     """Records, not batches."""
     with_aborted: bool = False
-    """It leaves out by itself what was aborted, as Kafka's clients do."""
+    """Whether the reader filters out aborted records itself, as Kafka clients do."""
     max_bytes: int = 0
 
 
@@ -40,7 +39,7 @@ class Found(NamedTuple):
     offset: int
     value: bytes
     epoch: int
-    """Of the leader; 0 where records are plain."""
+    """The leader epoch, or 0 for plain records."""
 
 
 class Answer(NamedTuple):
@@ -54,7 +53,7 @@ class Answer(NamedTuple):
 
 
 async def fetch(channel: SimChannel, partition: Partition, offset: int, way: ReadMode, wait_ms: int = 0) -> Answer:
-    """What is committed from `offset` on. Raises RaftmqError."""
+    """Fetch the committed records from `offset` on. Raises RaftmqError if the call fails."""
     request = broker_pb2.FetchRequest(
         topic=partition.topic, partition=partition.number, offset=offset, max_bytes=way.max_bytes,
         any_replica=way.any_replica, plain_records=way.plain, with_aborted=way.with_aborted,

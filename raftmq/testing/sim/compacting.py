@@ -1,7 +1,8 @@
-"""A topic that keeps the newest record of each key, beside the others of a run: a few keys change all the time, and are
-deleted, while readers go through it from any replica. What they were given is judged by ``invariants.compaction``.
+"""The workload for log compaction: a few keys are updated and deleted constantly while readers scan any replica.
 
-Its records are not in the history of clients, whose properties are about topics that lose only their beginnings."""
+``invariants.compaction`` checks what the readers received. The records are not part of the client history, whose
+properties assume that a log loses only its prefix.
+"""
 
 from __future__ import annotations
 
@@ -26,31 +27,31 @@ if TYPE_CHECKING:
 PRICES = "prices"
 """The topic. It has one partition."""
 SHARE = 0.2
-"""Of the seeds that have neither a consumer group nor a queue group."""
+"""The share of seeds with a compacted topic, among those without a consumer group or a queue group."""
 
 
 @frozen
 class CompactionPlan:
-    """Times in milliseconds."""
+    """The parameters of the compaction workload. Times are in milliseconds."""
 
     keys: int
     deleted: float
-    """The share of records that delete their key."""
+    """The share of records that are tombstones."""
     delete_retention_ms: int
     pause_ms: float
     look_ms: int
-    """How often leaders ask what may be compacted."""
+    """The interval at which leaders check for records to compact."""
     in_transactions: bool = False
     """Records are written in transactions, of which some are aborted."""
 
     def tune(self, node_core: NodeCore) -> None:
-        """Have a node that is about to start compact as soon as there is anything, whoever is away."""
+        """Configure a starting node to compact as early as possible, even while other replicas are down."""
         node_core.replicas.maintenance.tune(trim_interval=self.look_ms, waited_for=self.look_ms, held_bytes_max=0)
         node_core.replicas.maintenance.compactor.little_ms = 0
 
 
 def draw_compaction(rng: Random, plan: Plan) -> CompactionPlan | None:
-    """That of this seed, if it has one; `plan` then has fewer other clients."""
+    """Draw the compaction plan of this seed, if it has one, and reduce the other clients of `plan`."""
     if rng.random() >= SHARE:
         return None
     plan.producers, plan.thin, plan.consumers = plan.producers[:1], [], 1
@@ -136,7 +137,7 @@ class CompactionWorkload:
     # -- reading -----------------------------------------------------------------------------------------------------
 
     async def read(self, task: Task) -> None:
-        """In small steps and large ones, each from another node; and again and again from the start."""
+        """Scan the topic repeatedly, with small and large fetches that each go to a different node."""
         channels, rng, at = self._cluster.channels(), task.rng, 0
         while not task.stopping():
             try:
@@ -161,8 +162,10 @@ class CompactionWorkload:
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def end(self, limit: int) -> None:
-        """Leaders decide nothing new. Wait until all replicas are as far as they are to be, then read all of it from
-        each node, and as a table; either within `limit` microseconds. Raises NotWell."""
+        """Stop new compactions, wait for all replicas to catch up, then read the topic from each node and as a table.
+
+        Raises RecoveryTimeout if either step takes more than `limit` microseconds.
+        """
         self._cluster.expect_well(limit, self._uncompacted, "compaction does not end")
         process, client = self._cluster.client("k-reads")
 

@@ -1,6 +1,9 @@
-"""Small scopes, wholly: every graph of broken links between three nodes; every point at which a node can crash, in a
-short workload and while a node that was away too long installs a snapshot; every turn of a replica's move at which a
-node can die or the move be cancelled."""
+"""Exhaustive checks of small scenarios.
+
+They cover every combination of broken links between three nodes, every point at which a node can crash during a short
+workload or a snapshot installation, and every turn of a replica move at which a node can die or the move can be
+cancelled.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +60,12 @@ def crash_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Itera
 
 
 def install_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
-    """Node `node` dies at each turn (or each `every`-th) that it takes while node 3, which was away until the others
-    had trimmed what it lacks, is being brought back by a snapshot: from the end of its absence until its log begins
-    where theirs do. Node 3 is the one that installs; one of the others sends, both go on trimming."""
+    """Crash `node` at each turn (or each `every`-th) that it takes while node 3 catches up from a snapshot.
+
+    Node 3 is offline until the others have trimmed the entries that it lacks. The crash points lie between its return
+    and the moment at which its log starts where theirs do. One of the other nodes sends the snapshot, and both keep
+    trimming.
+    """
     down = Step(50_000, "isolate", int(2.5 * ELECTION_MS * 1000), (2, 0, 0))
     plan = replace(
         small_plan(seed), safety=8 * ELECTION_MS * 1000, steps=[down],
@@ -127,7 +133,7 @@ def cancel(simulation: Simulation, _node: SimNode) -> None:
 
 
 def _operate(simulation: Simulation, work: Callable[[Operations], Awaitable[object]]) -> None:
-    """Ask the controller's leader, if there is one. It may refuse, or be deposed meanwhile."""
+    """Send a request to the controller's leader, if there is one. It may reject the request or be deposed."""
 
     async def quietly(operations: Operations) -> None:
         with suppress(RaftmqError):
@@ -149,8 +155,11 @@ def _points(
     counts: Callable[[Simulation], bool] = lambda simulation: True,
     begin: Callable[[Simulation], None] = lambda simulation: None,
 ) -> Iterator[tuple[str, Result]]:
-    """A run for each (or each `every`-th) turn that a node takes in the safety phase while `counts` holds: there it
-    happens. ``begin``: what that phase begins with."""
+    """Yield a run for each (or each `every`-th) turn that a node takes in the safety phase while `counts` holds, with
+    the event injected at that turn.
+
+    ``begin`` is called at the start of that phase.
+    """
     for at in count(0, every):
         point = _Point(Simulation(plan), node, at, happens, counts)
         point.simulation.began = partial(point.arm, begin)
@@ -161,7 +170,7 @@ def _points(
 
 
 class _Point:
-    """Lets it happen after so many turns of a node, of those that count."""
+    """Injects an event after a given number of a node's eligible turns."""
 
     def __init__(
         self, simulation: Simulation, node: int, left: int, happens: Happens, counts: Callable[[Simulation], bool]

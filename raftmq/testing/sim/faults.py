@@ -1,8 +1,8 @@
-"""The faults of a run. Every fault begins at its step and mends itself when its time is over; ``heal`` ends all of
-them.
+"""Injects the faults of a run. Each fault starts at its step and heals when its duration is over; ``heal`` ends them
+all.
 
-The promise has limits, and faults stay within them: disks lose what they synced one at a time, only where the loss goes
-back behind the tail marker (a smaller loss cannot be noticed), and only while no replica is suspect already.
+Faults stay within the limits of raftmq's guarantees. Disks lose synced data one at a time, only while no replica is
+suspect, and only if the loss reaches back past the tail marker, because a smaller loss cannot be detected.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _CUTS = (Cut.DROP, Cut.HOLD, Cut.REFUSE, Cut.DROP)
 
 
 class Faults:
-    """Executes steps. ``fired`` counts those that had an effect, by kind."""
+    """Executes the fault steps of a plan. ``fired`` counts the steps that had an effect, by kind."""
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self.fired: Counter[str] = Counter()
@@ -56,7 +56,7 @@ class Faults:
             self._cluster.note("fault", f"{step.kind} {step.length} {step.picks}")
 
     def heal(self) -> None:
-        """Faults are over: links whole, clocks right, every process running."""
+        """End all faults: restore the links, correct the clocks, and start every process."""
         self._healed = True
         self._network.heal_all()
         self._network.conditions.latency = self._fast
@@ -69,7 +69,7 @@ class Faults:
             node.store.corrupt_next_read(None)
             node.clock.set_rate(node.clock_rate)
             if node.is_halted:
-                # Its log could not be read. It is whole again when it is read anew, as after a bad cable.
+                # The log was unreadable. The error is transient, as with a bad cable, so a restart repairs it.
                 node.kill()
                 node.store.kill()
             if node.process is not None:
@@ -86,7 +86,7 @@ class Faults:
             self._network.reset_all()
 
     def _later(self, delay: int, call: Callable[..., None], *args: object) -> None:
-        """Unless everything has been mended by then."""
+        """Schedule a call, which is skipped if all faults have been healed by then."""
         self._agenda.after(delay, lambda: None if self._healed else call(*args))
 
     # -- choosing ----------------------------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ class Faults:
         return True
 
     def _stalled_write(self, step: Step) -> bool:
-        """RocksDB puts off one write, or the disk is full, and all of them wait until there is room."""
+        """Simulate a RocksDB write stall, or a full disk on which all writes wait for free space."""
         node = self._victim(step)
         if step.picks[2] & 1:
             node.store.stall_next_write()
@@ -194,8 +194,10 @@ class Faults:
         return True
 
     def _trap(self, step: Step) -> bool:
-        """The process dies at a point where it hurts: after a write, before its sync; or after the sync, before anyone
-        is told. It is back at once, or after a while."""
+        """Kill the process at a critical point: between a write and its sync, or between the sync and the response.
+
+        It restarts immediately or after a delay.
+        """
         process = self._victim(step).process
         if process is None or process.driver is None:
             return False
@@ -223,7 +225,7 @@ class Faults:
         )
 
     def _may_lose(self, node: SimNode) -> bool:
-        """What its disk has synced: of two replicas no majority can do without one."""
+        """Return whether the node's disk may lose synced data. With two replicas, the majority needs both."""
         return node.process is not None and not self._anybody_suspect() and self._cluster.plan.replication_factor >= 3
 
     def _torn_write(self, step: Step) -> bool:
@@ -278,8 +280,10 @@ class Faults:
             self._stop(down, Step(0, "kill", 4 * step.length, step.picks), power=False)
 
     def _corrupt_read(self, step: Step) -> bool:
-        """What is read back next is not what was written: a replica halts over it until its process starts anew, a
-        reader gets DATA_LOSS, and none is ever given it."""
+        """Corrupt the next read.
+
+        A replica halts until its process restarts, a reader gets DATA_LOSS, and the corrupt data is never served.
+        """
         node = self._victim(step)
         if node.process is None:
             return False
@@ -340,7 +344,7 @@ class Faults:
         return True
 
     def _starved(self, step: Step) -> bool:
-        """Machines with too much to do, all or one: for a long time processes get the processor only now and then."""
+        """Starve one node or all of them of CPU time for a long period."""
         rng = Random(f"starved {step.picks}")
         nodes = self._nodes if step.picks[0] % 4 else [self._victim(step)]
         longest, end = self._cluster.plan.election_ms * (300 + step.picks[1] % 2_000), self._agenda.now + step.length
@@ -362,7 +366,7 @@ class Faults:
         return True
 
     def _overloaded(self, step: Step) -> bool:
-        """All machines have much else to do at once, and for long: whatever a process does waits for its turn."""
+        """Overload all machines at once for a long period, so that every turn of a process is delayed."""
         Overload(self._cluster, step.picks[0]).begin(step.length)
         return True
 
@@ -490,7 +494,8 @@ class Faults:
         return True
 
     def _orphaned_install(self, step: Step) -> bool:
-        """When a snapshot is ordered next, its leader soon leads no more: it hands over, dies, or is cut off."""
+        """Remove the leader soon after the next snapshot is requested, by a transfer, a crash or a network partition.
+        """
         assemblies = self._cluster.assemblies
 
         def ordered(order: SnapshotFetch) -> None:
@@ -503,8 +508,9 @@ class Faults:
         return bool(assemblies)
 
     def _orphaned_end(self, step: Step) -> bool:
-        """When a transaction is decided next, its coordinator soon coordinates no more, as above: somebody else has to
-        see to it that all of its partitions hear of it."""
+        """Remove the coordinator soon after it next decides a transaction, so that its successor has to notify the
+        partitions.
+        """
         assemblies = self._cluster.assemblies
 
         def decided(group: GroupId) -> None:
@@ -517,8 +523,11 @@ class Faults:
         return bool(assemblies)
 
     def _late_ends(self, step: Step) -> bool:
-        """From now on, what parts of transactions are told comes once more, after at most the step's length, to
-        whoever leads then: as an attempt does that its coordinator had given up."""
+        """From now on, deliver each transaction end a second time to the current leader, after at most the step's
+        length.
+
+        This imitates an attempt that the coordinator had given up on.
+        """
         rng, assemblies = Random(f"late ends {step.picks}"), self._cluster.assemblies
 
         def again(end: TransactionEnd) -> None:

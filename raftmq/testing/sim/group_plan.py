@@ -1,5 +1,7 @@
-"""What a seed decides about consumer groups: one seed in five has a group, whose members then take the place of most
-other clients. Data, drawn ahead of the run."""
+"""Draws the consumer group plan of a seed before the run.
+
+One seed in five has a consumer group, whose members replace most other clients.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +19,14 @@ if TYPE_CHECKING:
     from raftmq.testing.sim.plan import Plan, Step
 
 SHARE = 0.2
-"""Of all seeds."""
+"""The share of all seeds that have a consumer group."""
 WRONG_CLOCKS = ("clock_rate", "clock_jump", "deposed")
 """Faults with which some node may be wrong about how much time has passed; some of those that isolate, too."""
 
 
 @frozen
 class Life:
-    """One process that is a member for a while. Times in microseconds, from the beginning of the safety phase."""
+    """The lifetime of one member process. Times are in microseconds from the start of the safety phase."""
 
     at: int
     length: int
@@ -32,9 +34,9 @@ class Life:
     """"leave", "kill" or "stay": until the run is over."""
     instance: str = ""
     nap: tuple[int, int] = (0, 0)
-    """From when on, and for how long, the process is stopped; (0, 0): never."""
+    """The start and duration of a pause of the process. (0, 0) means that it is never paused."""
     oversleeps: int = 0
-    """For so long it sends no heartbeats once it has processed a record, and then it commits; 0: never."""
+    """How long the member stops its heartbeats between processing a record and committing it. 0 means never."""
     by_batches: bool = False
 
     def __str__(self) -> str:
@@ -45,7 +47,7 @@ class Life:
 
 @frozen
 class GroupPlan:
-    """How one group behaves. Times in milliseconds unless named otherwise."""
+    """The behaviour of one consumer group. Times are in milliseconds unless the name says otherwise."""
 
     name: str
     commit: CommitMode
@@ -57,7 +59,7 @@ class GroupPlan:
     """What a record takes, on average."""
     max_bytes: int
     partitions: int
-    """Of the internal topic of groups."""
+    """The number of partitions of the internal groups topic."""
     grace_ms: int
     reclaim_bytes: int
     trim_ms: int
@@ -68,7 +70,7 @@ class GroupPlan:
     lives: tuple[Life, ...]
 
     def tune(self, node_core: NodeCore) -> None:
-        """Have a node that is about to start behave so."""
+        """Apply this plan to a node that is about to start."""
         node_core.coordinator.grace_ms = self.grace_ms
         node_core.controller.internal_partitions = self.partitions
         upkeep = node_core.replicas.maintenance
@@ -78,12 +80,12 @@ class GroupPlan:
 
 
 def rack_of(plan: Plan, number: int) -> str:
-    """Of a node or a member: one of two racks, where members are to be near what they read."""
+    """Return the rack of a node or member. There are two racks if members are to read from a nearby replica."""
     return f"rack-{number % 2}" if plan.group is not None and plan.group.assignor == "rack_aware" else ""
 
 
 def draw_group(rng: Random, plan: Plan) -> GroupPlan | None:
-    """The group of this seed, if it has one; `plan` then has less of everything else, and more time."""
+    """Draw the consumer group of this seed, if it has one. `plan` then gets fewer other clients and more time."""
     if rng.random() >= SHARE:
         return None
     _make_room(rng, plan)
@@ -136,7 +138,7 @@ def _make_room(rng: Random, plan: Plan) -> None:
 
 
 def _lives(rng: Random, safety: int, session_ms: int) -> list[Life]:
-    """Some lives one after the other, some of them under one name that outlives them, and that they may fight over."""
+    """Draw consecutive member lifetimes. Some share a static instance id, for which they may compete."""
     lives: list[Life] = []
     for number in range(rng.choice((2, 2, 3))):
         at = rng.randrange(safety // 4)

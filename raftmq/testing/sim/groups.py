@@ -1,8 +1,8 @@
-"""The consumer group of a run: its members, each a process with the real client, and what they did and were answered.
+"""The consumer group workload: member processes that run the real client, and the history of their requests.
 
-A member joins, reads, commits, leaves, dies or oversleeps. A record is *processed* when the program is done with it.
-Once the faults are over all members that live stay (and one joins, if none does), until every partition has one owner
-that lives, and everything is committed.
+A member joins, reads, commits, leaves, dies or misses its session timeout. A record is *processed* when the application
+has finished with it. After the faults, all live members stay (one joins if there is none) until every partition has one
+live owner and all offsets are committed.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ OUTCOMES = {Answer.OK: Outcome.OK, Answer.FAILED: Outcome.FAIL, Answer.UNKNOWN: 
 
 @dataclass(slots=True)
 class GroupHistory:
-    """Of one group; its partitions are those of topics that live through the run."""
+    """Records the history of one consumer group, whose topics exist for the whole run."""
 
     told: Group
-    """What the properties are held to."""
+    """The history that the properties check."""
     new_time: Callable[[], int]
     counts: Counter[str]
     note: Callable[[str, str], None]
@@ -113,11 +113,11 @@ class GroupHistory:
     # -- questions ---------------------------------------------------------------------------------------------------
 
     def asking(self) -> int:
-        """A client asks what is committed. Returns when."""
+        """Record that a client requests the committed offsets, and return the time of the request."""
         return self.new_time()
 
     def answered(self, since: int, asked: Collection[Partition], offsets: Mapping[Partition, int]) -> None:
-        """It was answered. A partition that `offsets` leaves out has no committed offset."""
+        """Record the response. A partition that is missing from `offsets` has no committed offset."""
         self.counts["committed offsets answered"] += 1
         found = {named(partition): offset for partition, offset in offsets.items()}
         self.told.reads.append(Read(since, self.new_time(), found, frozenset(map(named, asked))))
@@ -127,7 +127,7 @@ RETRY_S = 0.2
 
 
 class _Calls(CoordinatorCalls):
-    """Writes down every commit, and every question for what is committed, of one member."""
+    """Records every offset commit and offset fetch of one member."""
 
     def __init__(self, client: Client, history: GroupHistory, consumer: GroupConsumer) -> None:
         super().__init__(client._router, history.told.name)
@@ -344,7 +344,7 @@ class Memberships:
             told, oracle.new_time, oracle.counts, cluster.note, self._begins_at_most, plan.is_timely
         )
         self.is_over = False
-        """Faults are."""
+        """Whether the faults are over."""
         self.partitions = cluster.plan.partitions
         self.members: list[Member] = []
         self._asked_to_leave: set[str] = set()
@@ -457,7 +457,7 @@ class Memberships:
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def unwell(self) -> str:
-        """Why the group is not as it should be, with the faults over; empty if it is."""
+        """Return why the group has not recovered after the faults, or an empty string if it has."""
         assemblies = self.cluster.assemblies
         groups = [
             group for each in assemblies for group in each.coordinator.led_groups() if group.name == self.plan.name

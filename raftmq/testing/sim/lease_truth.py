@@ -1,7 +1,7 @@
-"""Who has which message until when, by the ops of a partition's log and their answers alone.
+"""A reference model of which worker holds which message until when, built only from a partition's log.
 
-It is counted here once more, message by message and without the state machine's leases, and each answer is compared
-with it: that is exact, where what workers saw by their own clocks can only give bounds.
+The model tracks each message independently of the state machine's leases, and compares every answer of the state
+machine with its own. This check is exact, whereas the workers' clocks can only give bounds.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _HeldLease:
 
 
 class HeldLeases:
-    """Of one group in one partition."""
+    """The leases of one queue group in one partition."""
 
     def __init__(self) -> None:
         self.wrong: list[str] = []

@@ -1,9 +1,10 @@
-"""Operators at work: replicas are moved, the cluster is balanced, nodes are drained and taken back, disks replaced,
-operations cancelled, while everything else goes wrong. Like faults: drawn ahead of the run, and brought to their end
-when faults are over.
+"""Simulated operators, who change the cluster's membership while faults are active.
 
-The promise has limits here too. One disk at a time is lost with all that it held, only in groups of three or more, and
-the next one only when every group has the new disk among its voters.
+They move replicas, balance the cluster, drain and undrain nodes, replace disks and cancel operations. Like faults,
+these steps are drawn before the run and brought to an end when the faults are over.
+
+They also stay within the limits of raftmq's guarantees. Only one disk is wiped at a time, only in groups of three or
+more, and the next one only when every group has the new disk among its voters.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_MS = 5_000
 AGAIN_MICROS = 300_000
-"""After so long an operator tries again what was refused."""
+"""The delay after which an operator retries a rejected request."""
 
 
 class Members:
@@ -57,7 +58,7 @@ class Members:
         self._look_after()
 
     def unwell(self) -> str:
-        """What is not as it should be; empty if all is."""
+        """Return what has not recovered yet, or an empty string if everything has."""
         leader = self._controller()
         if leader is None:
             return "the controller has no leader"
@@ -177,7 +178,7 @@ class Members:
             else:
                 self._lost, again = None, self._healing
         elif image is not None and self._healing and self._lost is not None:
-            # What waits for the lost disk would wait for ever, and the node is not repaired before it is over.
+            # An operation that needs the lost disk would wait forever, and would block the repair of the node.
             waiting = [known.id for known in image.running() if known.kind is not OperationKind.REPAIR_NODE]
             if waiting and not self._is_whole(image):
                 self._operate(lambda operations: operations.cancel(waiting[0], TIMEOUT_MS))
@@ -220,7 +221,7 @@ class Members:
         return None if leader is None else leader.core.controller.image
 
     def _operate(self, work: Callable[[Operations], Awaitable[object]]) -> bool:
-        """Ask the controller's leader. What it refuses is no finding."""
+        """Send a request to the controller's leader. A rejection is not a violation."""
         leader = self._controller()
         if leader is None or leader.process is None:
             return False

@@ -1,7 +1,7 @@
-"""Everything that clients asked for, and what they were answered: the outside view of the cluster.
+"""Records every client request and its response, which is the external view of the cluster.
 
-An operation ends in one of three ways: OK, FAILED (surely not done) or UNKNOWN. Values are unique, so that a record
-that is read can be traced to the one call that sent it.
+An operation ends as OK, FAILED (certainly not applied) or UNKNOWN. Values are unique, so every record that is read can
+be traced to the call that sent it.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from raftmq.v1 import types_pb2
 
 
 class Partition(NamedTuple):
-    """Of a topic that is never deleted, so that its name says which one it is."""
+    """A partition of a topic that is never deleted, so the topic's name identifies it."""
 
     topic: str
     number: int
 
 
 class Answer(Enum):
-    """What a client knows of its operation."""
+    """The outcome of an operation as its client knows it."""
 
     PENDING = "pending"
     OK = "ok"
@@ -89,7 +89,7 @@ class TopicChange:
 
 @frozen
 class PublishedResults:
-    """Messages that a worker acknowledged, or tried to, together with records that came of them."""
+    """Messages that a worker acknowledged, or tried to acknowledge, together with the results that it published."""
 
     queue: str
     partition: Partition
@@ -98,12 +98,12 @@ class PublishedResults:
     keys: tuple[bytes, ...]
     """What the work of each is known by; or empty."""
     values: tuple[bytes, ...]
-    """Of the records; no two attempts have the same."""
+    """The values of the results, which are unique to each attempt."""
 
 
 @dataclass(slots=True)
 class Unit:
-    """A transaction, as its user knows it."""
+    """A transaction as its client sees it."""
 
     name: str
     producer: tuple[int, int]
@@ -118,7 +118,7 @@ class Unit:
 
 
 class Keyed(NamedTuple):
-    """A record of a compacted topic. `value` None: it deletes its key."""
+    """A record of a compacted topic. A `value` of None is a tombstone."""
 
     offset: int
     key: bytes
@@ -131,7 +131,7 @@ class Keyed(NamedTuple):
 
 @frozen
 class KeyedRead:
-    """What a reader was given of the offsets [first, end) of a compacted topic."""
+    """The records that a reader received for the offsets [first, end) of a compacted topic."""
 
     first: int
     end: int
@@ -144,11 +144,11 @@ Operation: TypeAlias = Send | OutOfRange | TopicChange
 
 
 class Oracle:
-    """The history of one run. `heard` is called when an operation has ended that is compared with the log at once."""
+    """The history of one run. `heard` is called after each operation that is compared with the log immediately."""
 
     def __init__(self, heard: Callable[[Operation], None], clock: Callable[[], int] = lambda: 0) -> None:
         self.record = History()
-        """Of what clients did and were answered. What they sent is in it once ``history`` was asked for."""
+        """The requests and responses of clients. Sends are added when ``history`` is called."""
         self._clock = clock
         self._last = 0
         self.sends: dict[bytes, Send] = {}
@@ -200,7 +200,7 @@ class Oracle:
             self.ends[send.partition] = max(self.ends.get(send.partition, 0), send.offset + 1)
 
     def unsent(self, send: Send, error: BaseException) -> None:
-        """It was not, as far as its producer knows."""
+        """Record that a send failed, as far as its producer knows."""
         surely = isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED
         send.answer, send.returned = Answer.FAILED if surely else Answer.UNKNOWN, self.new_time()
         send.is_surely_stored = isinstance(error, RaftmqError) and error.outcome is Outcome.APPLIED
@@ -250,11 +250,11 @@ class Oracle:
     # -- questions ---------------------------------------------------------------------------------------------------
 
     def asking(self) -> int:
-        """A client asks where partitions end. Returns when."""
+        """Record that a client requests the end offsets of partitions, and return the time of the request."""
         return self.new_time()
 
     def bounds(self, since: int, topic: str, answers: Sequence[PartitionOffsets], least: int = -1) -> None:
-        """It was answered. `least`: the end that the question asked for, where any replica may answer it."""
+        """Record the response. `least` is the minimum end offset of a request that any replica may answer."""
         self.counts["bounds answered"] += len(answers)
         now = self.new_time()
         for found in answers:
@@ -278,7 +278,7 @@ class Oracle:
         self._heard(change)
 
     def unchanged(self, change: TopicChange, error: RaftmqError) -> None:
-        """It was not, as far as its client knows."""
+        """Record that a topic change failed, as far as its client knows."""
         surely = error.outcome is Outcome.NOT_APPLIED
         change.answer = Answer.FAILED if surely else Answer.UNKNOWN
         self.counts[f"topics {error.reason}"] += 1
@@ -321,5 +321,5 @@ class Oracle:
 
 
 def named(partition: Partition) -> str:
-    """As histories name it."""
+    """Return the name of the partition in histories."""
     return f"{partition.topic}/{partition.number}"

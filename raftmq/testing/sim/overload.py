@@ -1,5 +1,7 @@
-"""All machines are busy with something else, for long. Nobody is gone, so nobody is to be replaced: leaderships last,
-and producers are answered, late as everything is."""
+"""Checks a cluster whose machines are all overloaded for a long time.
+
+No node is down, so leaders must keep their leadership and producers must still get responses, however slowly.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,11 @@ if TYPE_CHECKING:
     from raftmq.testing.sim.world.cluster import SimCluster
 
 PARTS = 4
-"""In the first one nodes find out how late they are. In each of the others something has to be acknowledged."""
+"""The number of phases. Nodes measure their delay in the first one, and must acknowledge a record in each other one."""
 
 
 class Overload:
-    """`pick`: how busy the machines are."""
+    """One period of overload. `pick` selects how busy the machines are."""
 
     def __init__(self, cluster: SimCluster, pick: int) -> None:
         self._cluster = cluster
@@ -27,7 +29,7 @@ class Overload:
         self._acknowledged = 0
 
     def begin(self, length: int) -> None:
-        """For so many microseconds. Raises Violated, on the agenda."""
+        """Start an overload of `length` microseconds. The checks that it schedules raise Violated."""
         for node in self._cluster.nodes.values():
             if node.process is not None:
                 node.process.turn_micros = self._turn_micros

@@ -1,9 +1,11 @@
-"""What one seed means: a cluster, its clients, its weather, and a schedule of faults. Swarm style: each seed draws
-which kinds of faults it has and how often, so that rare combinations come up too. One seed in sixteen is *long*: more
-clients, more partitions, more faults, three times the time; the others are short, so that there are many of them.
+"""Draws the plan of a seed: the cluster, its clients, the network conditions and a schedule of faults.
 
-A plan is data. The faults are drawn ahead of the run, with whatever they need at random, so that a run with some of
-them left out is still the same run otherwise: that is what makes shrinking work.
+As in swarm testing, each seed draws which kinds of faults it has and how often, so that rare combinations also occur.
+One seed in sixteen is *long*, with more clients, partitions and faults, and three times the duration. The others are
+short, so that many of them can run.
+
+A plan is plain data. Faults and their random parameters are drawn before the run, so removing some of them changes
+nothing else. Shrinking depends on this.
 """
 
 from __future__ import annotations
@@ -41,13 +43,13 @@ DRAWN_APART = ("rotten_log", "old_copy", "starved", "overloaded", "orphaned_end"
 """Kinds that a seed has or has not, whatever else it draws."""
 
 LONG_SHARE = 1 / 16
-"""Of all seeds."""
+"""The share of all seeds that are long."""
 
 OVERLOADED = 0.03
-"""Of all seeds: those where all machines are busy with something else for the whole time."""
+"""The share of all seeds in which every machine is overloaded for the whole run."""
 
 SHARED = 0.15
-"""Of the seeds with a consumer group: those where it shares its topic with a queue group."""
+"""The share of consumer group seeds in which a queue group uses the same topic."""
 
 MEMBER_KINDS = ("move", "drain", "cancel", "wipe", "join", "leave", "balance")
 """What operators do meanwhile; see ``members``."""
@@ -55,7 +57,7 @@ MEMBER_KINDS = ("move", "drain", "cancel", "wipe", "join", "leave", "balance")
 
 @frozen
 class Step:
-    """One fault: when, what, for how long (microseconds), and three numbers for whatever it has to choose."""
+    """One scheduled fault: its start, kind and duration in microseconds, and three random numbers for its choices."""
 
     at: int
     kind: str
@@ -93,11 +95,11 @@ class Plan:
     queues: list[QueuePlan] = field(default_factory=list)
     """Queue groups, and those who work for them."""
     worker_faults: list[WorkerFault] = field(default_factory=list)
-    """What befalls these."""
+    """The faults of queue workers."""
     consumers: int = 2
     churn: bool = False
     min_in_sync: int = 0
-    """Of the topics; 0: the majority."""
+    """The minimum number of in-sync replicas of the topics. 0 means a majority."""
     clock_rates: tuple[int, ...] = ()
     """How fast each node's clock runs, in thousandths; no two quartz crystals are the same."""
     reader_pause_ms: float = 0.0
@@ -119,7 +121,7 @@ class Plan:
         return [Partition(topic, number) for topic, count in sorted(self.topics.items()) for number in range(count)]
 
     def tune(self, node_core: NodeCore) -> None:
-        """Have a node that is about to start behave so."""
+        """Apply this plan to a node that is about to start."""
         truncation = node_core.controller.truncation
         truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
         self.retention.tune(node_core)
@@ -137,7 +139,7 @@ class Plan:
 
 
 def draw(seed: int) -> Plan:
-    """The plan of a seed: the same for ever, in this version."""
+    """Draw the plan of a seed. In a given version of the code, a seed always has the same plan."""
     rng = Random(f"plan {seed}")
     is_long = rng.random() < LONG_SHARE
     nodes = rng.choices((3, 5, 4, 1), weights=(14, 3, 2, 1) if is_long else (40, 2, 1, 1))[0]
@@ -178,7 +180,7 @@ def draw(seed: int) -> Plan:
         plan.safety = max(plan.safety, 4_000_000 if is_long else 1_000_000)
         plan.steps = _with_operators(operators, plan, (2, 5, 10) if is_long else (1, 2, 3), grows)
     _add_senders(plan, election, 2 if is_long else 1)
-    rng = Random(f"retention {seed}")  # of its own, too
+    rng = Random(f"retention {seed}")  # a separate random stream
     plan.retention = draw_retention(rng, election)
     if plan.retention.forgets:
         plan.steps += _absences(rng, plan)
@@ -186,18 +188,18 @@ def draw(seed: int) -> Plan:
         _outlive(rng, plan)
     _add_rare_faults(plan, election)
     plan.group = draw_group(Random(f"group {seed}"), plan)
-    rng = Random(f"queues {seed}")  # of its own, too
+    rng = Random(f"queues {seed}")  # a separate random stream
     if rng.random() < queueing.SHARE and plan.group is None:
         _work_on_queues(rng, plan)
         _show_faces(Random(f"faces {seed}"), plan)
         _limit_queues(seed, plan)
-        _leave_alone(Random(f"idle {seed}"), plan)  # of its own, too
+        _leave_alone(Random(f"idle {seed}"), plan)  # a separate random stream
         plan.worker_faults = draw_worker_faults(Random(f"workers {seed}"), plan.queues, plan.safety)
     if nodes >= 3 and not plan.queues and plan.group is None and Random(f"overload {seed}").random() < OVERLOADED:
         _overload(Random(f"overloaded {seed}"), plan)
     elif not plan.queues and plan.group is None:
         _add_transactions_and_keys(plan)
-    rng = Random(f"together {seed}")  # of its own, too
+    rng = Random(f"together {seed}")  # a separate random stream
     if plan.group is not None and rng.random() < SHARED:
         _share_topic(rng, plan)
     _truncate_metadata(Random(f"metadata {seed}"), plan)
@@ -289,13 +291,13 @@ def _share_topic(rng: Random, plan: Plan) -> None:
 
 
 def _show_faces(rng: Random, plan: Plan) -> None:
-    """What some queues have beside the rest; drawn apart, so that the rest stays as it was."""
+    """Draw optional queue features from a separate random stream, which leaves the rest of the plan unchanged."""
     plan.queues = queueing.draw_faces(rng, plan.queues)
     if any(queue.settings.dead_letter_topic for queue in plan.queues):
         plan.topics[LETTERS] = rng.choice((1, 1, 2))
     plan.depth = draw_depth(rng, plan.queues[0].topic)
     if plan.depth is not None:
-        # Who may only acknowledge with a result cannot make room in a partition that is full.
+        # A worker that publishes a result with every acknowledgement cannot free capacity in a full partition.
         plan.queues = [
             replace(queue, results=replace(queue.results, share=min(0.5, queue.results.share))) for queue in plan.queues
         ]
@@ -325,7 +327,7 @@ def _leave_alone(rng: Random, plan: Plan) -> None:
 
 
 def _outlive(rng: Random, plan: Plan) -> None:
-    """Little is kept, for a short time; a node is away meanwhile, and the leader goes while a snapshot is fetched."""
+    """Use a short retention, take a node down, and remove the leader while the node fetches a snapshot."""
     election = plan.election_ms * 1000
     plan.retention = RetentionPlan(
         size_bytes=rng.choice((200, 400)),
@@ -355,7 +357,7 @@ def _picks(rng: Random) -> tuple[int, int, int]:
 
 
 def _absences(rng: Random, plan: Plan) -> list[Step]:
-    """Nodes that are away, one way or another, until the others may have forgotten what they lack."""
+    """Draw faults that keep a node offline until the others may have trimmed the entries that it lacks."""
     return [
         Step(
             rng.randrange(plan.safety),

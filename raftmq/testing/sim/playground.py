@@ -1,4 +1,4 @@
-"""A simulated cluster for other people's tests: their code talks to it with the real client, and time is virtual.
+"""A simulated cluster for application tests, which use the real client under virtual time.
 
     def test_every_order_is_counted_once():
         with Cluster(seed=7) as cluster:
@@ -9,7 +9,7 @@
             ...
             assert cluster.wait(counting) == 10
 
-An election takes a second of virtual time and a millisecond of yours. The same seed is the same run, for ever.
+An election takes a second of virtual time and a millisecond of real time. A seed always gives the same run.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ FORM_S = 60.0
 
 
 class Cluster:
-    """A running cluster of `nodes`. Every invariant of the simulation is watched while it runs.
+    """A simulated cluster of `nodes` nodes. Every invariant of the simulator is checked while it runs.
 
-    Coroutines run on the simulated loop: ``asyncio.sleep``, timeouts and tasks work and take virtual time. Threads,
-    sockets and the real clock have no place there. Methods raise TimeoutError after `limit_s` of virtual seconds.
+    Coroutines run on the simulated event loop, where ``asyncio.sleep``, timeouts and tasks work in virtual time. They
+    must not use threads, sockets or the real clock. Methods raise TimeoutError after `limit_s` virtual seconds.
     """
 
     def __init__(self, nodes: int = 3, seed: int = 0) -> None:
@@ -61,20 +61,20 @@ class Cluster:
     # -- your code ---------------------------------------------------------------------------------------------------
 
     def client(self) -> Client:
-        """A client that knows every node; use it in an ``async with`` block of your coroutine."""
+        """Return a client that knows every node. Use it in an ``async with`` block of your coroutine."""
         self._clients += 1
         return self._cluster.client_in(self._process, f"user {self._clients}")
 
     def run(self, work: Coroutine[Any, Any, T], limit_s: float = 60.0) -> T:
-        """Run a coroutine to its end; its result."""
+        """Run a coroutine to completion and return its result."""
         return self.wait(self.spawn(work), limit_s)
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a coroutine, which goes on whenever time passes."""
+        """Start a coroutine, which runs whenever virtual time advances."""
         return self._process.start_task(work)
 
     def wait(self, task: asyncio.Task[T], limit_s: float = 60.0) -> T:
-        """Let time pass until a task has ended; its result."""
+        """Advance time until the task is done, and return its result."""
         if not self._cluster.run(int(limit_s * 1_000_000), task.done):
             raise TimeoutError(f"not done within {limit_s} s of virtual time")
         return task.result()
@@ -83,13 +83,13 @@ class Cluster:
         self._cluster.run(int(seconds * 1_000_000))
 
     def until(self, holds: Callable[[], bool], limit_s: float = 60.0) -> None:
-        """Let time pass until `holds` does."""
+        """Advance time until `holds` returns true."""
         if not self._cluster.run(int(limit_s * 1_000_000), holds):
             raise TimeoutError(f"it did not come to hold within {limit_s} s of virtual time")
 
     @property
     def now(self) -> float:
-        """Virtual seconds since the cluster was switched on."""
+        """The virtual seconds since the cluster started."""
         return self._cluster.agenda.now / 1_000_000
 
     def create_topic(self, name: str, partitions: int = 1) -> None:
@@ -102,7 +102,7 @@ class Cluster:
     # -- what happens to it ------------------------------------------------------------------------------------------
 
     def leader(self, topic: str = "", partition: int = 0) -> int:
-        """The node that leads a partition (the controller without a topic), once there is one."""
+        """Wait for a leader of the partition, or of the controller if no topic is given, and return its node id."""
         found: list[int] = []
 
         def led() -> bool:
@@ -137,11 +137,11 @@ class Cluster:
         self._cluster.network.cut(source, target, Cut.DROP)
 
     def heal(self) -> None:
-        """Every link works again."""
+        """Restore every link."""
         self._cluster.network.heal_all()
 
     def kill(self, node: int) -> None:
-        """SIGKILL. What was not synced is lost."""
+        """Kill a node as SIGKILL would. Data that was not synced is lost."""
         self._cluster.nodes[node].kill()
         self._cluster.nodes[node].store.crash()
 
@@ -150,14 +150,14 @@ class Cluster:
         self._cluster.nodes[node].boot()
 
     def pause(self, node: int) -> None:
-        """SIGSTOP, until ``resume``."""
+        """Pause a node as SIGSTOP would, until ``resume`` is called."""
         process = self._cluster.nodes[node].process
         assert process is not None, f"node {node} does not run"
         process.pause()
         self._cluster.network.stopped(process)
 
     def resume(self, node: int) -> None:
-        """SIGCONT."""
+        """Resume a paused node as SIGCONT would."""
         process = self._cluster.nodes[node].process
         assert process is not None, f"node {node} does not run"
         process.resume()

@@ -1,10 +1,11 @@
-"""What a partition's log says that became of its queue groups: which messages were granted to whom, which settlements
-counted, and what reached the topic of dead letters.
+"""Replays a partition's log to find which messages its queue groups granted, settled and dead-lettered.
 
-The committed entries are applied once more, from the first one on. What workers were answered must agree with it. It
-also shows what no worker knows: where in the sequence of leases a group began anew, and when a parked message was
-redriven. Both begin another *life* of a message, in which it may be delivered again although it was done; a history is
-taken apart there, so that the properties, which know no operators, judge each life by itself."""
+The committed entries are applied again from the first one, and the responses that workers received must agree with the
+result. The replay also shows what no worker knows: where in the sequence of leases a group was reset, and when a parked
+message was redriven. Both start a new *life* of a message, in which it may be delivered again although it was
+completed. The history is split at these points, so that the properties, which do not model operators, check each life
+separately.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +56,7 @@ from raftmq.v1 import types_pb2
 
 
 class LetterOf(NamedTuple):
-    """Which message it is a copy of."""
+    """Identifies the message that a dead letter is a copy of."""
 
     queue: str
     """Topic and group."""
@@ -95,7 +96,7 @@ SAID = {SettleKind.ACK: "ack", SettleKind.RELEASE: "release", SettleKind.RETRY: 
 
 
 class Life(NamedTuple):
-    """Of a message: how often its group had begun anew, and how often it had been driven again since."""
+    """One life of a message: how often its group had been reset, and how often the message was redriven since."""
 
     era: int
     drives: int
@@ -106,7 +107,7 @@ class Group:
     state: QueueGroup
     """In the end."""
     attempts: dict[tuple[int, int], int] = field(default_factory=dict)
-    """By lease and offset: the how-manieth grant of that message it was, as counted from grants."""
+    """The attempt number of each grant, counted from the log, by lease and offset."""
     granted_in: dict[int, Term] = field(default_factory=dict)
     """By lease."""
     accepted: dict[tuple[int, int], set[str]] = field(default_factory=dict)
@@ -123,13 +124,13 @@ class Group:
     parkings: Counter[int] = field(default_factory=Counter)
     """How often each message was parked, over all eras."""
     routed: Counter[int] = field(default_factory=Counter)
-    """How often a leader has said of a message that is parked that it stands in the topic of dead letters."""
+    """How often a leader recorded that each parked message was copied to the dead-letter topic."""
     said_of: dict[int, int] = field(default_factory=dict)
-    """Of which of its parkings a leader has said so last."""
+    """For each message, the latest parking for which a leader recorded a copy."""
     removed: set[int] = field(default_factory=set)
-    """Messages that were removed when they were said to stand there."""
+    """Messages that were removed when their copy was recorded."""
     dropped: set[int] = field(default_factory=set)
-    """Messages that the group lost because it had too much before it."""
+    """Messages that the group dropped because its backlog exceeded the limit."""
     purged: set[int] = field(default_factory=set)
     aged: dict[int, int] = field(default_factory=dict)
     """When records were declared too old, by the youngest of each time: wall stamps."""
@@ -152,7 +153,7 @@ class Group:
     _grants: Counter[int] = field(default_factory=Counter)
 
     def life(self, offset: int) -> Life:
-        """The one that it leads now."""
+        """Return the current life of a message."""
         return Life(self.seeks, self.drives[offset])
 
     def granted(self, answer: Granted, term: Term) -> None:
@@ -180,13 +181,13 @@ class QueueLog:
     scheduled: dict[int, int] = field(default_factory=dict)
     """Records that are not wanted before some time, by offset: wall milliseconds."""
     keys: dict[int, bytes] = field(default_factory=dict)
-    """Of records that have one, by offset."""
+    """The keys of the records that have one, by offset."""
     appended: dict[int, int] = field(default_factory=dict)
     """Wall stamps, by offset."""
     together: dict[int, tuple[int, Sequence[Settle]]] = field(default_factory=dict)
     """Batches that are one entry with settlements, by first offset: the offset behind them, and the settlements."""
     counts: Counter[str] = field(default_factory=Counter)
-    """How often what came to pass, over all groups."""
+    """Event counts over all groups."""
     gone_below: int = 0
     """Records before this one were to go by the topic's rules. Some may be in the log still, because a group needs one
     before them."""
@@ -206,7 +207,7 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
             _note_record(truth, offset, record)
         said: set[tuple[QueueId, int]] = set()
         command = commands.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else None
-        # For age, size, or because no group needs it: not to make room at any price.
+        # The trim is for age, size or completed messages, and not a forced drop at a depth limit.
         trim = command if isinstance(command, commands.TrimCommand) and not command.makes_room else None
         if trim is not None:
             truth.gone_below = max(truth.gone_below, trim.log_start_offset)
@@ -382,7 +383,7 @@ def _note_settlements(
                 group.acked_late.add(offset)
                 group.ended[offset, group.life(offset)] = "gone"
         elif op.kind is SettleKind.PARK or status in (Status.PARKED, Status.DROPPED):
-            # Here too, because whatever follows in this entry may begin the group anew.
+            # This is also needed here, because a later operation in this entry may reset the group.
             group.ended[offset, group.life(offset)] = "gone" if status is Status.DROPPED else "parked"
 
 
@@ -398,7 +399,7 @@ def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]],
             truth.counts[f"messages parked as {parked.reason}"] += 1
     for offset in sorted(before[0] - now[0] - acked):
         if offset in before[1] and offset in group.removed:
-            continue  # it was parked, and stands among the dead letters
+            continue  # it was parked, and is in the dead-letter topic
         group.ended[offset, group.life(offset)] = "gone"
         truth.counts["messages gone"] += 1
 
@@ -407,8 +408,10 @@ def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]],
 
 
 def lives(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
-    """A history, taken apart: a queue for each time its group began anew, by name, and a partition of its own for what
-    was driven again. ``truths``: by partition. What the log does not know of is in none of them."""
+    """Split a history into one named queue for each reset of its group, with redriven messages in separate partitions.
+
+    ``truths`` is keyed by partition. Operations that the log does not contain are left out.
+    """
     eras: dict[int, Queue] = {}
 
     def era(number: int) -> Queue:
@@ -447,7 +450,7 @@ def _left(group: Group, partition: str, offset: int, how: str, life: Life) -> Le
 
 @dataclass(slots=True)
 class QueueOutcome:
-    """One group of the run, in all partitions, when all is over."""
+    """The final state of one queue group in all its partitions."""
 
     plan: QueuePlan
     history: Queue

@@ -1,5 +1,7 @@
-"""The workers of queue groups, and what becomes of them: they are killed, and others hired in their place; stopped for
-longer than their leases last; cut off from every node. In the end all of them work until there is nothing left to do.
+"""Runs the workers of queue groups and injects their faults.
+
+Workers are killed and replaced, paused for longer than their leases, and cut off from every node. In the end, they all
+work until no message is left.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class QueueWorkers:
-    """Of all groups of a run."""
+    """The workers of all queue groups of a run."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -53,7 +55,7 @@ class QueueWorkers:
         await queueing.create(task, self._plans)
 
     def start(self, client: Callable[[str, Callable[[Task], Awaitable[None]]], None]) -> None:
-        """Everybody begins to work, and things befall them. ``client`` starts operators."""
+        """Start the workers and schedule their faults. ``client`` starts the operators."""
         for plan in self._plans:
             partitions, pause_ms = self._cluster.plan.topics[plan.topic], self._cluster.plan.election_ms
             client(f"o{plan.group}", partial(queueing.tend, plan=plan, partitions=partitions, pause_ms=pause_ms))
@@ -156,7 +158,7 @@ class QueueWorkers:
         return ""
 
     def finish(self, limit: int) -> None:
-        """Let everything be done, within so many microseconds, and let all go home. Raises NotWell."""
+        """Finish all messages and stop the workers. Raises RecoveryTimeout after `limit` microseconds."""
         self._cluster.expect_well(limit, self.unfinished, "queues are not done")
         for process, _, _, working in self._workers:
             if process.is_alive:
@@ -178,7 +180,7 @@ class QueueWorkers:
     # -- the settlement ----------------------------------------------------------------------------------------------
 
     def complete(self, final: Final) -> None:
-        """What became of the queues, for those who judge it."""
+        """Add the outcome of the queues to `final`, for the invariants."""
         if not self._plans:
             return
         plan, checker = self._cluster.plan, self._cluster.checker

@@ -1,9 +1,10 @@
-"""Topics as queues: what a seed decides about the groups of a topic, what their workers do, and what operators do to
-them meanwhile. Who the workers are, and what becomes of them, is in ``queue_workers``.
+"""The queue workload: the plans of queue groups, and the behaviour of their workers and operators.
 
-A worker is a program of the real client: most messages it acknowledges, some it retries, releases, parks, extends,
-contradicts itself about, sleeps too long over, or forgets. Everything that it was given and said is written down, in
-the words of ``testing.history.history``, so that a simulated history and a real one are judged by the same checks."""
+A worker uses the real client. It acknowledges most messages, and retries, releases, parks, extends, settles twice,
+holds too long or forgets the others. Every delivery and settlement is recorded with the types of
+``testing.history.history``, so that the same checks apply to simulated and real histories. ``queue_workers`` starts the
+workers and injects their faults.
+"""
 
 from __future__ import annotations
 
@@ -29,23 +30,23 @@ from raftmq.testing.sim.oracle import Partition, named
 from raftmq.testing.sim.workload import Task, until_done
 
 SHARE = 0.22
-"""Of all seeds: those with queues."""
+"""The share of all seeds that have queues."""
 WORDS = (
     ("ack", 52), ("retry", 12), ("release", 6), ("park", 4), ("extend", 6), ("late", 5), ("contradict", 5),
     ("forget", 4), ("longer", 3), ("shorter", 3),
 )  # fmt: skip
-"""What a worker does with a message, and how often of a hundred times."""
+"""The actions that a worker takes on a message, with their weights in percent."""
 OWN_WORDS = (*WORDS, ("longer", 9), ("shorter", 22))
 """The same, in groups that are about leases of single messages."""
 TENDING = ("redrive", "redrive", "pause", "seek", "resume", "cancel", "peek")
 """What operators do."""
 TIMEOUT_MS = 4_000
 LETTERS = "letters"
-"""The topic of dead letters, in seeds that have one."""
+"""The dead-letter topic, in seeds that have one."""
 DEAD = "dead"
 """The exchange that leads there, in some of them."""
 HONEST_HANDS = 32
-"""Of a worker, when the run is over: what is left is done in few steps."""
+"""A worker's concurrency at the end of the run, which is high so that the backlog drains in few steps."""
 OWN_AT_LAST = 12
 """Messages to which a worker still gives leases of their own then: most runs are over before it has had many."""
 TOGETHER_AT_LAST = 8
@@ -54,7 +55,7 @@ TOGETHER_AT_LAST = 8
 
 @frozen
 class QueuePlan:
-    """One group of one topic. Times in milliseconds."""
+    """The plan of one queue group. Times are in milliseconds."""
 
     topic: str
     group: str
@@ -66,7 +67,7 @@ class QueuePlan:
     work_ms: float
     """What a message takes, on average."""
     session_ms: int
-    """How long a worker works until it starts anew."""
+    """How long a worker's session lasts before it restarts."""
     timeout_ms: int
     """How long a settlement is tried."""
     tending: tuple[str, ...]
@@ -136,7 +137,7 @@ def _draw(rng: Random, topic: str, group: str, election_ms: int, keys: int, spec
 
 
 def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
-    """What only some of the groups have; drawn apart, so that the rest of a plan stays as it was."""
+    """Draw optional features from a separate random stream, which leaves the rest of the plan unchanged."""
     plans = [replace(plan, results=draw_results(rng)) for plan in plans]
     if rng.random() < 0.35:
         # Redriven more often than elsewhere, so that some are parked again.
@@ -148,7 +149,8 @@ def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
 
 
 def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
-    """In half of the groups messages end without a worker's word, or turns are another matter; drawn apart, too."""
+    """Give half of the groups settings that drop messages or change the order of turns, from a separate random stream.
+    """
     if rng.random() < 0.5:
         return plan
     settings = replace(
@@ -192,7 +194,7 @@ def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, sche
 
 
 def _with_letters(rng: Random, settings: QueueSettings) -> QueueSettings:
-    """What is parked goes to a topic of dead letters, too. More is parked than elsewhere."""
+    """Add a dead-letter topic to the settings, and make parking more frequent."""
     return replace(
         settings,
         dead_letter_topic=LETTERS,
@@ -242,7 +244,7 @@ async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
 
 
 class Worker:
-    """One of a group's workers. ``now``: microseconds of the time that is true for all."""
+    """One worker of a queue group. ``now`` returns the global virtual time in microseconds."""
 
     def __init__(self, task: Task, plan: QueuePlan, now: Callable[[], int]) -> None:
         self._task = task
@@ -251,7 +253,7 @@ class Worker:
         self._history = task.oracle.queues[plan.name]
         self._publisher = ResultPublisher(task, plan.results, self._history, now)
         self._worker: QueueWorker | None = None
-        """Of the session."""
+        """The worker of the current session."""
         self._own_left = OWN_AT_LAST if plan.own_leases else 0
 
     async def work(self) -> None:
@@ -348,7 +350,7 @@ class Worker:
                 await asyncio.sleep(self._task.rng.random() * 0.05)
                 await self._say(message, "ack")
             case "contradict":
-                # Two settlements on one delivery, the first of them twice: the second word must not count.
+                # Send two different settlements for one delivery, and the first one twice. The second must not count.
                 first, second = self._task.rng.sample(("ack", "release", "retry", "park"), 2)
                 await self._say(message, first)
                 await self._say(message, first)
@@ -396,7 +398,7 @@ class Worker:
         )  # fmt: skip
 
     async def _say(self, message: QueueMessage, kind: str, alone_ms: int | None = None) -> None:
-        """`alone_ms`: of an extension that is for this message only."""
+        """Settle the message. `alone_ms` is the length of an extension for this message only."""
         if kind == "ack" and self._publisher.wants(message):
             assert self._worker is not None
             if await self._publisher.one(self._worker, message):
@@ -437,7 +439,7 @@ class Worker:
 
 
 async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
-    """What operators do to a group, now and then; in the end it is not paused."""
+    """Run operator actions on a group at random times, and leave the group unpaused."""
     counts, rng = task.oracle.counts, task.rng
     while plan.tending and not task.stopping():
         await task.rest(rng.uniform(0.3, 1.5) * pause_ms / 1000)
@@ -514,7 +516,7 @@ class WorkerFault:
 
 
 def draw_worker_faults(rng: Random, queues: Sequence[QueuePlan], safety: int) -> list[WorkerFault]:
-    """At most four for each group, within a safety phase of so many microseconds. About as long as its leases."""
+    """Draw at most four faults per group within `safety` microseconds. Each lasts about as long as a lease."""
     worker_faults: list[WorkerFault] = []
     for queue in queues:
         for _ in range(rng.randint(0, 4)):

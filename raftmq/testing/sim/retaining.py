@@ -1,8 +1,8 @@
-"""Retention and depth: what a seed decides about them, and what became of the records that were removed.
+"""Draws the retention and depth limits of a seed, and keeps the entries that they remove.
 
-Logs lose their beginnings here, and properties are about whole logs. So each group has a *history*: every entry that
-was committed, noted when it was first seen. What a replica no longer has is read from there, and must be what its log
-says that it was; a property then holds for all that ever was, removed or not.
+Retention removes the prefix of a log, but the properties apply to whole logs. Each Raft group therefore has a *history*
+of every committed entry, recorded when it is first observed. Entries that a replica no longer has are read from there,
+and must match the replica's log. The properties thus cover removed entries too.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ FOREVER = 1 << 40
 
 @frozen
 class RetentionPlan:
-    """How soon records go, and how slowly those who need a snapshot get one. Times in milliseconds."""
+    """How soon records are removed, and how slowly snapshots are sent. Times are in milliseconds."""
 
     size_bytes: int = 0
-    """Of the topics of the run; 0: they keep everything."""
+    """The size limit of the run's topics. 0 means that they keep everything."""
     age_ms: int = 0
     trim_ms: int = FOREVER
     """How often leaders ask what may go."""
@@ -50,11 +50,11 @@ class RetentionPlan:
 
     @property
     def forgets(self) -> bool:
-        """Anything is ever removed."""
+        """Whether retention removes anything in this run."""
         return bool(self.size_bytes or self.age_ms)
 
     def tune(self, node_core: NodeCore) -> None:
-        """Have a node that is about to start behave so."""
+        """Apply this plan to a node that is about to start."""
         if self.trim_ms < FOREVER:
             upkeep = node_core.replicas.maintenance
             upkeep.tune(trim_interval=self.trim_ms, waited_for=self.waited_for_ms, held_bytes_max=self.held_bytes)
@@ -78,7 +78,7 @@ def draw_retention(rng: Random, election_ms: int) -> RetentionPlan:
 
 
 class History:
-    """Of one group: its committed entries from the first one on."""
+    """All committed entries of one Raft group, from the first one on."""
 
     def __init__(self) -> None:
         self.chains: list[bytes] = [CHAIN_START]
@@ -130,7 +130,7 @@ class Histories:
         return self._histories.setdefault(group, History())
 
     def of_partition(self, topic: str, number: int) -> History | None:
-        """None: there is no such topic any more."""
+        """Return the history of a partition, or None if its topic no longer exists."""
         found = self.metadata().topics.get(topic)
         return None if found is None else self.of(found.partitions[number].group)
 
@@ -202,7 +202,7 @@ POLICIES: tuple[OverflowPolicy, ...] = ("reject", "block", "drop_oldest", "sampl
 
 @frozen
 class DepthPlan:
-    """Of one topic; 0: no such limit."""
+    """The depth limits of one topic. 0 means no limit."""
 
     topic: str
     overflow: OverflowPolicy
@@ -237,7 +237,7 @@ def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
 
 
 def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
-    """Of a queue group, in two seeds of five."""
+    """Add a depth limit to the settings of a queue group, in two seeds of five."""
     if rng.random() >= 0.4:
         return settings
     return replace(

@@ -1,6 +1,6 @@
-"""One seed, from its plan to its verdict.
+"""Runs one seed, from its plan to its result.
 
-form the cluster, create topics ─> safety: clients and faults ─> faults off ─> liveness ─> final read, verdict
+form the cluster, create topics ─> safety: clients and faults ─> faults off ─> liveness ─> final read, result
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ from raftmq.testing.sim.world.process import Process
 FORM_MICROS = 60_000_000
 STORY_EVENTS = 60
 HEAL_ELECTIONS = 40
-"""How many election timeouts a healed cluster may take until everything is well again."""
+"""The number of election timeouts within which a healed cluster must recover."""
 
 
 @dataclass(slots=True)
 class Result:
-    """What became of one seed. ``error`` is empty where nothing was found."""
+    """The result of one seed. ``error`` is empty if no violation was found."""
 
     seed: int
     digest: str
@@ -74,7 +74,7 @@ class Result:
         return not self.error
 
     def story(self, events: int = STORY_EVENTS) -> str:
-        """Of a failure, for people: what led to it, every node's state, what was wrong, and how to see it again."""
+        """Describe a failure: the events before it, every node's state, the violation, and how to reproduce it."""
         return "\n".join(
             [
                 *self.trace[-events:],
@@ -91,7 +91,7 @@ def run_seed(seed: int, *, keep_trace: bool = False) -> Result:
 
 
 def run_plan(plan: Plan, *, keep_trace: bool = False) -> Result:
-    """Run a plan to its verdict. Never raises for anything that the cluster does."""
+    """Run a plan and return its result. A failure of the cluster is returned, never raised."""
     return finish(Simulation(plan, keep_trace=keep_trace))
 
 
@@ -108,7 +108,7 @@ def _quiet_clients() -> Iterator[None]:
 
 
 def finish(simulation: Simulation) -> Result:
-    """Run a simulation to its verdict, and take it apart."""
+    """Run a simulation to its result, then tear it down."""
     error, details = "", ""
     try:
         with _quiet_clients():
@@ -277,7 +277,7 @@ class Simulation:
         self._judge()
 
     def _unwell(self) -> str:
-        """Why the cluster is not as it should be; empty if it is."""
+        """Return why the cluster has not recovered, or an empty string if it has."""
         ends: dict[int, tuple[bytes, int]] = {}
         leaders: dict[int, int] = {}
         groups: set[int] = {CONTROLLER_GROUP}
@@ -327,7 +327,7 @@ class Simulation:
                                 try:
                                     task.oracle.sent(send, await producer.send(value, partition=partition))
                                 except OverflowDropped:
-                                    await asyncio.sleep(0.05)  # until workers have made room
+                                    await asyncio.sleep(0.05)  # until workers have freed capacity
 
         written = self.cluster.spawn(process, write())
         self.cluster.expect(20_000_000, written.done, "a fresh write is not acknowledged")
@@ -350,7 +350,7 @@ class Simulation:
         for node_core in cluster.assemblies:
             node_core.keep_everything()  # what is read now is judged as a whole
         self.workforce.rest()
-        cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be under way still
+        cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be in progress
         cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read does not end")
         if self.transacting is not None:
             final.read.update(self.transacting.read(60_000_000))

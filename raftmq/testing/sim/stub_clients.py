@@ -1,7 +1,7 @@
-"""Clients that are bare stubs: they call any node at random and try nothing again, but under a message id. Others
-publish to an exchange while its bindings change.
+"""Clients that use raw stubs to call random nodes, and retry only requests that have a message id.
 
-They reach what the real client avoids: nodes that are behind, and leaders that were deposed and do not know it.
+They reach nodes that the real client avoids: lagging replicas, and leaders that do not know that they were deposed.
+Other clients in this module publish to an exchange while its bindings change.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftmq.v1 import broker_pb2, types_pb2
 
 @frozen
 class StubClientPlan:
-    """How one thin client behaves. Times in milliseconds."""
+    """The behaviour of one stub client. Times are in milliseconds."""
 
     topic: str
     partitions: int
@@ -212,7 +212,7 @@ class _ThinClient:
             self._entry = entry
 
     async def ask(self, channel: SimChannel, partition: Partition) -> None:
-        """Where does the partition end? Linearizable, whichever node is asked."""
+        """Request the end offset of the partition. The read is linearizable on any node."""
         since = self._oracle.asking()
         request = broker_pb2.ListOffsetsRequest(topic=partition.topic, partitions=[partition.number])
         answer = await channel.call(channel.broker.ListOffsets, request, timeout_ms=self._plan.timeout_ms)
@@ -273,7 +273,7 @@ async def publish(task: Task, plan: StubClientPlan, topics: Mapping[str, int]) -
 
 
 async def _bind(task: Task, topics: Sequence[str]) -> None:
-    """However often: what is declared and bound already stays as it is."""
+    """Declare the exchanges and bindings, with retries. Both operations are idempotent."""
     exchanges = task.client.exchanges
 
     async def attempt() -> None:

@@ -1,8 +1,8 @@
-"""What the users of transactional ids did and were answered.
+"""Records the requests and responses of transactional clients.
 
-A record of a transaction has no outcome of its own: it counts if its transaction does. So it is taken for refused until
-somebody asks to commit it, for a record of unknown outcome from then on, and for acknowledged once its user was told
-that the transaction is committed."""
+A record in a transaction has the outcome of its transaction. It counts as failed until a commit is requested, as
+unknown from then on, and as acknowledged once the client learns that the transaction is committed.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftmq.testing.sim.oracle import Answer, Oracle, Send, Unit
 
 @dataclass(slots=True, eq=False)
 class Claim:
-    """A process takes an id over."""
+    """An attempt by a process to take over a transactional id."""
 
     id: str
     invoked: int
@@ -26,7 +26,7 @@ class Claim:
 
 
 class TransactionHistory:
-    """Of one run."""
+    """The history of all transactions of one run."""
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
@@ -62,8 +62,10 @@ class TransactionHistory:
         self._taken_over[producer_id] = max(self._taken_over.get(producer_id, (0, 0)), (epoch, self._oracle.new_time()))
 
     def fenced(self, claim: Claim, user: str, why: RaftmqError) -> None:
-        """`user` was told that it is fenced, though its transaction did not take too long: somebody else has, or may
-        have, taken the id over."""
+        """Record that `user` was fenced although its transaction did not time out.
+
+        Another process has, or may have, taken over the id.
+        """
         others = [other for other in self._claims[claim.id] if other is not claim and other.returned > claim.invoked]
         assert others or claim.may_come_again, (
             f"T3 fencing: {user} is fenced, and nobody else has used {claim.id} since {claim.invoked}: {why}"

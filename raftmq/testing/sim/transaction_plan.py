@@ -1,5 +1,7 @@
-"""What a seed decides about transactions: some seeds have processes that write into one topic under a few transactional
-ids, and that take the place of most other clients. Data, drawn ahead of the run."""
+"""Draws the transaction plan of a seed before the run.
+
+In some seeds, processes that write to one topic under a few transactional ids replace most other clients.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,9 @@ if TYPE_CHECKING:
     from raftmq.testing.sim.plan import Plan
 
 SHARE = 0.25
-"""Of the seeds that have neither a consumer group nor a queue group."""
+"""The share of seeds with transactions, among those without a consumer group or a queue group."""
 CALM = 0.5
-"""Of these: short ones with few faults, where transactions follow each other. In the others few of them get through."""
+"""The share of transaction seeds that are short and have few faults. In the others, few transactions complete."""
 ORDERS = "orders"
 """The topic."""
 BILLING = "billing"
@@ -27,8 +29,7 @@ BILLING = "billing"
 
 @frozen
 class UserLife:
-    """One process that works under a transactional id for a while. Times in microseconds, from the beginning of the
-    safety phase."""
+    """The lifetime of one transactional process. Times are in microseconds from the start of the safety phase."""
 
     id: str
     at: int
@@ -36,12 +37,11 @@ class UserLife:
     end: str
     """"leave", "kill" or "stay": until the run is over."""
     nap: tuple[int, int] = (0, 0)
-    """From when on, and for how long, the process is stopped; (0, 0): never."""
+    """The start and duration of a pause of the process. (0, 0) means that it is never paused."""
     keeps_epoch: bool = False
-    """It enlists partitions by itself, and its transactions have one epoch, as Kafka's clients do by their older
-    protocol."""
+    """Whether it adds partitions explicitly and keeps one epoch, as in Kafka's older transaction protocol."""
     fights: bool = False
-    """Fenced, it takes the id over again."""
+    """Whether it takes the id over again after being fenced."""
 
     def __str__(self) -> str:
         nap = f", stopped at {self.nap[0] / 1e6:.3f} s for {self.nap[1] / 1e6:.3f} s" if self.nap[1] else ""
@@ -53,29 +53,29 @@ class UserLife:
 
 @frozen
 class TransactionPlan:
-    """How those processes behave. Times in milliseconds."""
+    """The behaviour of the transactional processes. Times are in milliseconds."""
 
     coordinators: int
     """Partitions of the internal topic of transactions."""
     limit_ms: int
-    """A transaction that is open for so long is aborted."""
+    """The transaction timeout, after which an open transaction is aborted."""
     writes: int
-    """Of a transaction, at most."""
+    """The maximum number of writes in a transaction."""
     commits: float
     """The share of transactions that are meant to be committed."""
     repeats: float
-    """Of all calls that were answered: how many are made once more."""
+    """The share of answered calls that are sent a second time."""
     pause_ms: float
     timeout_ms: int
-    """Of one call."""
+    """The timeout of one call."""
     lives: tuple[UserLife, ...]
     is_primed: bool = True
     """The internal topic exists when the faults begin."""
     lease_ms: int = 0
-    """Of the queue whose messages they acknowledge: see ``billing``. 0: they only write."""
+    """The lease time of the queue that transactions acknowledge (see ``billing``). With 0, they only write."""
 
     def tune(self, node_core: NodeCore) -> None:
-        """Have a node that is about to start behave so."""
+        """Apply this plan to a node that is about to start."""
         node_core.controller.internal_partitions = self.coordinators
 
 
@@ -118,7 +118,7 @@ def _make_room(rng: Random, plan: Plan) -> None:
 
 
 def draw_lives(rng: Random, safety: int) -> tuple[UserLife, ...]:
-    """Of each id some, one after the other; the next one may be there before the last one has gone."""
+    """Draw consecutive lifetimes for each id. A process may start before its predecessor has ended."""
     lives: list[UserLife] = []
     for number in range(rng.choice((1, 2, 2))):
         at, keeps_epoch = rng.randrange(safety // 5), rng.random() < 0.4

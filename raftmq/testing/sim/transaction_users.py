@@ -1,8 +1,9 @@
-"""Processes that write in transactions, through bare stubs: they call any node, and repeat what has no answer, or has
-one. They are killed, stopped for a while, and come back under the same id; two of them may fight over one.
+"""Processes that write in transactions through raw stubs, to any node and with retries.
 
-What they do is what a careful program does, with two exceptions: some repeat calls that were answered, and some ask for
-the other end where they were not told the first one."""
+They are killed, paused and restarted under the same id, and two of them may compete for one id. They behave like a
+careful application, with two exceptions: some repeat calls that were answered, and some try to abort after a commit
+request got no response.
+"""
 
 from __future__ import annotations
 
@@ -42,11 +43,11 @@ TIMEOUT_S = 3.0
 
 
 class CallTimedOut(Exception):
-    """Nobody has answered for long. Whether the call counted is not known."""
+    """A call got no response in time, so its outcome is unknown."""
 
 
 class User:
-    """One process."""
+    """One process that writes under a transactional id."""
 
     def __init__(self, run: TransactionWorkload, life: UserLife, name: str) -> None:
         self.life = life
@@ -126,7 +127,7 @@ class User:
             return
 
     async def _haunt(self, transaction: types_pb2.Transaction) -> None:
-        """It was told that it is fenced, and does not care."""
+        """Keep using a transaction after being fenced, as a zombie does."""
         self._past.clear()
         for _ in range(self._rng.choice((0, 1, 2))):
             unit = self._unit(transaction, ", fenced")
@@ -138,7 +139,7 @@ class User:
                 raise AssertionError(f"T3 fencing: {unit.name} was fenced, and is committed")
 
     async def _speak_late(self) -> None:
-        """What it once said arrives again."""
+        """Replay an earlier request, as if it had been delayed."""
         if self._past and self._rng.random() < self._plan.repeats:
             select, request = self._rng.choice(self._past)
             answer = await self._repeat(select, request)
@@ -185,7 +186,7 @@ class User:
         return self._history.begins(name, transaction.producer_id, transaction.producer_epoch)
 
     async def _transact(self, transaction: types_pb2.Transaction) -> types_pb2.Transaction:
-        """Returns the next one. Raises what the program has to begin anew for."""
+        """Run one transaction and return the next. Raises the errors after which an application must reinitialize."""
         rng, plan = self._rng, self._plan
         unit = self._unit(transaction)
         within = [partition for partition in range(self._partitions) if partition not in self._shunned]
@@ -267,7 +268,7 @@ class User:
     # -- its end -----------------------------------------------------------------------------------------------------
 
     async def _end(self, unit: Unit, transaction: types_pb2.Transaction, *, commit: bool) -> types_pb2.Transaction:
-        """Returns the next transaction. Raises what the program has to begin anew for."""
+        """End the transaction and return the next. Raises the errors after which an application must reinitialize."""
         keeps = self.life.keeps_epoch and self._is_sure
         request = transactions_pb2.EndTransactionRequest(transaction=transaction, commit=commit, keep_epoch=keeps)
         if commit:
@@ -302,7 +303,7 @@ class User:
         return transaction
 
     async def _change_mind(self, unit: Unit, request: transactions_pb2.EndTransactionRequest) -> types_pb2.Transaction:
-        """No answer said that it is committed: then rather not. That may be too late."""
+        """Try to abort after a commit that was not confirmed. It may be too late."""
         self._history.counts["ends reversed"] += 1
         request = transactions_pb2.EndTransactionRequest(transaction=request.transaction)
         try:
@@ -331,9 +332,10 @@ class User:
     async def _ask(
         self, select: Callable[[Any], Any], request: Any, *, again: bool = True, partition: int | None = None
     ) -> Any:
-        """Call one node after the other until one answers. `again`: a call without an answer may be repeated.
+        """Call the nodes in turn until one responds. If `again` is true, a call without a response may be retried.
 
-        Raises what refuses it, with the outcome of all attempts, or Impatient."""
+        Raises the error of a rejection, with the combined outcome of all attempts, or CallTimedOut.
+        """
         is_doubtful, began = False, asyncio.get_running_loop().time()
         while True:
             node = self._rng.choice(self._channels)
@@ -353,7 +355,7 @@ class User:
             await asyncio.sleep(self._rng.uniform(0.002, 0.05))
 
     async def _repeat(self, select: Callable[[Any], Any], request: Any, partition: int | None = None) -> Any:
-        """Once more, as if the answer had been lost. None: without success, whyever."""
+        """Repeat a call as if its response had been lost. Returns None on any failure."""
         self._history.counts["calls of transactions repeated"] += 1
         node = self._rng.choice(self._channels)
         try:

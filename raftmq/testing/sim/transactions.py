@@ -1,4 +1,4 @@
-"""The transactional ids of a run: who works under them, who reads what they write, and that all of them end."""
+"""The transaction workload: it starts the writers and readers, and checks that every transaction ends."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class TransactionWorkload:
         oracle = cluster.checker.oracle
         self.history = TransactionHistory(oracle)
         self.is_over = False
-        """Faults are."""
+        """Whether the faults are over."""
         self.is_timely = all(step.kind not in FAST_CLOCKS for step in cluster.plan.steps)
         """No node takes a transaction for older than it is, by much."""
         self._users: list[User] = []
@@ -106,8 +106,10 @@ class TransactionWorkload:
             user.process.post(user.leave)
 
     def end(self, limit: int) -> None:
-        """Wait until nothing is open any more, and see whether every id can be used; either within `limit`
-        microseconds. Raises NotWell."""
+        """Wait until no transaction is open, then check that every id is usable.
+
+        Raises RecoveryTimeout if either step takes more than `limit` microseconds.
+        """
         expect = self.cluster.expect
         expect(limit, lambda: not any(user.is_alive for user in self._users), "users of transactions came to no end")
         self.cluster.expect_well(limit, self.unsettled, "transactions do not end")
@@ -127,7 +129,7 @@ class TransactionWorkload:
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def unsettled(self) -> str:
-        """What is open still, or has yet to be told; empty: nothing."""
+        """Describe the transactions that are open or not yet reported to their partitions. Empty if there are none."""
         image = self.cluster.assemblies[0].controller.image
         topics = [image.topics[name] for name in (ORDERS, TRANSACTIONS_TOPIC, GROUPS_TOPIC) if name in image.topics]
         for group in [partition.group for topic in topics for partition in topic.partitions]:

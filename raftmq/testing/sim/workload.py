@@ -1,4 +1,7 @@
-"""What clients do while the cluster is hurt. Every loop here is a person's program: it uses the public client only."""
+"""The producers, consumers and administrators that run during faults.
+
+Like applications, they use only the public client.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +33,11 @@ class Task:
     _resting: dict[asyncio.Future[None], None] = field(default_factory=dict)
 
     def stopping(self) -> bool:
-        """The run is over: come to an end."""
+        """Whether the run is over and the client should stop."""
         return self._is_over
 
     async def rest(self, seconds: float) -> None:
-        """Do nothing for so long, or until the run is over, which does not wait for a client that is idle."""
+        """Sleep for `seconds`, or until the run is over."""
         if self._is_over:
             return
         loop = asyncio.get_running_loop()
@@ -235,7 +238,7 @@ async def create(task: Task, plan: Plan) -> None:
 
 
 async def until_done(attempt: Callable[[], Awaitable[object]]) -> None:
-    """Again and again, while the error says that it may help."""
+    """Retry `attempt` for as long as its error is retryable."""
     while True:
         try:
             await attempt()

@@ -1,4 +1,4 @@
-"""How long partitions go without acknowledgements."""
+"""Checks how long partitions are unavailable for writes."""
 
 from __future__ import annotations
 
@@ -27,8 +27,11 @@ class Outage(NamedTuple):
 
 
 def availability(history: History, bounds: Bounds) -> Findings:
-    """While faults last, no partition goes without an acknowledgement for longer than the experiment allows, though
-    records wait for one; and each does for as long as it says, where no node could have acknowledged anything."""
+    """During faults, no partition with pending records goes without an acknowledgement for longer than the experiment
+    allows.
+
+    If no node could have acknowledged anything, each partition is unavailable for at least the stated time.
+    """
     found = Findings()
     most, least = bounds.unavailable_s_max, bounds.unavailable_s_min
     if most is not None and all(end - begin <= most * 1e6 for begin, end in history.fault_spans):

@@ -1,4 +1,4 @@
-"""How many elections faults cost."""
+"""Checks how many elections the faults cause."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ class Election(NamedTuple):
 
 
 def elections(history: History, bounds: Bounds) -> Findings:
-    """While faults last, no partition, nor the controller, has more elections than the experiment allows. Every term
-    that a leader reports, and those before it without a winner, count one."""
+    """During faults, neither a partition nor the controller has more elections than the experiment allows.
+
+    Every term that a leader reports counts as one election, and so does every earlier term without a winner.
+    """
     found, most = Findings(), bounds.elections_max
     if most is None:
         return found

@@ -42,10 +42,13 @@ def _highest_before(times: Iterable[int], facts: Iterable[Fact], rank: Callable[
 
 
 def group_offsets(history: History) -> Findings:
-    """O1. The committed offset of a partition is a register: an answer has what some commit wrote that was not surely
-    refused, and at least the highest that was accepted before the question; nothing only where nothing was. Each answer
-    is held against all commits by their times alone, which is less than a search for one order of all operations, and
-    enough for offsets that only grow."""
+    """O1.
+
+    The committed offset of a partition is a register. A read returns the offset of a commit that was not certainly
+    rejected, and at least the highest offset accepted before the read. It returns nothing only if nothing was accepted.
+    Reads are compared with commits by time alone, which is weaker than a linearizability search but sufficient for
+    offsets that only grow.
+    """
     found = Findings()
     for group, partition in _partitions(history):
         by_offset: dict[int, list[Commit]] = {}
@@ -70,9 +73,12 @@ def group_offsets(history: History) -> Findings:
 
 
 def group_progress(history: History) -> Findings:
-    """O2. Committed offsets only grow, unless they are reset: whatever is answered or accepted is at least what was
-    answered or accepted before the request. Commits that were under way together may count in any order; what comes
-    after them goes by the highest."""
+    """O2.
+
+    Committed offsets never decrease unless they are reset. Every offset that is read or accepted is at least as high as
+    those read or accepted before the request. Concurrent commits may take effect in any order, and later requests are
+    compared with the highest of them.
+    """
     found = Findings()
     for group, partition in _partitions(history):
         facts = [_Fact(read.invoked, read.returned, offset, "told") for read, offset in group.reads_of(partition)]
@@ -91,11 +97,14 @@ def group_progress(history: History) -> Findings:
 
 
 def group_fencing(history: History) -> Findings:
-    """O3. A member that has lost a partition commits nothing for it: once another member had it, or has committed for
-    it under a newer epoch, no commit counts that is asked for afterwards, until the partition is given back; and before
-    any member has it, only the offset where the group begins is committed (KIP-447, KIP-848: member epochs).
-    Exceptions: a member that learns of its partitions late, under an older epoch than the commit's, has taken nothing
-    from another; a client that is no member may commit while the group has none."""
+    """O3.
+
+    A member cannot commit for a partition that it has lost. Once another member has owned the partition, or committed
+    for it under a newer epoch, later commits are rejected until the partition is assigned back. Before any member owns
+    it, only the group's starting offset is committed (KIP-447, KIP-848: member epochs). Exceptions: a member that
+    learns of its assignment late, under an older epoch than the commit's, has not taken the partition over; a
+    non-member may commit while the group is empty.
+    """
     found = Findings()
     for group, partition in _partitions(history):
         _by_owner(group, partition, found)
@@ -133,10 +142,13 @@ def _by_epoch(group: Group, partition: str, found: Findings) -> None:
 
 
 def group_owners(history: History) -> Findings:
-    """O4. A partition has one owner: no two members have it under one epoch, and a member that is given its records was
-    the last to be assigned it (KIP-848). What others commit is for O3. Exceptions: where clocks are wrong a member may
-    take its session for longer than its coordinator does; a process that joins under an instance id takes its holder's
-    place before that one can know."""
+    """O4.
+
+    A partition has one owner. No two members own it in the same epoch, and a member that receives its records is its
+    latest assignee (KIP-848). O3 covers commits by other members. Exceptions: with wrong clocks, a member may consider
+    its session valid for longer than its coordinator does; a process that joins with an instance id replaces the
+    previous holder before that one can know.
+    """
     found = Findings()
     for group, partition in _partitions(history):
         owned = [ownership for ownership in group.owned if ownership.partition == partition]
@@ -164,9 +176,12 @@ def group_owners(history: History) -> Findings:
 
 
 def group_delivered(history: History) -> Findings:
-    """O5. Nothing is committed that was not processed: every record below an offset that is asked to be committed was
-    processed by some member of the group before, from the offset on at which the group began. A group that commits
-    before it processes promises the opposite: no record is given twice."""
+    """O5.
+
+    Only processed records are committed. Every record from the group's starting offset up to the offset of a commit
+    request was processed by a member before that request. A group that commits before processing has the opposite
+    guarantee: no record is delivered twice.
+    """
     found = Findings()
     starts = {history.name(partition): log.start for partition, log in history.final.items()}
     for group in history.groups.values():

@@ -1,4 +1,4 @@
-"""How soon the cluster comes back after faults."""
+"""Checks how soon the cluster recovers after faults."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ NOISE_MS = 250.0
 
 
 def liveness(history: History, bounds: Bounds) -> Findings:
-    """After the last fault is healed the cluster comes back by itself, within a stated time: every partition has a
-    leader that says so, and takes a record again, and 99 of 100 acknowledgements take at most twice as long as before
-    the first fault, or half a second."""
+    """The cluster recovers automatically within a stated time after the last fault is healed.
+
+    Every partition has a leader and accepts records again, and the p99 acknowledgement latency is at most twice that
+    before the first fault, or half a second.
+    """
     found = Findings()
     healed = healed_at(history)
     if healed is None:

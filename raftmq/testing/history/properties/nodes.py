@@ -7,8 +7,11 @@ from raftmq.testing.history.properties.findings import Findings, seconds
 
 
 def metadata_versions(history: History) -> Findings:
-    """C1. The metadata that a process serves only gets newer; two nodes that serve the same version say the same; and
-    in the end all nodes have the same version."""
+    """C1.
+
+    The metadata version that a process serves never decreases. Nodes that serve the same version serve the same
+    metadata, and all nodes have the same version in the end.
+    """
     found = Findings()
     newest: dict[tuple[int, int, int], int] = {}
     first: dict[int, Metadata] = {}
@@ -101,9 +104,11 @@ processors, and stores fill their caches."""
 
 
 def resources(history: History) -> Findings:
-    """Nothing piles up: when all is quiet again, the nodes have about as many threads and open files, and as much
-    memory, as before the first fault. Nodes have just started then, so that they may have more in the end: 5 % and 32
-    threads, 48 files or 256 MiB."""
+    """No resources leak.
+
+    When the cluster is idle again, nodes have about as many threads and open files, and as much memory, as before the
+    first fault. Because they had only just started then, they may grow by 5 % plus 32 threads, 48 files or 256 MiB.
+    """
     found = Findings()
     first: dict[int, Resources] = {}
     for usage in history.resources:

@@ -11,8 +11,11 @@ from raftmq.testing.history.properties.findings import Findings, seconds
 
 
 def real_time_order(history: History) -> Findings:
-    """L6. Later is behind: a record that was handed in after another one had been acknowledged has the higher offset,
-    whichever producers sent the two."""
+    """L6.
+
+    Offsets follow real time. A record that was sent after another one was acknowledged has the higher offset, whichever
+    producers sent them.
+    """
     found, sends = Findings(), history.sends
     rows = [row for row, outcome in enumerate(sends.outcome) if outcome == Outcome.OK and sends.offset[row] >= 0]
     by_return = sorted(rows, key=sends.returned.__getitem__)
@@ -39,8 +42,11 @@ def real_time_order(history: History) -> Findings:
 
 
 def producer_order(history: History) -> Findings:
-    """L7. A producer's records of one partition lie in the order in which it handed them in: those that were
-    acknowledged always, and of an idempotent producer those of unknown outcome too."""
+    """L7.
+
+    A producer's records are stored in a partition in the order in which it sent them. This holds for all acknowledged
+    records and, for an idempotent producer, also for those with an unknown outcome.
+    """
     found, sends = Findings(), history.sends
     last: dict[tuple[int, int], int] = {}
     for row, outcome in enumerate(sends.outcome):
@@ -77,8 +83,11 @@ def producer_order(history: History) -> Findings:
 
 
 def fencing(history: History) -> Findings:
-    """L7, the other half. Once a newer epoch of a producer has been acknowledged in a partition, nothing of an older
-    one is stored there: a zombie is refused, and its records do not stand behind its successor's."""
+    """L7, the other half.
+
+    Once a partition has acknowledged a newer epoch of a producer, it stores nothing from an older epoch. A zombie is
+    rejected, and its records never follow those of its successor.
+    """
     found = Findings()
     if history.fences:
         _fenced_acknowledged(history, found)
@@ -128,8 +137,11 @@ def _fenced_stored(history: History, found: Findings) -> None:
 
 
 def poll_order(history: History) -> Findings:
-    """L8. A consumer is given a partition's records in order, from the offset that it asked for: offsets grow by one
-    within a session, none comes twice, and none that is in the log is passed over."""
+    """L8.
+
+    A consumer receives a partition's records in order, from the offset that it requested. Within a session, offsets
+    grow by one, none is repeated, and none that is in the log is skipped.
+    """
     found, polls = Findings(), history.polls
     last = {reader: offset - 1 for reader, offset in history.positions.items()}
     for reader, partition, offset, time in zip(polls.reader, polls.partition, polls.offset, polls.time, strict=True):
@@ -161,9 +173,11 @@ it."""
 
 
 def latest_offset(history: History) -> Findings:
-    """L10. Asking for a partition's end is linearizable: the answer covers every record that had been acknowledged, and
-    every record that a consumer had been given, before the question; and no answer is lower than one that came before
-    the question."""
+    """L10.
+
+    Reading the end offset of a partition is linearizable. The response covers every record that was acknowledged or
+    consumed before the request, and is never lower than a response that preceded the request.
+    """
     # Sweep over time, and compare each answer with the highest end that clients knew before the request.
     found = Findings()
     facts = heapq.merge(_acknowledged(history), _read(history), _reported(history))
@@ -208,8 +222,11 @@ def _reported(history: History) -> Iterator[Fact]:
 
 
 def epoch_order(history: History) -> Findings:
-    """L11, C4. Leader epochs do not fall along a partition's offsets, a record keeps the epoch of its receipt, no two
-    nodes say of themselves that they lead a partition in one epoch, and none goes back to an earlier one."""
+    """L11, C4.
+
+    Leader epochs never decrease along a partition's offsets, and a record keeps the epoch of its receipt. No two nodes
+    claim to lead a partition in the same epoch, and no node goes back to an earlier epoch.
+    """
     found = Findings()
     _along_offsets(history, found)
     _as_acknowledged(history, found)
@@ -269,8 +286,11 @@ OUT_OF_RANGE = "OFFSET_OUT_OF_RANGE"
 
 
 def log_start(history: History, bounds: Bounds) -> Findings:
-    """L13. The start of a log only grows, and never passes its end; in a topic that keeps everything it stays 0. Who
-    asks for what lies below it gets an error, and no other records."""
+    """L13.
+
+    The log start offset never decreases and never passes the end offset. It stays 0 in a topic that keeps everything. A
+    read below it returns an error, and never other records.
+    """
     found = Findings()
     by_return = sorted(history.latest, key=lambda operation: operation.returned)
     highest: dict[int, int] = {}

@@ -1,4 +1,4 @@
-"""Q1 to Q8 and Q10: what queue groups hand out, and what becomes of it."""
+"""Q1 to Q8 and Q10: the deliveries and settlements of queue groups."""
 
 from __future__ import annotations
 
@@ -27,9 +27,12 @@ def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
 
 
 def queue_tokens(history: History) -> Findings:
-    """Q1. A delivery token is exclusive: no token is given to two workers, at most one kind of settlement is accepted
-    on it, and none that is said when a worker has the message under a newer token, unless it repeats what was said
-    before. Acknowledgements that may come late are judged by Q5."""
+    """Q1.
+
+    A delivery token is exclusive. No token is given to two workers, and at most one kind of settlement is accepted for
+    it. A settlement that is sent while a worker holds the message under a newer token is rejected, unless it repeats an
+    earlier one. Q5 covers late acknowledgements.
+    """
     found = Findings()
     for queue, deliveries in _messages(history):
         for position, delivery in enumerate(deliveries):
@@ -69,8 +72,10 @@ def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], fo
 
 
 def queue_no_redelivery(history: History) -> Findings:
-    """Q2. What is done stays done: a message whose acknowledgement, or parking, was accepted is never handed out under
-    a newer lease. Acknowledgements that may come late are judged by Q5."""
+    """Q2.
+
+    A message that was acknowledged or parked is never delivered under a newer lease. Q5 covers late acknowledgements.
+    """
     found = Findings()
     for queue, deliveries in _messages(history):
         closed = next(
@@ -95,8 +100,11 @@ def queue_no_redelivery(history: History) -> Findings:
 
 
 def queue_no_vanish(history: History) -> Findings:
-    """Q3. Nothing vanishes: an acknowledged record was, in the end, acknowledged by a worker (or it is unknown whether
-    it was), or it is parked. What is still under way when the experiment's patience ends shows nothing."""
+    """Q3.
+
+    No message is lost. In the end, every record that was acknowledged to its producer is acknowledged by a worker,
+    possibly acknowledged, or parked. Messages that are still in flight when the experiment times out are inconclusive.
+    """
     found = Findings()
     stored: dict[Message, int] = {}
     for partition, log in history.final.items():
@@ -139,8 +147,11 @@ AT_LIMIT = frozenset({"LEASE_EXPIRED", "TOO_MANY_FAILURES"})
 
 
 def queue_attempts(history: History) -> Findings:
-    """Q4. The number of a delivery is the number of grants, and failures are what failed: retries that were accepted
-    and leases that ran out. A message is parked exactly when its failures reach the limit, or a worker parks it."""
+    """Q4.
+
+    The attempt number of a delivery is the number of grants, and its failures are the accepted retries and expired
+    leases. A message is parked exactly when its failures reach the limit or a worker parks it.
+    """
     found = Findings()
     for queue in history.queues.values():
         for deliveries in queue.by_message.values():
@@ -212,9 +223,12 @@ def _parked(queue: Queue, found: Findings) -> None:
 
 
 def queue_leases(history: History) -> Findings:
-    """Q5. Leases of one message do not overlap, where clocks run at one rate: no worker is given a message before the
-    moment until which, by its own monotonic clock, the holder before had it, unless that one had settled it.
-    Where acknowledgements may come late, none is accepted while another worker has the message, or will."""
+    """Q5.
+
+    Leases of one message do not overlap if clocks run at the same rate. No worker receives a message before the
+    previous holder has settled it or its lease has ended by that holder's monotonic clock. A late acknowledgement is
+    never accepted while another worker holds the message or will receive it.
+    """
     found = Findings()
     for queue, deliveries in _messages(history):
         for position, delivery in enumerate(deliveries):
@@ -234,8 +248,11 @@ def queue_leases(history: History) -> Findings:
 
 
 def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found: Findings) -> None:
-    """Whenever it was accepted, it was by `returned`; a lease that surely lasts beyond that was granted before it, and
-    then held, or after it."""
+    """Check a late acknowledgement.
+
+    It was accepted by `returned`, so a lease that certainly lasts longer was either held at that moment or granted
+    afterwards.
+    """
     for settlement in queue.said(delivery):
         if settlement.kind == "ack" and settlement.outcome == Outcome.OK:
             found.examined += 1
@@ -265,9 +282,12 @@ STATES = ("done", "ready", "waiting", "leased", "delayed", "parked", "unseen")
 
 
 def queue_counts(history: History) -> Findings:
-    """Q6. The numbers add up: when all is quiet the records of a partition are those done, ready, waiting, leased,
-    delayed, parked and not seen yet; what is counted as acknowledged and as retried is what workers were answered, give
-    or take what nobody knows."""
+    """Q6.
+
+    The counts add up. When the cluster is idle, every record of a partition is done, ready, waiting, leased, delayed,
+    parked or not seen yet. The counts of acknowledgements and retries match the responses that workers received,
+    allowing for unknown outcomes.
+    """
     found = Findings()
     numbers = {history.name(partition): log for partition, log in history.final.items()}
     for queue in history.queues.values():
@@ -304,10 +324,13 @@ def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Find
 
 
 def queue_key_order(history: History) -> Findings:
-    """Q7. A group that is ordered by key hands out a key's next message only when the one before is acknowledged or
-    parked: along the leases of a partition the offsets of a key do not fall, and a worker that had an earlier one has
-    closed it, or failed for the last time, before a later one comes. Where workers lease several of a key at once, they
-    may go back to an earlier one, but never once a later one is closed."""
+    """Q7.
+
+    A group that is ordered by key delivers a key's next message only after the previous one is acknowledged or parked.
+    The offsets of a key never decrease along the leases of a partition, and an earlier message is closed, or has failed
+    for the last time, before a later one is delivered. Workers that lease several messages of a key at once may go back
+    to an earlier one, but not after a later one is closed.
+    """
     found = Findings()
     for queue in history.queues.values():
         if queue.ordered:
@@ -369,9 +392,11 @@ def _closed(queue: Queue) -> dict[Message, int]:
 
 
 def queue_effectively_once(history: History) -> Findings:
-    """Q8. To acknowledge and to publish is one step: one result of a message is in the log at most, and where it is the
-    message is done, and is not handed out again. Of a message that is done, and was acknowledged with results only, one
-    is there."""
+    """Q8.
+
+    Acknowledging and publishing is atomic. The log has at most one result per message, and a message with a result is
+    done and is not redelivered. A done message whose acknowledgements all had results has one in the log.
+    """
     found = Findings()
     wanted = {
         value for queue in history.queues.values() for settlement in queue.settlements for value in settlement.results
@@ -446,9 +471,11 @@ def _placed(settlement: Settlement, stored: Mapping[Value, int]) -> str:
 
 
 def queue_schedule(history: History) -> Findings:
-    """Q10. Nothing is early: a worker is handed a scheduled record no sooner than its `deliver_at_ms` says, where wall
-    clocks are right. Examined are those that a record behind them overtook: others may have waited for a worker
-    only."""
+    """Q10.
+
+    A scheduled record is not delivered before its `deliver_at_ms`, provided that wall clocks are correct. Only records
+    that a later record overtook count as examined, because the others may just have waited for a worker.
+    """
     found = Findings()
     for queue in history.queues.values() if history.due else ():
         _early(queue, history.due, found)

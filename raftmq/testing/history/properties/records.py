@@ -1,4 +1,4 @@
-"""L1 to L5, L9, L12 and L14: what is in the log, and what clients were told of it."""
+"""L1 to L5, L9, L12 and L14: the contents of the log, compared with the responses that clients received."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ _AHEAD_MAX = 1_000_000
 
 
 def offset_agreement(history: History) -> Findings:
-    """L1. One offset, one record: all that learnt which record is at an offset of a partition (the producer by its
-    receipt, a consumer, the last reading) learnt the same."""
+    """L1.
+
+    Each offset holds one record. The producer's receipt, all consumers and the final read agree on the record at an
+    offset of a partition.
+    """
     found = Findings()
     known = [_Known() for _ in history.partitions.names]
     for partition, log in history.final.items():
@@ -63,9 +66,12 @@ class _Known:
 
 
 def no_duplicate(history: History) -> Findings:
-    """L2. A record is stored once. An idempotent producer may retry as it likes; one that is not never sends again what
-    may already be stored, and a record that failed with NOT_APPLIED is not stored. So nothing is there twice, whichever
-    producer sent it. Exception: copies of dead letters."""
+    """L2.
+
+    A record is stored at most once, whichever producer sent it. An idempotent producer may retry freely, other
+    producers never resend a record that may be stored, and a record that failed with NOT_APPLIED is not stored.
+    Exception: copies in a dead-letter topic.
+    """
     found = Findings()
     # For each row of the sends: 0, or 1 + the offset at which the row's value was found first.
     first = array("q", bytes(8 * len(history.sends)))
@@ -89,8 +95,11 @@ def no_duplicate(history: History) -> Findings:
 
 
 def no_lost_write(history: History, bounds: Bounds) -> Findings:
-    """L3. What was acknowledged is there: at the end of the run the record lies at the offset of its receipt, or, in a
-    topic that does not keep everything, that offset is below the log's start."""
+    """L3.
+
+    No acknowledged record is lost. At the end of the run, it is at the offset of its receipt, or retention has moved
+    the log start past that offset.
+    """
     found, sends = Findings(), history.sends
     unplaced: dict[int, int] = {}
     for row, outcome in enumerate(sends.outcome):
@@ -123,16 +132,18 @@ def _told(history: History, row: int) -> str:
 
 
 def delivered(history: History) -> Findings:
-    """L4. What is in the log reaches its readers: once the load is over and all is healed, the last reading has every
-    offset up to the highest that was acknowledged, and every consumer is given every record up to the end, within the
-    time that a run waits for it."""
+    """L4.
+
+    Every record reaches its readers. After the load has ended and all faults are healed, the final read has every
+    offset up to the highest acknowledged one, and every consumer receives every record before the run times out.
+    """
     found = read_whole(history)
     _consumed(history, found)
     return found
 
 
 def read_whole(history: History) -> Findings:
-    """The first half, which holds also where consumers have ended before they had everything."""
+    """Check the final read only. This half of L4 also holds if consumers stopped early."""
     found, sends = Findings(), history.sends
     ends: dict[int, int] = {}
     for partition, offset, outcome in zip(sends.partition, sends.offset, sends.outcome, strict=True):
@@ -181,8 +192,11 @@ def _consumer(reader: str) -> str:
 
 
 def no_phantom(history: History) -> Findings:
-    """L5. What is read was written: every record that a client was given was sent by a producer, to this partition,
-    before it was read, and did not fail with an error that says that it was not stored."""
+    """L5.
+
+    Every record that a client reads was sent to that partition by a producer before it was read, and did not fail with
+    an error that says that it was not stored.
+    """
     found = Findings()
     polls = history.polls
     for partition, value, offset, time in zip(polls.partition, polls.value, polls.offset, polls.time, strict=True):
@@ -208,8 +222,11 @@ def _judge(history: History, found: Findings, partition: int, value: int, offset
 
 
 def no_dirty_read(history: History, bounds: Bounds) -> Findings:
-    """L9. What a consumer was given stays: at the end of the run the same record lies at the same offset, unless its
-    topic does not keep everything. No consumer is given a record that can still disappear."""
+    """L9.
+
+    There are no dirty reads. A record that a consumer received is at the same offset at the end of the run, unless
+    retention has removed it.
+    """
     found, polls = Findings(), history.polls
     for partition, offset, value, time in zip(polls.partition, polls.offset, polls.value, polls.time, strict=True):
         log = history.final.get(partition)
@@ -226,7 +243,7 @@ def no_dirty_read(history: History, bounds: Bounds) -> Findings:
 
 
 def batch_atomicity(history: History) -> Findings:
-    """L12. A batch is stored whole or not at all: its records lie side by side, in order."""
+    """L12. A batch is stored completely or not at all, with its records at consecutive offsets and in order."""
     found, sends = Findings(), history.sends
     stored = array("q", [-1]) * len(sends)
     for partition, log in history.final.items():
@@ -271,8 +288,11 @@ def fingerprints(rows: Iterable[tuple[int, int, int]]) -> dict[int, str]:
 
 
 def replicas_equal(history: History) -> Findings:
-    """L14. When all is quiet, the replicas of a partition are equal: at one log index they have one hash over
-    everything up to it, and each gives readers the records that the last reading gave, to the same end."""
+    """L14.
+
+    When the cluster is idle, the replicas of a partition are equal. They have the same chain hash at the same log
+    index, and each serves the same records as the final read, up to the same end offset.
+    """
     found = Findings()
     by_partition: dict[str, list[Replica]] = {}
     for replica in history.replicas:

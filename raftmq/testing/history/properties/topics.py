@@ -1,4 +1,4 @@
-"""C2 and C5: topics come and go by requests only."""
+"""C2 and C5: topics are created and deleted only on request."""
 
 from __future__ import annotations
 
@@ -30,9 +30,13 @@ class _Known(NamedTuple):
 
 
 def topics(history: History) -> Findings:
-    """C2, C5. Topics come and go by requests only: a created topic is listed until it is deleted, a deleted one is not
-    listed again until it is created, of two creations without a deletion between them only one succeeds, and no topic
-    id is given twice. Any node lists what it knows, so that a listing counts only when all nodes could know."""
+    """C2, C5.
+
+    Topics are created and deleted only on request. A created topic is listed until it is deleted, and a deleted topic
+    is not listed until it is created again. Of two creations without a deletion between them only one succeeds, and no
+    topic id is reused. Nodes list topics from their own metadata, so a listing is checked only once all nodes could
+    have the change.
+    """
     found = Findings()
     by_name: dict[str, list[TopicOperation]] = {}
     for operation in history.topics:

@@ -1,4 +1,4 @@
-"""T1: what became of transactions."""
+"""T1: the atomicity of transactions."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from raftmq.testing.history.properties.findings import Findings
 
 
 def transaction_atomicity(history: History) -> Findings:
-    """T1. A transaction counts as a whole, or not at all: of one that was committed, every acknowledged record can be
-    read in the end; of one that was aborted, or that nobody asked to commit, none; and where no answer told what became
-    of it, either."""
+    """T1.
+
+    A transaction is atomic. If it was committed, every acknowledged record is readable in the end. If it was aborted,
+    or no commit was requested, none is. If its outcome is unknown, one of the two holds.
+    """
     found = Findings()
     if not history.transactions:
         return found

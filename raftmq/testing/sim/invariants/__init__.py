@@ -1,6 +1,8 @@
-"""What must hold, one property a file. ``R``: consensus, ``L``: the log as clients see it, ``C``: the controller,
-``Q``: deliveries of queues, ``O``: consumer groups and their offsets, ``T``: transactions, ``K``:
-compacted topics."""
+"""The invariants of the simulation, with one module per area.
+
+Their ids start with ``R`` for consensus, ``L`` for the log as clients see it, ``C`` for the controller, ``Q`` for queue
+deliveries, ``O`` for consumer groups and their offsets, ``T`` for transactions and ``K`` for compacted topics.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from raftmq.testing.sim.world.node import SimNode
 
 
 def all_invariants(nodes: dict[int, SimNode], oracle: Oracle, histories: Histories) -> list[Invariant]:
-    """Fresh ones, for one run."""
+    """Create new instances of all invariants for one run."""
     return [
         consensus.ElectionSafety(), consensus.LeaderAppendOnly(), consensus.LogMatching(),
         consensus.LeaderCompleteness(), consensus.StateMachineSafety(), consensus.Commit(nodes),

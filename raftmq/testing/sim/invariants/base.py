@@ -1,4 +1,4 @@
-"""What an invariant can look at, and when it is asked."""
+"""The base class of invariants, and the observations that they check."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Violated(AssertionError):
 
 @dataclass(slots=True)
 class ReplicaObservation:
-    """One replica after a turn of its process, with what was seen of it the turn before."""
+    """The state of one replica after a turn of its process, linked to the previous observation."""
 
     process: NodeProcess
     group: Replica
@@ -79,7 +79,7 @@ class ReplicaObservation:
 
 @dataclass(slots=True)
 class Final:
-    """The cluster at the end: healed, quiet, and read through once more."""
+    """The final state of the cluster, after it has been healed, has become idle, and has been read in full."""
 
     nodes: list[SimNode]
     oracle: Oracle
@@ -94,14 +94,16 @@ class Final:
     lives: History = field(default_factory=History)
     """Their histories, life by life: see ``queue_truth``."""
     letters: dict[LetterOf, list[Letter]] = field(default_factory=dict)
-    """What stands in the topic of dead letters."""
+    """The contents of the dead-letter topic."""
     depth: DepthPlan | None = None
     refused: int = 0
-    """Records, by the count of all nodes, for which there was no room."""
+    """The number of records that all nodes together rejected because of a depth limit."""
     calls_refused: int = 0
-    """Calls that were refused so, on each of at most two ways: from the leader to another node, and from there on."""
+    """The number of calls rejected for that reason, counted on each of at most two hops: from the leader to a
+    forwarding node, and from there to the client.
+    """
     dropped: int = 0
-    """Records that gave way by the topic's own policy, by that count."""
+    """The number of records that all nodes together dropped under the topic's overflow policy."""
     forgets: bool = False
     """Records may go for other reasons, too."""
     may_lease_end_early: bool = False
@@ -109,8 +111,11 @@ class Final:
 
 
 class Invariant:
-    """One property. Each method is a moment at which it is asked; a subclass overrides the ones it needs and raises
-    ``Violated``. ``name`` is how a failure is called."""
+    """One property that must always hold.
+
+    Each method is a hook. A subclass overrides the hooks that it needs and raises ``Violated``. ``name`` identifies the
+    invariant in a failure.
+    """
 
     name: ClassVar[str] = ""
 
@@ -122,8 +127,7 @@ class Invariant:
         """`entry` of a partition is committed, as the first replica to know it shows. Asked once for each, in order."""
 
     def surveyed(self, sight: ReplicaObservation) -> None:
-        """Now and then, and in the end: a look at a replica that may take long, whether it seems to have changed or
-        not."""
+        """Run expensive checks on a replica. This is called periodically and at the end, even if nothing changed."""
 
     def booted(self, process: NodeProcess) -> None:
         """A process has started, and its replicas have been read from disk."""
@@ -148,5 +152,5 @@ class Invariant:
             self.violated(violation)
 
     def violated(self, what: str) -> NoReturn:
-        """For what is looked at all the time: words for a failure cost more than to see that there is none."""
+        """Raise Violated. Frequent checks call this so that they format a message only on failure."""
         raise Violated(f"{self.name}: {what}")

@@ -1,5 +1,7 @@
-"""What clients asked and were answered, and what nodes served of the cluster's metadata, held to the same properties as
-the history of an experiment: L1 to L14, C1 to C3, C6 and O1 to O5 of ``raftmq.testing.history.properties``."""
+"""Checks the history of client requests and of served metadata against the same properties as a chaos experiment.
+
+These are L1 to L14, C1 to C3, C6 and O1 to O5 of ``raftmq.testing.history.properties``.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from raftmq.testing.sim.queueing import LETTERS
 from raftmq.testing.sim.world.node import NodeProcess
 
 NOT_HERE = {"delivered", "resources", "availability", "elections", "liveness"}
-"""Consumers of a seed end before they have read everything; service is for real time to judge."""
+"""Properties that are skipped: simulated consumers stop before the end of the log, and the others need real time."""
 BOUNDS = Bounds(retention_bytes=1)
 """What may be removed is compared with the log itself, by L13 of this package."""
 
@@ -42,7 +44,7 @@ class ClientHistory(Invariant):
 
 
 def first_violation(history: History) -> str:
-    """Of the properties of clients; empty: they hold."""
+    """Return the first violation of the client properties, or an empty string if they all hold."""
     checks = [check for check in all_checks(BOUNDS) if check.name not in NOT_HERE]
     for check in (*checks, Check("delivered", read_whole, delivered.__doc__ or "")):
         found = check.run(history)
@@ -52,7 +54,7 @@ def first_violation(history: History) -> str:
 
 
 class ServedMetadata(Invariant):
-    """Writes down what each process knows of the cluster, whenever that is new."""
+    """Records the cluster metadata of each process whenever it changes."""
 
     name = "C1 metadata"
 

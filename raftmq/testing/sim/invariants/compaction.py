@@ -1,5 +1,7 @@
-"""What readers are given of a compacted topic, beside its whole log. (That all replicas give the same in the end: K2 of
-``compacting``.)"""
+"""Compares what readers receive from a compacted topic with its full log.
+
+``compacting`` checks K2, which says that all replicas serve the same records in the end.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +13,13 @@ from raftmq.testing.sim.retaining import Histories, History, stored
 
 
 class NewestOfEachKey(Invariant):
-    """K1: the newest record of each key is always there. A reader is given records that were committed, in their order
-    and at their offsets, and misses only those that a later record of their key had replaced by then; what was aborted
-    replaces nothing. What was acknowledged is in the log, and a table has the newest of each key. Exception: a deletion
-    goes once it is older than the topic keeps them."""
+    """K1: log compaction always keeps the latest value per key.
+
+    A reader receives committed records in order and at their offsets, and misses only records that a later record with
+    the same key had replaced by then. An aborted record replaces nothing. Every acknowledged record is in the log, and
+    a table holds the latest value per key. Exception: a tombstone is removed once it is older than the topic's
+    tombstone retention.
+    """
 
     name = "K1 newest of each key"
 

@@ -1,4 +1,4 @@
-"""R1 to R11: what consensus promises of every replica."""
+"""R1 to R11: the Raft invariants that hold for every replica."""
 
 from __future__ import annotations
 
@@ -187,7 +187,8 @@ class Commit(Invariant):
             )
 
     def _lacking(self, sight: ReplicaObservation, membership: Membership) -> str:
-        """Which majority does not have what is committed; empty where all that are asked for do."""
+        """Describe the majority that lacks the committed entry, or return an empty string if every required one has it.
+        """
         for voters in halves(membership):
             holders = [voter for voter in sorted(voters) if _holds(self._nodes.get(voter.node), sight, sight.commit)]
             if 2 * len(holders) <= len(voters):
@@ -262,8 +263,10 @@ class TermsNeverFall(Invariant):
 
 
 class DurableFirst(Invariant):
-    """R9: nothing is answered before the sync that covers it: a vote is on disk before it is sent, and so is every
-    entry that an append reply claims (Raft, figure 2: "persistent state, updated before responding").
+    """R9: no response is sent before the sync that covers it.
+
+    A vote is on disk before it is sent, and so is every entry that an append reply claims (Raft, figure 2: "persistent
+    state, updated before responding").
 
     No exception. A snapshot makes a new generation of the log, and a replica that comes back to a disk is one, too:
     what is durable is kept by generation, and the row says which one counts, so that what one of them held never

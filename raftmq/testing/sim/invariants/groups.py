@@ -1,4 +1,4 @@
-"""What coordinators hold of consumer groups."""
+"""Invariants of the consumer group state that coordinators hold."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ Offsets = dict[tuple[str, TopicPartition], int]
 
 
 class OnlyGrowing(Invariant):
-    """O2: the committed offsets that a coordinator has applied only grow. Exceptions: what goes with its group or
-    topic, which no seed deletes, and a reset, which no seed asks for."""
+    """O2: the committed offsets that a coordinator has applied never decrease.
+
+    The exceptions are an offset reset and the deletion of the group or its topic, which no seed performs.
+    """
 
     name = "O2 committed offsets only grow"
 
@@ -40,7 +42,7 @@ class OnlyGrowing(Invariant):
 
 
 class OneOwner(Invariant):
-    """O4: a coordinator has every partition owned, and assigned, by members of the group only. No exception."""
+    """O4: a coordinator records only members of the group as owners or assignees of partitions. No exception."""
 
     name = "O4 one owner"
 
@@ -62,8 +64,10 @@ State = list[tuple[object, ...]]
 
 
 class EqualGroups(Invariant):
-    """O6: replicas of a coordinator that have applied the same entries hold the same groups; a replica that reads the
-    rows that another would write comes to that very state, and would write the same. No exception."""
+    """O6: coordinator replicas that have applied the same entries hold the same groups.
+
+    A replica that loads the rows of another one reaches the same state and would write the same rows. No exception.
+    """
 
     name = "O6 equal groups"
 

@@ -1,4 +1,4 @@
-"""What partitions' logs hold, beside what clients see of them (``clients``)."""
+"""Invariants of the contents of partition logs. ``clients`` checks what clients observe of them."""
 
 from __future__ import annotations
 
@@ -41,9 +41,12 @@ class ReceiptedEntry(Invariant):
 
 
 class ProducerSequences(Invariant):
-    """L7: of each producer a partition holds its epochs in order, and within an epoch its sequence numbers from 0 on
-    without a gap. Exceptions: producers without an id have no order to keep, and ends of transactions, and batches that
-    the broker has made for them, count nothing."""
+    """L7: a partition stores each producer's epochs in order, and the sequence numbers within an epoch from 0 without a
+    gap.
+
+    Exceptions: producers without an id have no order to keep, and transaction markers and batches that the broker
+    creates for transactions are not counted.
+    """
 
     name = "L7 producer sequences"
 
@@ -112,16 +115,17 @@ class BatchesWhole(Invariant):
 
 
 class LogStart(Invariant):
-    """L13: what is removed is the beginning of a log, and no more than was allowed. The first offset that can be read,
-    and the first entry on a disk, only grow; no entry is removed whose records can be read, or that is not committed.
-    Records go by an entry of the log that says so, and each of those is judged by what stands before it: a topic
-    without limits keeps everything, one with a limit of age all that is younger, one with a limit of size so many
-    bytes. Otherwise an operator has asked for it. A read below the start is answered with both bounds, and never with
-    other records (L8).
+    """L13: only a prefix of a log is removed, and no more than is allowed.
 
-    Exceptions: a snapshot may bring entries back that were removed from a disk, for replicas only. Where the oldest
-    make room in a partition that is full, or queue groups remove what is acknowledged, it is for L16 and Q3 what may
-    go."""
+    The log start offset and the first entry on a disk never decrease. An entry is not removed while it is uncommitted
+    or its records are readable. Records are removed by a trim entry, which is checked against the entries before it: a
+    topic without limits keeps everything, one with an age limit keeps all younger records, and one with a size limit
+    keeps that many bytes. Any other removal must have been requested by an operator. A read below the start returns
+    both bounds and never other records (L8).
+
+    Exceptions: a snapshot may bring back entries that were removed from a disk, but not for readers. L16 and Q3 decide
+    what may be removed when a full partition drops its oldest records or queue groups remove acknowledged ones.
+    """
 
     name = "L13 log start"
 
@@ -212,8 +216,10 @@ def _is_bound(image: MetadataImage, topic: TopicRecord) -> bool:
 
 
 class Receipts(Invariant):
-    """L15: a receipt tells the truth about disks: every node that it names holds the record durably, and they are a
-    majority of the replicas at least. That is what makes "survives the loss of all but one of its holders" true.
+    """L15: every node that a receipt names holds the record durably, and these nodes are at least a majority of the
+    replicas.
+
+    This is why a record "survives the loss of all but one of its holders".
 
     Exception: a disk that has lost what it synced since, or was replaced, and the receipt of a duplicate too old to be
     known."""
@@ -256,10 +262,13 @@ class Receipts(Invariant):
 
 
 class WithinDepth(Invariant):
-    """L16: a partition is only as deep as its topic allows, by what its leader had applied when it took a batch; what
-    was refused for that is counted by those who refused it, and so is what was removed to make room. (That a refused
-    record is never read is L5.) Exceptions: where the oldest are dropped, what workers have on their hands is not;
-    where records are sampled, twice the limit counts; who waits for room and gets none in time is not counted."""
+    """L16: a partition stays within its topic's depth limit, measured by what its leader had applied when it accepted a
+    batch.
+
+    Records that are rejected or dropped because of the limit are counted by the nodes that did so. (L5 checks that a
+    rejected record is never read.) Exceptions: when the oldest records are dropped, those that workers hold are kept;
+    when records are sampled, twice the limit applies; a blocked producer that times out is not counted.
+    """
 
     name = "L16 depth"
 

@@ -1,4 +1,4 @@
-"""What the controller decides, and what nodes know of it."""
+"""Invariants of the controller's decisions and of the metadata that nodes hold."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ from raftmq.testing.sim.world.node import NodeProcess
 
 
 class Topics(Invariant):
-    """C2: names and numbers of topics and groups are given once: of racing creations one wins, and no id comes again,
-    not even after a deletion. A client that was answered that it created a topic, or deleted it, did that, each of them
-    once and after it was asked for; one that was answered that it surely did not, did not. In the end there are those
-    topics that were created and not deleted. No exception."""
+    """C2: the names and ids of topics and groups are assigned once.
+
+    One of several racing creations wins, and no id is reused, even after a deletion. A creation or deletion that was
+    reported as successful happened exactly once, after it was requested. One that was reported as certainly failed did
+    not happen. In the end, exactly the topics that were created and not deleted exist. No exception.
+    """
 
     name = "C2 topics"
 
@@ -104,8 +106,11 @@ class Topics(Invariant):
 
 
 class ToldLeaders(Invariant):
-    """C4: nodes that report who leads a group in a term all report the same, and the truth: one leader an epoch; and
-    what a process reports never goes back to an older term. No exception."""
+    """C4: all nodes report the same, correct leader for a group in a term, and a process never goes back to an older
+    term.
+
+    No exception.
+    """
 
     name = "C4 reported leaders"
 
@@ -131,8 +136,11 @@ class ToldLeaders(Invariant):
 
 
 class DeletedStays(Invariant):
-    """C5: a deleted topic stays deleted: once the cluster is quiet no node holds a replica of a group that is in no
-    topic, however long it was away. No exception."""
+    """C5: a deleted topic stays deleted.
+
+    Once the cluster is idle, no node holds a replica of a group that belongs to no topic, however long the node was
+    down. No exception.
+    """
 
     name = "C5 deleted stays deleted"
 
@@ -147,9 +155,11 @@ class DeletedStays(Invariant):
 
 
 class Incarnations(Invariant):
-    """C6: no two processes go by one name: a node, its disk and how often it has started there say which one it is, for
-    ever. In the end the metadata names the disk of each node, and no start that is still to come. No exception: that a
-    node has started once more it says a moment later."""
+    """C6: the node id, the disk and the boot count identify a process uniquely and permanently.
+
+    In the end, the metadata names the disk of each node, and no boot count that the node has not reached. There is no
+    exception, although a node reports a restart with a short delay.
+    """
 
     name = "C6 incarnations"
 

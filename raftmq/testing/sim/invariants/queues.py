@@ -1,4 +1,4 @@
-"""Q1 to Q9, and Q11 to Q13: deliveries of queue groups, by what workers were answered and by what the log says."""
+"""Q1 to Q9 and Q11 to Q13: invariants of queue deliveries, checked against the workers' responses and the log."""
 
 from __future__ import annotations
 
@@ -30,10 +30,13 @@ from raftmq.testing.sim.retaining import stored
 
 
 class ExclusiveToken(Invariant):
-    """Q1: a delivery token is exclusive: it is given to one worker, of the settlements on it one kind is accepted, and
-    none when a worker has the message under a newer token. What a worker is answered to its settlement is what the log
-    says. Exceptions: late acknowledgements (Q13); the same settlement again is answered the same; a message that its
-    group begins anew, or that is driven again, is another one."""
+    """Q1: a delivery token is exclusive.
+
+    It is given to one worker. At most one kind of settlement is accepted for it, and none once a worker holds the
+    message under a newer token. The response to a settlement agrees with the log. Exceptions: acknowledgements may be
+    late (Q13); a repeated settlement gets the same response; a message counts as a new one after its group is reset or
+    it is redriven.
+    """
 
     name = "Q1 exclusive token"
 
@@ -58,8 +61,9 @@ class ExclusiveToken(Invariant):
 
 
 class NoRedelivery(Invariant):
-    """Q2: what is done stays done, as ``queue_no_redelivery`` has it. Exceptions: its group begins anew, or the message
-    is redriven."""
+    """Q2: a completed message is not redelivered (see ``queue_no_redelivery``), unless its group is reset or it is
+    redriven.
+    """
 
     name = "Q2 no redelivery"
 
@@ -68,11 +72,14 @@ class NoRedelivery(Invariant):
 
 
 class NoVanish(Invariant):
-    """Q3: nothing vanishes: in the end every record that a group began with was acknowledged by a worker, or nobody
-    knows whether it was, or it is parked. Exceptions: the group drops what has expired, what fails too often, or what
-    is too much; somebody purged it, or cancelled it before its time had come; a transaction acknowledged it; it was
-    moved to the topic of dead letters (Q9); it waits for its time; the topic's rules, or those of another group,
-    removed it first, unless it was scheduled. What is redriven is there again, however late it is."""
+    """Q3: no message is lost. In the end, every record from the group's start on is acknowledged, possibly
+    acknowledged, or parked.
+
+    Exceptions: the group drops messages that expire, fail too often or exceed its limit; the message was purged, or
+    cancelled before it was due; a transaction acknowledged it; it was moved to the dead-letter topic (Q9); it is not
+    due yet; the retention of the topic or of another group removed it first, unless it was scheduled. A redriven
+    message is always available again.
+    """
 
     name = "Q3 no vanish"
 
@@ -108,10 +115,13 @@ class NoVanish(Invariant):
 
 
 class Attempts(Invariant):
-    """Q4: the number of a delivery is the number of grants that the log has of its message, less those that were given
-    back unseen, and failures are what failed: retries that were accepted and leases that ran out. A message is parked
-    when its failures reach the limit, or a worker parks it; not before, but by Q11. Exceptions: groups that drop such a
-    message; those for which a lease that runs out is no failure."""
+    """Q4: the attempt and failure counts of a delivery agree with the log.
+
+    The attempt number is the number of grants of the message, less those that were returned unseen. Failures are
+    accepted retries and expired leases. A message is parked when its failures reach the limit or a worker parks it, and
+    earlier only under Q11. Exceptions: some groups drop such messages, and some do not count an expired lease as a
+    failure.
+    """
 
     name = "Q4 attempts"
 
@@ -194,8 +204,11 @@ class OnePlace(Invariant):
 
 
 class KeyOrder(Invariant):
-    """Q7: keys keep their order, as ``queue_key_order`` has it; and by the log, no message is acknowledged while an
-    earlier one of its key is yet to come again. Exceptions: its group begins anew, or a message is redriven."""
+    """Q7: messages with the same key keep their order (see ``queue_key_order``).
+
+    In the log, no message is acknowledged while an earlier one with its key awaits redelivery. Exceptions: the group is
+    reset, or a message is redriven.
+    """
 
     name = "Q7 key order"
 
@@ -211,16 +224,18 @@ KEYS_ENOUGH = 10_000
 """A group that keeps so many forgets none in a run."""
 Offsets = Mapping[tuple[Partition, bytes], int]
 Message = tuple[str, int, int]
-"""Partition, offset, and how often its group had begun anew."""
+"""The partition, the offset, and the number of times that the group had been reset."""
 
 
 class EffectivelyOnce(Invariant):
-    """Q8: acknowledged and published is one step. What a worker publishes together with its acknowledgements stands in
-    the log whole or not at all, in the entry that acknowledges the very messages that it comes of; of a message, and of
-    work that is known by a key, one result is published at most; whose result is published is not handed out again; and
-    where workers acknowledge nothing without a result, each message that is acknowledged has exactly one. Exceptions:
-    its group begins anew, which makes a message another one, and forgets keys; and groups that remember only the newest
-    few keys."""
+    """Q8: acknowledging and publishing is atomic.
+
+    A worker's results are in the log completely or not at all, in the entry that acknowledges exactly the messages that
+    they come from. At most one result is published per message and per deduplication key. A message whose result is
+    published is not redelivered. If workers publish a result with every acknowledgement, each acknowledged message has
+    exactly one. Exceptions: a reset of the group makes a message a new one and clears the keys, and some groups
+    remember only the latest few keys.
+    """
 
     name = "Q8 effectively once"
 
@@ -315,11 +330,13 @@ class EffectivelyOnce(Invariant):
 
 
 class DeadLetters(Invariant):
-    """Q9: what is parked reaches the topic of dead letters: of every message that is parked in the end there is a copy,
-    and as many as a leader has said that there are, each with its key, its value and a reason; so what is removed once
-    it has been copied is never in neither place. There are no more copies of a message than times that it was parked,
-    and none of what never was. Where a leader dies in between, the id of the copy has it stored once. Exception: copies
-    that share a request with others may be there more often."""
+    """Q9: parked messages reach the dead-letter topic.
+
+    Every message that is parked in the end has a copy there, and as many copies as leaders have recorded, each with its
+    key, its value and a reason. A message that is removed after being copied is therefore always in one of the two
+    places. A message has no more copies than the number of times that it was parked. If a leader dies while copying,
+    the message id of the copy deduplicates it. Exception: copies that share a request with others may be duplicated.
+    """
 
     name = "Q9 dead letters"
 
@@ -362,9 +379,11 @@ class DeadLetters(Invariant):
 
 
 class Limits(Invariant):
-    """Q11: a group loses what its settings say, and no more: nothing expires for its age before that is reached, by the
-    log's own stamps; of too many messages as many stay as the limit allows; and none is delivered more often than
-    allowed, for each time that it was redriven. No exception."""
+    """Q11: a group drops only what its settings allow.
+
+    No message expires before it reaches the age limit by the log's timestamps. On overflow, as many messages stay as
+    the limit allows. No message exceeds the delivery limit between redrives. No exception.
+    """
 
     name = "Q11 limits of a group"
 
@@ -388,8 +407,11 @@ class Limits(Invariant):
 
 
 class OneActiveWorker(Invariant):
-    """Q12: in a group with one active worker, none is given messages of a partition while another has some, whoever
-    leads it. Exception: that one has begun to close."""
+    """Q12: in a group with a single active worker, no worker receives messages of a partition while another holds some,
+    even across leader changes.
+
+    Exception: the other worker has begun to close.
+    """
 
     name = "Q12 one active worker"
 
@@ -402,9 +424,13 @@ class OneActiveWorker(Invariant):
 
 
 class OwnLeases(Invariant):
-    """Q13: by the log's own ticks, each message is its worker's exactly until the end that it was last given, alone or
-    with the others of its lease: nobody else is granted it before, and no settlement counts afterwards. It is told when
-    it was first delivered. Exception: with ``late_acks`` an acknowledgement may count later, while nobody has it."""
+    """Q13: by log ticks, a worker holds a message exactly until its latest deadline, whether that was set for the
+    message or for its whole lease.
+
+    No other worker is granted the message before the deadline, and no settlement counts after it. The worker learns
+    when the message was first delivered. Exception: with ``late_acks``, a later acknowledgement may count while no
+    worker holds the message.
+    """
 
     name = "Q13 own leases"
 

@@ -1,5 +1,8 @@
-"""What coordinators decide of transactions, and what partitions hold of them. (What clients are to see of them: T1 of
-``raftmq.testing.history.properties``; who may use an id: T2 and T3 of ``transaction_history``.)"""
+"""Invariants of the decisions of transaction coordinators, and of the transactions in partitions.
+
+T1 of ``raftmq.testing.history.properties`` checks what clients see. T2 and T3 of ``transaction_history`` check who may
+use a transactional id.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +36,10 @@ class _Partition:
 
 
 class StableEnd(Invariant):
-    """T4: readers of a partition end exactly where the first transaction begins that is still open, on every replica;
-    so that end never falls. No exception."""
+    """T4: on every replica, the last stable offset is the start of the first open transaction, so it never decreases.
+
+    No exception.
+    """
 
     name = "T4 stable end"
 
@@ -66,9 +71,11 @@ class StableEnd(Invariant):
 
 
 class Decisions(Invariant):
-    """T5: a transaction is decided once, by an entry of its coordinator's log, and every end that stands in a partition
-    says what was decided. Transactions that keep their epoch are told apart by the numbers of their ends. No
-    exception."""
+    """T5: a transaction is decided once, by an entry in its coordinator's log, and every marker in a partition agrees
+    with that decision.
+
+    Transactions that share an epoch are distinguished by the numbers of their markers. No exception.
+    """
 
     name = "T5 decisions"
 
@@ -79,7 +86,7 @@ class Decisions(Invariant):
         self._decided: dict[tuple[int, int, int], bool] = {}
         """By producer, epoch and number: whether it was committed."""
         self._ends: set[tuple[int, int, int, bool]] = set()
-        """What partitions may be told: producer, its epoch from there on, the number, and whether it was committed."""
+        """The markers that partitions may receive: the producer, its next epoch, the number, and whether it commits."""
         self._found: dict[tuple[int, int, int, bool], str] = {}
         """Ends in partitions, and where the first one stands."""
 
@@ -114,8 +121,11 @@ class Decisions(Invariant):
 
 
 class EqualCoordinators(Invariant):
-    """T6: replicas of a coordinator that have applied the same entries know the same of every id, and a replica that
-    reads the rows that another would write comes to that very state. No exception."""
+    """T6: coordinator replicas that have applied the same entries have the same state for every id, and a replica that
+    loads the rows of another one reaches that state.
+
+    No exception.
+    """
 
     name = "T6 equal coordinators"
 
@@ -144,9 +154,11 @@ class EqualCoordinators(Invariant):
 
 
 class OneFate(Invariant):
-    """T7: what a transaction has acknowledged of a queue, and committed of a consumer group, counts if its records do,
-    and else does not; and a message is acknowledged by one transaction that counts, at most. Exceptions: what had no
-    answer may be a part of it, or not; and the topic's retention may remove a message before."""
+    """T7: a transaction's queue acknowledgements and offset commits take effect if and only if its records do.
+
+    At most one committed transaction acknowledges a message. Exceptions: a request without a response may or may not be
+    part of the transaction, and the topic's retention may remove a message first.
+    """
 
     name = "T7 one fate"
 

@@ -1,4 +1,4 @@
-"""The real client, over the simulated network: everything of ``raftmq.client`` but its sockets."""
+"""Runs the real ``raftmq.client`` over the simulated network in place of sockets."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class SimChannel(NodeChannel):
 
     @property
     def boot(self) -> int:
-        """Of the process that answers there now; 0: none."""
+        """The boot count of the process that now runs on the node, or 0 if there is none."""
         process = self._network.find(self._node)
         return 0 if process is None else process.info.boot
 

@@ -1,6 +1,6 @@
-"""A whole cluster in one process, under virtual time: the world that everything else is put into.
+"""Simulates a whole cluster in one process, under virtual time.
 
-    SimCluster(plan) ──> start() ──> run(...) until something holds ──> faults, clients, invariants as one likes
+    SimCluster(plan) ──> start() ──> run(...) until something holds ──> faults, clients, invariants as needed
 
 Nothing here waits for real time, and nothing depends on it.
 """
@@ -37,15 +37,15 @@ FIRST_CLIENT = 1001
 
 
 class Failure(Exception):
-    """Something that must never happen has happened; the cause says what."""
+    """The simulation hit an unexpected error, which is the cause of this exception."""
 
 
 class RecoveryTimeout(AssertionError):
-    """A healed cluster did not come back in time."""
+    """A healed cluster did not recover in time."""
 
 
 class SimCluster:
-    """See the module docstring. ``failed`` of the faults decides what follows a failed disk."""
+    """A simulated cluster with its nodes, network and virtual time. ``storage_failed`` handles a disk failure."""
 
     def __init__(self, plan: Plan, *, keep_trace: bool = False) -> None:
         self.plan = plan
@@ -92,23 +92,25 @@ class SimCluster:
             self.agenda.after(self._rng.randint(0, 50_000), self.nodes[number].boot)
 
     def start_again(self, node: SimNode) -> None:
-        """Unless somebody has, or its machine is gone."""
+        """Restart a node, unless it is already running or its machine was retired."""
         if node.process is None and self.nodes.get(node.number) is node:
             node.boot()
 
     def run(self, micros: int, until: Callable[[], bool] | None = None) -> bool:
-        """Let so much virtual time pass, or stop as soon as `until` holds. Whether it held."""
+        """Advance virtual time by `micros`, or until `until` returns true. Returns whether it did."""
         with _quiet_logs():
             return self.agenda.run(self.agenda.now + micros, until or (lambda: False))
 
     def expect(self, micros: int, holds: Callable[[], bool], complaint: str) -> None:
-        """Run until `holds` does. Raises NotWell after `micros` of virtual time."""
+        """Run until `holds` returns true. Raises RecoveryTimeout after `micros` of virtual time."""
         if not self.run(micros, holds):
             raise RecoveryTimeout(complaint)
 
     def expect_well(self, micros: int, unwell: Callable[[], str], complaint: str) -> None:
-        """The same, until `unwell` has nothing to say. It is asked now and then: after every step that would cost more
-        than the steps."""
+        """Like ``expect``, until `unwell` returns an empty string.
+
+        It is polled, because calling it after every step would cost more than the steps.
+        """
         asked = -1
 
         def is_well() -> bool:
@@ -181,12 +183,12 @@ class SimCluster:
 
     @property
     def drivers(self) -> list[SimDriver]:
-        """Of all these."""
+        """The drivers of all processes that ever ran."""
         return [process.driver for process in self.processes if process.driver is not None]
 
     @property
     def assemblies(self) -> list[ObservedCore]:
-        """Of the nodes that run and belong to a cluster."""
+        """The node cores of the running nodes that belong to a cluster."""
         return [node.node_core for node in self.nodes.values() if node.node_core is not None]
 
     def serving(self, group_id: int) -> list[SimNode]:

@@ -1,8 +1,8 @@
-"""What executes a node's rounds in place of ``replica.driver``: the same order of things, on a disk in memory.
+"""Executes a node's rounds in the same order as ``replica.driver``, on an in-memory disk.
 
     round ──> queue ──> write (all that waits, one batch) ──> sync, after a while ──> persisted, on the loop
 
-While a sync is under way the next rounds queue up: that is the group commit. A failed write or sync ends the process.
+While a sync is in progress, the next rounds queue up: that is the group commit. A failed write or sync ends the process.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ HANDOVER_MICROS = (10, 60)
 
 @dataclass(slots=True)
 class DiskSpeed:
-    """How long things take on one node's disk, in microseconds."""
+    """The latencies of one node's disk, in microseconds."""
 
     sync: tuple[int, int] = (300, 3_000)
     read: tuple[int, int] = (50, 1_000)
@@ -58,7 +58,7 @@ class DiskSpeed:
 
 
 class SimDriver:
-    """``LogReader``, and the one who runs the rounds."""
+    """Runs the rounds of a simulated node, and implements ``LogReader``."""
 
     def __init__(self, process: NodeProcess, rng: Random) -> None:
         self._process = process
@@ -244,7 +244,7 @@ class SimDriver:
 
 
 class DurableState:
-    """What one disk has promised, as seen by its writer: an independent account, for invariants."""
+    """An independent record of what one disk has made durable, which the invariants check against."""
 
     def __init__(self) -> None:
         self.rows: dict[GroupId, ReplicaRow] = {}

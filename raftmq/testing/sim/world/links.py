@@ -1,5 +1,7 @@
-"""One node's connections to the others, as ``assembly.Links``: what ``transport.transport`` is in production. Snapshots
-travel part by part, over connections that may break at any moment."""
+"""A simulated node's connections to its peers. They implement ``assembly.Links`` in place of the gRPC transport.
+
+Snapshots are sent in parts, over connections that can break at any moment.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ PAUSE_MAX_S = 1.0
 
 
 class Dialer:
-    """Keeps one stream to one node open: dials, is refused, waits, dials again."""
+    """Keeps one stream to one peer open, and reconnects after a delay when a connection is refused."""
 
     def __init__(
         self, links: Links, source: NodeProcess, node: NodeId, port: int, channel: Channel, rng: Random
@@ -182,7 +184,7 @@ SILENCE_S = 3.0
 
 
 class Transfer:
-    """One stream of parts to `target`. The next part leaves when the one before was taken, as with a full window."""
+    """A snapshot stream to `target`. Each part is sent after the previous one was consumed, as with a full window."""
 
     def __init__(self, network: Network, target: NodeProcess, source: NodeId, group: GroupId, first: LogIndex) -> None:
         self._network = network
@@ -212,7 +214,7 @@ class Transfer:
             call.cancel()
 
     async def _next(self) -> bytes | None:
-        """The next part; None: there are no more."""
+        """Return the next part, or None after the last one."""
         try:
             async with asyncio.timeout(SILENCE_S):
                 return await self._arrived.get()

@@ -1,9 +1,8 @@
-"""An event loop under virtual time, one per simulated process.
+"""An event loop under virtual time. Each simulated process has one.
 
-It has no selector and no threads, and it never runs by itself: the world calls ``run`` when the process gets the
-processor. A stopped process is a loop that is not run; a killed one is a loop that is never run again, so that nothing
-of it, not even a ``finally``, happens any more. Deterministic: callbacks run in the order in which they became ready,
-timers in the order of (time, creation).
+The loop has no selector and no threads, and runs only when the simulation calls ``run``. The loop of a paused process
+is not run. The loop of a killed process is never run again, so not even its ``finally`` blocks execute. The order is
+deterministic: callbacks run in the order in which they became ready, and timers in the order of (time, creation).
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ CALLBACKS_MAX = 100_000
 
 
 class Handle:
-    """What ``asyncio`` needs of a scheduled callback: it can be cancelled."""
+    """A scheduled callback that ``asyncio`` can cancel."""
 
     __slots__ = ("_args", "_callback", "_context", "_is_cancelled", "_when")
 
@@ -59,9 +58,9 @@ def own_loops() -> Iterator[None]:
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """See the module docstring. ``micros``: the process's own monotonic time, in microseconds.
+    """The event loop of one simulated process. ``micros`` returns the process's monotonic time in microseconds.
 
-    ``due`` is called when callbacks have become ready while the loop was not running: it wants to be run.
+    ``due`` is called when callbacks become ready while the loop is not running, to request a turn.
     """
 
     def __init__(self, name: str, micros: Callable[[], int], due: Callable[[], None]) -> None:
@@ -197,7 +196,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Answer by destructors only, at a moment that the garbage collector chooses: nothing may depend on it."""
+        """Ignore the error.
+
+        Only destructors call this, at times that the garbage collector chooses, so nothing may depend on it.
+        """
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         """See ``call_exception_handler``."""

@@ -1,4 +1,4 @@
-"""The network: streams of frames between nodes, and calls to them.
+"""The simulated network, which carries streams of frames between nodes and calls to nodes.
 
 A link has a direction, and each direction its own connections, as in production: node i sends to j on streams that i
 opened. A link can be *cut* in three ways:
@@ -7,8 +7,8 @@ opened. A link can be *cut* in three ways:
     HOLD     nothing arrives, but nothing is lost: it comes late, in order, when the link is healed
     REFUSE   a proxy in between closes everything: dials are refused, which looks like the death of the other process
 
-Streams are TCP: in order, and a loss ends the stream. A seed may ask for *unruly* messages on top: lost without an end
-of the stream, doubled, overtaken, or delivered long after. Production promises none of that; the core survives it. A
+Streams are TCP: in order, and a loss ends the stream. A seed may also enable *unruly* messages, which are lost without an end
+of the stream, duplicated, reordered, or delivered much later. TCP does none of that, but the core tolerates it. A
 call is one request and one answer, either of which may be lost.
 """
 
@@ -45,12 +45,12 @@ class Cut(Enum):
 
 
 SILENT = (Cut.DROP, Cut.HOLD)
-"""Nobody is told."""
+"""The cuts that neither end is notified of."""
 
 
 @dataclass(slots=True)
 class NetworkConditions:
-    """How the network is. Times in microseconds; odds are per message."""
+    """The latency and error rates of the network. Times are in microseconds, and probabilities are per message."""
 
     latency: tuple[int, int] = (100, 1_500)
     call_loss: float = 0.0
@@ -88,7 +88,7 @@ KEEPALIVE_MICROS = (1_300_000, 2_300_000)
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """One accepted connection of one channel, with what is held back on it."""
+    """One accepted connection of one channel, with the frames that are held back on it."""
 
     dialer: Dialer
     target: NodeProcess
@@ -102,7 +102,7 @@ class Stream:
 
 
 class Network:
-    """Who reaches whom. Numbers are nodes' and clients'."""
+    """Connects nodes and clients, which are identified by number, and tracks the links that are cut."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.conditions = replace(cluster.plan.conditions, call_loss=0.0)
@@ -210,7 +210,7 @@ class Network:
     def _dialled(self, dialer: Dialer, attempt: int) -> None:
         how = self._cuts.get((dialer.source.number, dialer.node))
         if how in SILENT:
-            return  # the dialer loses patience
+            return  # the dialer times out
         process = self.find(dialer.node)
         if how is Cut.REFUSE or process is None or not process.listens_at(dialer.port):
             self.later(dialer.source.post, dialer.refused, attempt)
@@ -301,7 +301,7 @@ class Network:
             target.post(target.core.on_frame, stream.dialer.source.info, frame)
 
     def probe(self, dialer: Dialer) -> None:
-        """Is the process at the other end gone? Only a refusal is a proof; see ``transport.probe``."""
+        """Check whether the peer's process is gone. Only a refused connection proves it; see ``transport.probe``."""
         self._agenda.after(2 * self.delay(), self._probed, dialer)
 
     def _probed(self, dialer: Dialer) -> None:
@@ -327,7 +327,7 @@ CONNECT_MICROS = 1_000_000
 
 
 class Call:
-    """One request on its way to a node, and back."""
+    """One in-flight request to a node, and its response."""
 
     def __init__(
         self,
@@ -349,7 +349,7 @@ class Call:
         self._task: asyncio.Task[None] | None = None
         self._target: NodeProcess | None = None
         self._deadline_timer: Handle | None = None
-        """Of the target: the request names its deadline."""
+        """The timer on the target node for the deadline of the request."""
 
     async def run(self) -> bytes:
         loop = self._source.loop
@@ -376,7 +376,7 @@ class Call:
         return self._rng.random() < self._network.conditions.call_loss
 
     def lost(self) -> None:
-        """No answer will come, and the caller does not learn that until everything is mended."""
+        """Lose the call. The caller does not find out until all faults are healed."""
         if not self._answer.done():
             self._network.unanswered[self] = None
 

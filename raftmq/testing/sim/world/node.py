@@ -1,7 +1,7 @@
-"""One simulated node: a machine with a disk and a clock, and the process that runs on it, if one does.
+"""One simulated node: a machine with a disk and a clock, and the process that runs on it.
 
-The process is ``assembly.NodeCore``, as ``server`` builds it, around simulated links, a simulated driver and a store in
-memory; it forms its cluster by the real exchange of ``Identify``.
+The process is a ``NodeCore``, built as the server builds it but with simulated links, a simulated driver and an
+in-memory store. It forms its cluster through the real ``Identify`` exchange.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class ObservedCore(NodeCore):
-    """Remembers which replicas something happened to."""
+    """A node core that records which replicas changed, and offers hooks for faults."""
 
     def __init__(self, *parts: Any) -> None:
         self.touched: set[GroupId] = set()
@@ -48,13 +48,14 @@ class ObservedCore(NodeCore):
         self.resumed = 0
         """How often it went on with a snapshot that had broken off."""
         self.ordered: Callable[[SnapshotFetch], None] = lambda order: None
-        """Answer of every order to install a snapshot."""
+        """Called for every request to install a snapshot."""
         self.started_over = 0
-        """Replicas whose log could not be read, and that began anew."""
+        """The number of replicas that were reset because their log was unreadable."""
         self.decided: Callable[[GroupId], None] = lambda group: None
-        """Answer of every end of a transaction that this node begins to tell, with the coordinator's group."""
+        """Called with the coordinator's group whenever this node starts to send a transaction's end to its partitions.
+        """
         self.told: Callable[[transactions_pb2.TransactionEnd], None] = lambda end: None
-        """Answer of every end that a part on this node is told."""
+        """Called for every transaction end that a partition on this node receives."""
         super().__init__(*parts)
         tell, self.end_part = self.transactions._tell, self._ends._end
 
@@ -93,7 +94,7 @@ class ObservedCore(NodeCore):
 
 
 class SimNode:
-    """The machine. ``process`` is None while nothing runs on it."""
+    """A simulated machine. ``process`` is None while nothing runs on it."""
 
     def __init__(
         self, config: NodeConfig, cluster: SimCluster, rng: Random, store_id: StoreId, clock_rate: int
@@ -149,7 +150,10 @@ class SimNode:
         process.calls.clear()
 
     def lose_tail(self, batches: int) -> bool:
-        """Power is cut, and about so many synced batches are gone, far enough back to be noticed. False: too young."""
+        """Cut the power and lose about `batches` synced batches, enough to be detected.
+
+        Returns False if the log is too short.
+        """
         lost = max(batches, self.store.unmarked + 1)
         if lost > self.store.losable:
             return False
@@ -191,7 +195,7 @@ class SimNode:
 
     @property
     def core(self) -> ObservedCore:
-        """``node_core``, of a node that runs and belongs to a cluster."""
+        """The node core of a running node that belongs to a cluster."""
         assert self.process is not None, f"node {self.number} does not run"
         return self.process.core
 
@@ -265,7 +269,7 @@ class NodeProcess(Process):
 
     @property
     def core(self) -> ObservedCore:
-        """``assembly``, of a process that belongs to a cluster."""
+        """The node core of a process that belongs to a cluster."""
         assert self.node_core is not None, f"{self.name} is in no cluster"
         return self.node_core
 
@@ -353,7 +357,7 @@ class NodeProcess(Process):
         return self.node_core
 
     async def serve_client(self, method: str, request: bytes, remaining_ms: float) -> bytes:
-        """What the client listener does. Raises RaftmqError."""
+        """Serve a request as the client listener does. Raises RaftmqError if it fails."""
         return await self._client_calls().serve(method, request, remaining_ms, ANONYMOUS)
 
     async def serve_client_stream(self, method: str, request: bytes) -> list[bytes]:

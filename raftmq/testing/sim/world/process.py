@@ -34,7 +34,7 @@ def between(rng: Random, bounds: tuple[int, int]) -> int:
 
 
 class Agenda:
-    """The one queue of the simulation. Times are microseconds of virtual time."""
+    """The event queue of the simulation. Times are microseconds of virtual time."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -97,7 +97,7 @@ class SimClock:
 
 
 class Process:
-    """``after_turn`` is called when the loop has run: the moment to look at what it did."""
+    """A simulated process with its own event loop. ``after_turn`` is called each time that the loop has run."""
 
     number = 0
     """By which the network knows it."""
@@ -205,7 +205,7 @@ KEPT = 400
 
 
 class Trace:
-    """``note`` is called for every event. ``everything``: keep all of them in words."""
+    """A rolling hash of all events, and the text of the latest ones. With ``everything``, it keeps the text of all."""
 
     def __init__(self, everything: bool = False) -> None:
         self._hash = blake2b(digest_size=8)
@@ -217,7 +217,7 @@ class Trace:
         self._lines.append((micros, who, what))
 
     def fold(self, contents: bytes) -> None:
-        """What there is no event for counts, too."""
+        """Add data that has no event of its own to the hash."""
         self._hash.update(contents)
 
     @property
