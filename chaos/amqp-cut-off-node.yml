@@ -1,5 +1,5 @@
 name: amqp-cut-off-node
-shows: A node that RabbitMQ's clients still reach, and other nodes do not, confirms nothing that is not safe; the clients of the others go on.
+shows: A node that AMQP clients can reach but its peers cannot confirms only committed messages, and clients of the other nodes continue.
 duration: 26
 cluster: {partitions: 1}
 workloads:
@@ -8,7 +8,7 @@ workloads:
   - {workload: latest}
 faults:
   - {fault: cut, shape: isolate, target: leader, at: 5, lasts: 18}
-# Without real-time-order, which needs the offsets that confirms do not tell.
+# real-time-order is left out, because publisher confirms carry no offsets.
 checks: [offset-agreement, no-duplicate, no-lost-write, delivered, no-phantom, producer-order, poll-order, no-dirty-read,
   latest-offset, epoch-order, log-start, replicas-equal, metadata-versions, assignments, incarnations, resources, liveness,
   queue-tokens, queue-no-redelivery, queue-no-vanish, queue-attempts, queue-counts]

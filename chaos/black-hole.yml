@@ -1,5 +1,5 @@
 name: black-hole
-shows: Live connections go dead without a word, all of one node first and then a single link, and come back.
+shows: The cluster recovers when open connections silently drop all data, first on all links of one node and then on a single link.
 duration: 30
 faults:
   - {fault: cut, shape: isolate, target: 1, at: 5, lasts: 6}

@@ -1,5 +1,5 @@
 name: bridge
-shows: Two halves that hear each other through one node only; nobody leads both, and nothing acknowledged is lost.
+shows: When two halves are connected through only one node, no node leads both and no acknowledged record is lost.
 cluster: {nodes: 5, replicas: 5}
 duration: 30
 faults:

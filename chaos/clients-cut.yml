@@ -1,5 +1,5 @@
 name: clients-cut
-shows: Clients lose the leader, though its peers do not; they go through other nodes.
+shows: Clients that cannot reach the leader continue through other nodes.
 duration: 24
 faults:
   - {fault: cut, shape: clients, target: leader, at: 5, lasts: 10}

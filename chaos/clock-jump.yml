@@ -1,5 +1,5 @@
 name: clock-jump
-shows: The wall clock jumps by an hour and by a year, forwards and back; nothing that matters goes by it.
+shows: Wall clock jumps of an hour and a year, forwards and backwards, cause no election and lose no record.
 duration: 28
 faults:
   - {fault: clock-jump, target: leader, offset_s: 3600, at: 4, lasts: 4}

@@ -1,5 +1,5 @@
 name: clock-rate
-shows: Clocks that run at twice or half their rate, the monotonic ones too, cost a leader at most.
+shows: Wall and monotonic clocks that run at double or half speed cause at most a change of leader.
 duration: 30
 faults:
   - {fault: clock-rate, target: leader, rate: 2.0, at: 4, lasts: 6}

@@ -1,5 +1,5 @@
 name: deaf-leader
-shows: A leader that is heard by its followers but hears none of them steps down, instead of holding them for ever.
+shows: A leader that can send to its followers but receives nothing from them steps down, so that they can elect another.
 duration: 24
 faults:
   - {fault: cut, shape: deaf, target: leader, at: 5, lasts: 10}

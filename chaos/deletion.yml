@@ -1,5 +1,5 @@
 name: deletion
-shows: A node that lost a file of its database does not pretend to be whole.
+shows: A node that has lost a database file does not act as if its data were complete.
 duration: 26
 faults:
   - {fault: damage, what: delete, file: wal, target: follower, at: 6, lasts: 2}

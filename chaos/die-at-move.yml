@@ -1,5 +1,5 @@
 name: die-at-move
-shows: A node that dies as a snapshot takes the place of its log, or as it writes who holds a partition, is the old one or the new one.
+shows: A node that dies while it installs a snapshot or writes a membership change restarts in either the old or the new state.
 cluster: {nodes: 4, retention_bytes: 20000}
 duration: 28
 settle: 8
@@ -8,7 +8,7 @@ workloads:
   - {workload: consume}
   - {workload: latest}
 faults:
-  # Dead until nobody has its place in the logs; then it fetches snapshots.
+  # The node stays down until the other logs are trimmed past its position, and then fetches snapshots.
   - {fault: die, write: snapshot-install, where: before-sync, target: leader, at: 2, lasts: 1}
   - {fault: outlive, manner: kill, target: leader, at: 2, lasts: 1}
   - {fault: move-replicas, at: 16, lasts: 9}

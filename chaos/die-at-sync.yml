@@ -1,5 +1,5 @@
 name: die-at-sync
-shows: A node that dies between a write and its sync, between a sync and its answer, or half way through a write, loses nothing.
+shows: A node that dies between a write and its sync, between a sync and its response, or in the middle of a write loses nothing.
 duration: 34
 faults:
   - {fault: die, where: before-sync, target: leader, at: 4, lasts: 3}

@@ -1,5 +1,5 @@
 name: disk-low
-shows: A node whose disk is nearly full gives its partitions away, refuses records, and takes them again when there is room.
+shows: A node with a nearly full disk transfers its leaderships and rejects records until space is free again.
 duration: 32
 faults:
   - {fault: disk-full, target: 1, leave_bytes: 12000000, at: 5, lasts: 12}

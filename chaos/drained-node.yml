@@ -1,5 +1,5 @@
 name: drained-node
-shows: A node that everything is moved off under load, and that is taken back, costs nobody anything.
+shows: Draining a node under load and undraining it loses no record and keeps the partitions available.
 cluster: {nodes: 4}
 duration: 40
 faults:

@@ -1,5 +1,5 @@
 name: flapping
-shows: A node's links come and go with about the period of an election.
+shows: No acknowledged record is lost when a node's links go down and up at about the period of an election.
 duration: 40
 settle: 12
 faults:

@@ -1,5 +1,5 @@
 name: group-coordinator-killed
-shows: Whoever coordinates a group dies, one node after the other; no committed offset is lost or goes back.
+shows: Committed offsets are never lost or rolled back when each node, and so the group coordinator, is killed in turn.
 duration: 30
 workloads:
   - {workload: produce, producers: 1, rate: 60}

@@ -1,5 +1,5 @@
 name: group-lost-members
-shows: Members that are killed, stopped past their sessions or cut off lose their partitions to others, and commit nothing late.
+shows: Members that are killed, paused past their session timeout or cut off lose their partitions and cannot commit late.
 duration: 32
 workloads:
   - {workload: produce, producers: 1, rate: 60}

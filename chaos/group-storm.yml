@@ -1,5 +1,5 @@
 name: group-storm
-shows: Members that join and leave all the time, while a leader dies, never read one partition together, and commit nothing that nobody read.
+shows: Members that join and leave constantly while a leader dies never share a partition and commit only processed records.
 duration: 24
 workloads:
   - {workload: produce, producers: 1, rate: 60}

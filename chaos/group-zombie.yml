@@ -1,5 +1,5 @@
 name: group-zombie
-shows: Members that wake up after their session is over commit nothing that counts.
+shows: Members that resume after their session has expired cannot commit offsets.
 duration: 26
 workloads:
   - {workload: produce, producers: 1, rate: 60}

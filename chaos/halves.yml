@@ -1,5 +1,5 @@
 name: halves
-shows: Of five nodes two, the leader among them, are cut off together; the three others go on.
+shows: When the leader and one other node of five are cut off together, the other three continue.
 cluster: {nodes: 5, replicas: 5}
 duration: 28
 faults:

@@ -1,5 +1,5 @@
 name: hold-then-deliver
-shows: Messages of an old leader, kept back for longer than an election and then delivered all at once, harm nothing.
+shows: Messages from an old leader that are delayed past an election and then delivered at once do no harm.
 duration: 36
 faults:
   - {fault: cut, shape: isolate, manner: hold, target: leader, at: 5, lasts: 3}

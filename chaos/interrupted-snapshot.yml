@@ -1,5 +1,5 @@
 name: interrupted-snapshot
-shows: A node that is killed over and over while it fetches snapshots is the old one or the new one, and comes back.
+shows: A node that is killed repeatedly while it fetches snapshots restarts in the old or the new state, and recovers.
 cluster: {retention_bytes: 20000, snapshot_bytes_per_s: 20000}
 duration: 60
 settle: 12

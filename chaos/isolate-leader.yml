@@ -1,5 +1,5 @@
 name: isolate-leader
-shows: A leader that is cut off from all others steps down; the majority goes on, and nothing acknowledged is lost.
+shows: An isolated leader steps down, the majority continues, and no acknowledged record is lost.
 duration: 24
 faults:
   - {fault: cut, shape: isolate, target: leader, at: 5, lasts: 12}

@@ -1,5 +1,5 @@
 name: kafka-kill-leader
-shows: Programs written for Kafka lose no acknowledged record, nor their order, when leaders and the group's coordinator die.
+shows: Kafka clients lose no acknowledged record and keep their order when leaders and the group coordinator die.
 duration: 24
 workloads:
   - {workload: kafka}

@@ -1,5 +1,5 @@
 name: kill-all
-shows: All nodes die at the same moment; what was acknowledged was on their disks.
+shows: No acknowledged record is lost when all nodes are killed at once.
 duration: 22
 faults:
   - {fault: kill, target: all, at: 5, lasts: 3}

@@ -1,5 +1,5 @@
 name: kill-follower
-shows: A follower that dies and comes back catches up from the log, and the load hardly notices.
+shows: A follower that is killed and restarted catches up from the log, with little effect on the load.
 duration: 18
 faults:
   - {fault: kill, target: follower, at: 4, lasts: 6}

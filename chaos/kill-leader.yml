@@ -1,5 +1,5 @@
 name: kill-leader
-shows: A leader that dies by SIGKILL under load costs neither acknowledged records nor order.
+shows: Killing the leader with SIGKILL under load neither loses nor reorders acknowledged records.
 duration: 20
 faults:
   - {fault: kill, target: leader, at: 5, lasts: 4}

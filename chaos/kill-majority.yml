@@ -1,5 +1,5 @@
 name: kill-majority
-shows: Without a quorum nothing is acknowledged; when it is back, nothing that was is lost.
+shows: Nothing is acknowledged without a quorum, and no acknowledged record is missing when the quorum returns.
 duration: 22
 faults:
   - {fault: kill, target: majority, at: 5, lasts: 8}

@@ -1,5 +1,5 @@
 name: kill-storm
-shows: Nodes die at random moments, also while others recover.
+shows: No acknowledged record is lost when nodes are killed at random times, even while others are recovering.
 duration: 45
 settle: 15
 faults:

@@ -1,5 +1,5 @@
 name: leader-storm
-shows: Leaderships that are moved all the time, under load, cost nothing but time.
+shows: Constant leadership transfers under load cause only delays.
 duration: 24
 faults:
   - {fault: leader-storm, every_ms: 150, at: 4, lasts: 14}

@@ -1,5 +1,5 @@
 name: metadata-churn
-shows: Topics that are made and deleted while nodes die are there when they should be, and only then.
+shows: Topics that are created and deleted while nodes die exist exactly when they should.
 duration: 50
 workloads:
   - {workload: churn, clients: 3, names: 4, every_ms: 250}

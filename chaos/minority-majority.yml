@@ -1,6 +1,6 @@
 name: minority-majority
-shows: Clients reach both sides of a split; the minority refuses rather than lies.
-# All of the client's links stay: whoever asks the node in the minority must be told the truth.
+shows: When clients reach both sides of a network partition, the minority returns errors instead of wrong results.
+# All client links stay up, so clients reach the minority node, whose responses must be correct.
 duration: 30
 workloads:
   - {workload: produce, producers: 4, rate: 200, batch: 3, delivery_timeout_ms: 6000}

@@ -1,5 +1,5 @@
 name: moving-replicas
-shows: Replicas that move from node to node under load, while a leader dies and another is cut off, lose nothing.
+shows: Replica moves under load lose nothing, even when one leader dies and another is cut off.
 cluster: {nodes: 4}
 duration: 45
 settle: 12

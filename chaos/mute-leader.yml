@@ -1,5 +1,5 @@
 name: mute-leader
-shows: A leader that hears its followers but is heard by none of them gives way.
+shows: A leader that receives from its followers but cannot send to them is replaced.
 duration: 24
 faults:
   - {fault: cut, shape: mute, target: leader, at: 5, lasts: 10}

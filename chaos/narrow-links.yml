@@ -1,5 +1,5 @@
 name: narrow-links
-shows: Links between nodes that carry less than there is to say make it late, and cost nothing that was acknowledged.
+shows: Too little bandwidth between nodes causes delays, but loses no acknowledged record.
 duration: 30
 workloads:
   - {workload: produce, producers: 2, rate: 200, value_bytes: 1000}

@@ -1,5 +1,5 @@
 name: newest-kill-leader
-shows: A compacted topic has the newest record of each key at the end, whichever nodes die while it is compacted.
+shows: A compacted topic keeps the latest value per key when nodes die during log compaction.
 duration: 24
 workloads:
   - {workload: newest}

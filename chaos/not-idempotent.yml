@@ -1,5 +1,5 @@
 name: not-idempotent
-shows: A producer without idempotence is never told that what was stored was not, nor the other way round.
+shows: A producer without idempotence never gets a failure for a stored record, or a success for one that was not stored.
 duration: 34
 workloads:
   - {workload: produce, producers: 4, rate: 200, idempotent: false, delivery_timeout_ms: 4000}

@@ -1,5 +1,5 @@
 name: one-link
-shows: One link between two of three nodes is cut, so that each side sees a majority; leadership does not go back and forth.
+shows: Leadership does not flap when one link among three nodes is cut and both of its ends still see a majority.
 duration: 28
 faults:
   - {fault: cut, shape: one-link, target: leader, at: 5, lasts: 14}

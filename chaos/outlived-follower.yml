@@ -1,5 +1,5 @@
 name: outlived-follower
-shows: A node that was cut off, or dead, until nobody had its place in the logs any more comes back by snapshot, and counts.
+shows: A node that was down or cut off until the other logs were trimmed past its position recovers from a snapshot and counts towards the quorum again.
 cluster: {retention_bytes: 20000}
 duration: 70
 settle: 12

@@ -1,5 +1,5 @@
 name: pause-all
-shows: Time stands still for all nodes, and goes on.
+shows: The cluster recovers after all nodes are paused at once.
 duration: 20
 faults:
   - {fault: pause, target: all, at: 5, lasts: 6}

@@ -1,5 +1,5 @@
 name: pause-follower
-shows: A follower that stands still holds acknowledgements up until it counts no more, and catches up when it goes on.
+shows: A paused follower delays acknowledgements only until it leaves the in-sync replicas, and catches up when it resumes.
 duration: 22
 faults:
   - {fault: pause, target: follower, at: 5, lasts: 8}

@@ -1,5 +1,5 @@
 name: pause-leader
-shows: A leader that was stopped for longer than an election, and wakes up believing that it still leads, harms nothing.
+shows: A leader that is paused past an election and resumes as a stale leader does no harm.
 duration: 26
 faults:
   - {fault: pause, target: leader, at: 4, lasts: 6}

@@ -1,5 +1,5 @@
 name: power-cut
-shows: When the power of all nodes fails at once, what was acknowledged is on their disks, and nothing else is needed.
+shows: When all nodes lose power at once, every acknowledged record is recovered from their disks.
 duration: 30
 faults:
   - {fault: power-cut, target: all, at: 5, lasts: 2}

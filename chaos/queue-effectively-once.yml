@@ -1,5 +1,5 @@
 name: queue-effectively-once
-shows: Workers that acknowledge and publish in one step leave one result of each message, whoever dies or is cut off meanwhile.
+shows: Workers that acknowledge and publish atomically produce exactly one result per message, even when workers or leaders die or are cut off.
 duration: 30
 workloads:
   - {workload: produce, producers: 1, rate: 9}

@@ -1,5 +1,5 @@
 name: queue-isolated-leader
-shows: A leader that is cut off while its workers hold messages accepts no verdict, and grants no lease, that does not count.
+shows: A leader that is cut off while workers hold its messages confirms no settlement and grants no lease that is not committed.
 duration: 24
 workloads:
   - {workload: produce, producers: 1, rate: 60}

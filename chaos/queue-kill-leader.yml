@@ -1,5 +1,5 @@
 name: queue-kill-leader
-shows: Leaders that die by SIGKILL while workers work lose no message, and hand out none that is done.
+shows: Killing leaders with SIGKILL while workers run loses no message and redelivers no completed one.
 duration: 24
 workloads:
   - {workload: produce, producers: 1, rate: 60}

@@ -1,5 +1,5 @@
 name: queue-lost-workers
-shows: Workers that are killed, stopped past their leases or cut off lose nothing, and what they held goes to others.
+shows: Messages held by workers that are killed, paused past their leases or cut off are redelivered to other workers.
 duration: 32
 workloads:
   - {workload: produce, producers: 1, rate: 60}

@@ -1,5 +1,5 @@
 name: queue-ordered
-shows: A group that is ordered by key keeps to it, whoever dies or forgets what it has.
+shows: A group that is ordered by key keeps that order when leaders die and workers abandon messages.
 duration: 26
 workloads:
   - {workload: produce, producers: 1, rate: 50, keys: 24}

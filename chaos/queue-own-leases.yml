@@ -1,5 +1,5 @@
 name: queue-own-leases
-shows: Leases that differ by message, late acknowledgements and several messages of a key at once give no message to two workers, and keep keys in order, when leaders die.
+shows: With per-message leases, late acknowledgements and several leased messages per key, leader failures never give a message to two workers or reorder a key.
 duration: 26
 workloads:
   - {workload: produce, producers: 1, rate: 15, keys: 8}

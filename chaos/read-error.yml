@@ -1,5 +1,5 @@
 name: read-error
-shows: Files that a node cannot read make it refuse to start, or to answer, and never make it forget.
+shows: A node that cannot read its files refuses to start or returns errors, and never treats the data as absent.
 duration: 44
 faults:
   - {fault: read-error, when: start, target: follower, at: 5, lasts: 6}

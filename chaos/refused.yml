@@ -1,5 +1,5 @@
 name: refused
-shows: A node whose links are closed and refused at once, not silently.
+shows: The cluster recovers when the leader's connections are closed and new ones are refused.
 duration: 24
 faults:
   - {fault: cut, shape: isolate, manner: refuse, target: leader, at: 5, lasts: 8}

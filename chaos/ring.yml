@@ -1,5 +1,5 @@
 name: ring
-shows: Each of five nodes hears only its two neighbours, another majority each; what is acknowledged stays.
+shows: No acknowledged record is lost when each of five nodes reaches only its two neighbours and sees a different majority.
 cluster: {nodes: 5, replicas: 5}
 duration: 30
 faults:

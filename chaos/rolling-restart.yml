@@ -1,5 +1,5 @@
 name: rolling-restart
-shows: Nodes that are restarted in order hand their leaderships over first, and end by themselves.
+shows: In a rolling restart, each node transfers its leaderships and then exits cleanly.
 duration: 30
 faults:
   - {fault: rolling-restart, at: 3, lasts: 0}

@@ -1,5 +1,5 @@
 name: slow-client-link
-shows: Clients on a slow, narrow link are slow, and nobody else is.
+shows: High latency and low bandwidth on client links slow down the clients but not the cluster.
 duration: 24
 faults:
   - {fault: disturb, toxic: latency, attributes: {latency: 150, jitter: 50}, links: clients, at: 4, lasts: 6}

@@ -1,5 +1,5 @@
 name: slow-consumers
-shows: Consumers that ask for everything and read nothing cost the others nothing.
+shows: Consumers that request everything and read nothing do not affect other clients.
 duration: 30
 workloads:
   - {workload: produce, producers: 3, rate: 300, value_bytes: 4000}

@@ -1,5 +1,5 @@
 name: slow-read
-shows: A disk that is slow to read delays those who read, and costs no leader.
+shows: Slow disk reads delay readers but do not depose leaders.
 duration: 30
 faults:
   - {fault: slow-read, target: leader, delay_ms: 60, at: 5, lasts: 18}

@@ -1,5 +1,5 @@
 name: slow-sync
-shows: A disk that takes its time delays acknowledgements, and costs no leader.
+shows: Slow disk syncs delay acknowledgements but cause no election.
 duration: 26
 faults:
   - {fault: slow-sync, target: leader, delay_ms: 250, at: 4, lasts: 6}

@@ -1,5 +1,5 @@
 name: stale-messages
-shows: Messages between nodes that come twice, out of order, or again when they are long out of date, change nothing.
+shows: Duplicated, reordered and stale messages between nodes do no harm.
 duration: 40
 faults:
   - {fault: messages, duplicate: 200, reorder: 150, at: 4, lasts: 10}

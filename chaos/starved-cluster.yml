@@ -1,5 +1,5 @@
 name: starved-cluster
-shows: Where all nodes share a processor with much else, leaders keep their partitions, and producers are answered.
+shows: When all nodes compete for CPU time with busy processes, leaders keep their partitions and producers get responses.
 duration: 50
 faults:
   - {fault: starve, manner: hogs, hogs: 12, target: all, at: 4, lasts: 36}

@@ -1,5 +1,5 @@
 name: starved-leader
-shows: A leader that is given a tenth of a processor is slow or replaced, and harms nothing.
+shows: A leader that gets a tenth of a CPU is slow or is replaced, and does no harm.
 duration: 34
 faults:
   - {fault: starve, manner: throttle, target: leader, at: 4, lasts: 10}

@@ -1,5 +1,5 @@
 name: sync-error
-shows: A node whose fdatasync fails once stops at once, and what it had not synced is not acknowledged.
+shows: A node stops after a single fdatasync failure, and does not acknowledge the data that it could not sync.
 duration: 26
 faults:
   - {fault: sync-error, target: leader, at: 5, lasts: 4}

@@ -1,5 +1,5 @@
 name: timed-out-sends
-shows: Sends whose answers come too late or never are sent again, and stored once.
+shows: Sends whose responses are late or lost are retried and stored once.
 duration: 38
 workloads:
   - {workload: produce, producers: 4, rate: 200, batch: 3, delivery_timeout_ms: 30000}

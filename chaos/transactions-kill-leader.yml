@@ -1,5 +1,5 @@
 name: transactions-kill-leader
-shows: Of each transaction readers get all records or none, when leaders and coordinators die, or are paused and come back.
+shows: Readers get all records of a transaction or none when leaders and coordinators are killed or paused.
 duration: 24
 workloads:
   - {workload: transactions}

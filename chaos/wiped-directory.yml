@@ -1,5 +1,5 @@
 name: wiped-directory
-shows: A node with an empty directory does not vote under its old name.
+shows: A node with an empty data directory does not vote under its old identity.
 duration: 26
 faults:
   - {fault: damage, what: wipe, target: follower, at: 6, lasts: 2}

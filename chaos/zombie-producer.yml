@@ -1,5 +1,5 @@
 name: zombie-producer
-shows: Of a producer id only the newest owner writes, through a change of leader too.
+shows: Only the latest owner of a producer id can write, even across a change of leader.
 duration: 30
 workloads:
   - {workload: zombie, takeover_ms: 1500, every_ms: 20}

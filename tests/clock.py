@@ -1,7 +1,7 @@
-"""The running loop's clock, put forward by a test instead of by waiting.
+"""Lets a test advance the running loop's clock instead of waiting.
 
-A limit that a test wants to pass is set to a minute, which no busy machine uses up by itself, and then passes at the
-moment that the test chooses. gRPC's own deadlines go by the real clock.
+A test sets a timeout to a minute, which even a busy machine never reaches, and then makes it expire at a chosen moment.
+gRPC's own deadlines use the real clock.
 """
 
 from __future__ import annotations

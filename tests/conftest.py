@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 pytest.register_assert_rewrite("tests.support")
 
-# Tests start hundreds of processes. Where Python may write no bytecode beside the source, it keeps some here: a node
-# that compiles all of it anew takes twice as long to start.
+# Tests start hundreds of processes. If Python may not write bytecode next to the source, it caches it here, because a
+# node that has to compile everything takes twice as long to start.
 if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
     sys.dont_write_bytecode = False
     sys.pycache_prefix = os.environ["PYTHONPYCACHEPREFIX"] = str(Path(__file__).parents[1] / ".pytest_cache/bytecode")

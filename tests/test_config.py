@@ -1,4 +1,4 @@
-"""cluster.yml: what is accepted, and that every refusal names its place in the file."""
+"""The validation of cluster.yml: what is accepted, and that every error names its place in the file."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ WAIT_S = 300
 """For whatever is waited for. It is for a program that is stuck, not for a slow machine."""
 LOOKS_S = 0.5
 FED, FEEDS_S = 10, 0.02
-"""So many records, so often, keep a program at work."""
+"""The number of records, and their interval, that keep a program busy."""
 LAST_WORDS = 5_000
 """Characters of a program's log that are shown where a test failed."""
 
@@ -161,7 +161,8 @@ def read(cluster: LocalCluster, topic: str, group: str = "") -> list[Message]:
     With a `group`: from where that group is, and it is at the end then.
     """
     options = {"enable_auto_commit": False, "auto_offset_reset": "earliest", "isolation_level": "read_committed"}
-    ends = {"enable_partition_eof": True, "fetch_wait_max_ms": 10}  # an end is told once a fetch has waited for more
+    # The end is reported only after a fetch has waited for more.
+    ends = {"enable_partition_eof": True, "fetch_wait_max_ms": 10}
     reader = Consumer(settings(cluster, group_id=group or "none", **options, **ends))
     found: list[Message] = []
     end_s = time.monotonic() + WAIT_S

@@ -92,7 +92,8 @@ class Node:
         self.peers: Any = grpc.insecure_channel(f"127.0.0.1:{entry.peer_port}", options=CHANNEL_OPTIONS)
         self.broker = broker_pb2_grpc.BrokerStub(self.clients)
         self.operators = cluster_pb2_grpc.ClusterStub(self.clients)
-        # Once somebody has got an id the node asks for no more by itself, or has asked before all that follows here.
+        # Once a client has an id, the node has already requested its block of ids, and requests no more in the
+        # background.
         self.broker.InitProducer(broker_pb2.InitProducerRequest(), timeout=TIMEOUT_S)
         admin = admin_pb2_grpc.AdminStub(self.clients)
         for topic in (TOPIC, CANARY):
@@ -210,7 +211,7 @@ def serving(directory: Path) -> Iterator[Node]:
     """A node of its own process, with two topics."""
     client, peer, http = free_ports(3)
     entry = NodeEntry(id=1, client_port=client, peer_port=peer, http_port=http, data=directory / "n1")
-    # That a group without members rests is replicated some time later, by itself: not here.
+    # An empty group is marked idle by a background write some time later, which must not happen here.
     timeouts = Timeouts(offsets_retention_ms=0)
     cluster = LocalCluster(ClusterConfig(cluster="alone", nodes=(entry,), timeouts=timeouts))
     try:

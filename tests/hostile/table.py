@@ -55,7 +55,7 @@ def unparsable() -> Iterator[Row]:
 
 
 def many(tag: int, body: bytes, size: int) -> bytes:
-    """So many bytes of one field, over and over."""
+    """Return this many bytes of one repeated field."""
     one = bytes([tag << 3 | 2, len(body)]) + body
     return one * (size // len(one))
 

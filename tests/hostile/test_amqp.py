@@ -1,5 +1,5 @@
-"""Bytes that are no AMQP, and clients that take too much, at a real node: a refusal or a closed connection, and the
-next client is served."""
+"""A real node answers invalid AMQP and greedy clients with an error or a closed connection, and serves the next client.
+"""
 
 from __future__ import annotations
 

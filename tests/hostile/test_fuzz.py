@@ -32,7 +32,7 @@ WAIT_S = 1.0
 STREAM_S = 0.1
 """A stream stays open as long as its client likes: so long here."""
 TRIES = 3
-"""What changes meanwhile by itself does so once in a while, and not each time."""
+"""Background activity changes the state only occasionally, and not on every request."""
 OF_NODES = (REGISTER_NODE, ALLOCATE_PRODUCER_IDS)
 FORWARD, SEND = "/raftmq.internal.v1.Peer/Forward", "/raftmq.internal.v1.Peer/Send"
 

@@ -55,7 +55,7 @@ def test_streams_opened_and_reset_at_once(node: Node) -> None:
 
 
 def test_pings_without_end(node: Node) -> None:
-    """Two too many are forgiven; then the connection is told to go."""
+    """Two excess ones are tolerated, and then the node sends GOAWAY."""
     with bounded(node):
         assert not flood(node, lambda number: frame(http2.PING, 0, 0, number.to_bytes(8, "big")) * 50, 2_000)
 

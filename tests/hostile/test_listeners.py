@@ -61,7 +61,7 @@ def test_a_bomb_is_measured_as_it_will_be(node: Node) -> None:
 
 
 def test_too_much_metadata_is_refused_by_the_library(node: Node) -> None:
-    """It never reaches the node, so that there are no trailers: the outcome is told as unknown."""
+    """The request never reaches the node, so there are no trailers and the outcome is reported as unknown."""
     with node.unchanged():
         error = node.call("/raftmq.v1.Broker/GetServerInfo", [b""], metadata=[("x", "y" * 20_000)]).error
     assert error is not None

@@ -27,8 +27,10 @@ def test_every_method_has_rows() -> None:
 
 
 def test_the_whole_table(node: Node) -> None:
-    """One test for all rows: a node of its own for each would take a minute, and what one leaves behind shows in the
-    next. Every row that is not answered as it says is told at the end."""
+    """One test runs all rows, and reports every unexpected response at the end.
+
+    A node per row would take a minute, and a shared node also exposes state that one row leaves behind.
+    """
     for row in ROWS[:40]:
         node.call(row.method, row.messages)
     before, state = node.memory_mib(), node.state()

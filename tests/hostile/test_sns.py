@@ -1,4 +1,4 @@
-"""Each operation of SNS with nonsense in each of its parameters: a refusal that blames the sender, never a failure."""
+"""Every SNS operation answers an invalid value in any parameter with a sender error, and never with a server error."""
 
 from __future__ import annotations
 

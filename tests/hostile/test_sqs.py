@@ -1,5 +1,4 @@
-"""Requests that no SDK sends, and clients that take too much, at a real node's port for SQS: a refusal that blames the
-sender, and the node goes on."""
+"""A real node's SQS listener answers malformed requests and greedy clients with a sender error, and keeps running."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""A member of a consumer group in a process of its own: prints what it is given, holds it until it is told to go on,
-then commits, and prints what became of that. What it gives up or loses it prints as well."""
+"""A consumer group member in a separate process.
+
+It prints the records that it receives, holds them until the test releases it, then commits and prints the outcome. It
+also prints the partitions that are revoked or lost.
+"""
 
 from __future__ import annotations
 

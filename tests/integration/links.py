@@ -1,4 +1,4 @@
-"""One small TCP forwarder for each directed link between nodes, so that a test can cut a link and mend it.
+"""One small TCP forwarder for each directed link between nodes, so that a test can cut a link and restore it.
 
 A cut link is a black hole: bytes are taken and dropped, connections stay open. Toxiproxy does more, and is what the
 chaos experiments use; this needs nothing but the standard library.

@@ -280,7 +280,7 @@ async def test_a_node_that_hangs_loses_its_names_and_its_leases_and_says_so_when
         try:
 
             async def takes_the_name() -> bool:
-                """Until the silent node is forgotten, who asks for its queue is told to connect again."""
+                """Until the unresponsive node is dropped, a client that requests its queue is asked to reconnect."""
                 with suppress(Closed):
                     async with connected(cluster, 1) as trying:
                         return bool(await trying.declare("twin", lasts=False))

@@ -28,7 +28,7 @@ JAVA_CLASSES_LEFT_OUT = (
     "FunctionalTestSuite",
 )  # fmt: skip
 JAVA_DIFFERS = ("connectionCloseAuthFailure", "plainLogin", "aMQPlainLogin")
-"""These want a wrong password refused, which an open cluster does not look at."""
+"""These tests expect a wrong password to be rejected, but an unsecured cluster does not check passwords."""
 
 
 def port_of(cluster: LocalCluster) -> str:

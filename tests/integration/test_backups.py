@@ -1,4 +1,4 @@
-"""Three nodes are backed up while they serve, and become three others, each restored by itself."""
+"""Three nodes are backed up while they serve, and are restored one by one as three new nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An open cluster of real nodes is closed while programs use it, by the steps of docs/security.md."""
+"""An unsecured cluster of real nodes is secured under load, following the steps in docs/security.md."""
 
 from __future__ import annotations
 

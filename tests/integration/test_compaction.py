@@ -1,4 +1,4 @@
-"""Real processes die while they compact, and a node that was away gets what is left: all disks hold the same."""
+"""Real processes die during log compaction, a node that was down catches up, and all disks end up equal."""
 
 from __future__ import annotations
 

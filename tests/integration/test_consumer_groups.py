@@ -104,7 +104,7 @@ async def test_members_share_a_topic_while_members_and_coordinators_come_and_go(
 
 
 async def test_a_member_that_slept_past_its_session_is_fenced(cluster: LocalCluster) -> None:
-    """What it had goes to another one, and what it commits when it wakes up does not count. It is told so."""
+    """Its partitions go to another member, and its commit after it resumes is rejected with an error."""
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic(TOPIC, partitions=1, replication_factor=3)
         async with client.producer(TOPIC) as producer:

@@ -1,7 +1,8 @@
-"""Every port of a closed node, with all that can be asked there, by strangers, a user without rights, and who has them.
+"""Tries every request on every listener of a secured node, as an unauthenticated, an unauthorized and an authorized
+client.
 
-Nothing here is listed by hand: ports come from the configuration, methods from the descriptors, routes from the pages,
-and the requests of Kafka, AMQP, SQS and SNS from their tables. A port that is new has to get a walk.
+Nothing is listed by hand. Listeners come from the configuration, methods from the descriptors, routes from the pages,
+and Kafka, AMQP, SQS and SNS requests from their tables. A new listener must get its own walk.
 """
 
 from __future__ import annotations
@@ -226,7 +227,7 @@ def _sqs_requests(size: int) -> Iterator[tuple[str, dict[str, str], str]]:
 
 
 async def _sqs(door: Door, size: int) -> AsyncIterator[Said]:
-    """By the user's access key; a stranger has made one up."""
+    """Requests use the user's access key. An unauthenticated client uses an invented one."""
     address = f"https://localhost:{door.port}/"
     key = Credentials(door.key.key_id, door.key.secret) if door.key else Credentials("any", "thing")
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=door.context())) as session:
@@ -255,7 +256,7 @@ WALKS = {
 FOR_ALL = {"/", "/static/index.html", "/healthz", "/readyz", "/api/session", "/api/logout", "API_VERSIONS"} | {
     key.name for key in SIGNING_IN
 }
-"""What strangers have: pages without content, health, and what they sign in by."""
+"""The routes that need no authentication: static pages, health checks and login."""
 
 
 @pytest.mark.parametrize("kind", KINDS)

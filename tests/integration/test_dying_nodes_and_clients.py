@@ -77,7 +77,7 @@ async def test_a_client_goes_on_while_a_node_dies(program: Command, cluster: Loc
         sending.cancel()
     await cluster.kill(first)
     out, errors = await ending
-    told = out.decode().replace("\x1b[0m", "").splitlines()  # Maven resets colours, whatever it is told
+    told = out.decode().replace("\x1b[0m", "").splitlines()  # Maven resets colours regardless of its options
     assert (process.returncode, told) == (0, EXPECTED), errors.decode()
     assert "trying again after" in errors.decode()
 

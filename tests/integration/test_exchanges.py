@@ -29,7 +29,7 @@ async def test_the_worked_examples(cluster: LocalCluster) -> None:
         "unclaimed": [b"stock.low"],
     }
     assert await notifications.main(cluster.bootstrap) == expected
-    # Run again, it declares nothing anew and appends nothing twice.
+    # A second run declares nothing new and appends no duplicates.
     assert await notifications.main(cluster.bootstrap) == expected
     answers = await example("request_reply").main(cluster.bootstrap)
     assert answers == {b"apple": b"1.20", b"pear": b"1.50", b"plum": b"unknown"}

@@ -40,7 +40,7 @@ async def test_what_members_can_ask_for(cluster: LocalCluster) -> None:
 
 
 async def topic_of(client: Client, name: str, partitions: int, records: int = 0, **settings: Any) -> None:
-    """With so many records in partition 0."""
+    """Partition 0 gets the given number of records."""
     await client.admin.create_topic(name, partitions=partitions, **settings)
     async with client.producer(name) as producer:
         for number in range(records):
@@ -162,7 +162,7 @@ async def fail_over_the_second(client: Client, group: str, mode: CommitMode) -> 
 
 
 async def a_member_commits_what_it_says(client: Client) -> None:
-    """Whatever it was given; and whoever asks is told the metadata and the time."""
+    """Any user may read the metadata and the time, whatever its ACL."""
     await topic_of(client, "ledger", 2, records=3)
     first, second = ("ledger", 0), ("ledger", 1)
     async with client.consumer("ledger", group="ledger", commit="manual") as consumer:

@@ -291,7 +291,7 @@ async def test_offsets_are_committed_without_a_group(cluster: LocalCluster) -> N
 
 
 async def test_the_next_coordinator_knows_the_members(cluster: LocalCluster) -> None:
-    """It goes on with the same generation: no member joins anew, and nothing is read twice."""
+    """The group keeps its generation, so no member rejoins and nothing is read twice."""
     loop = asyncio.get_running_loop()
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("outlived", partitions=1)

@@ -39,7 +39,7 @@ class Biller:
 
 
 def bill_all(cluster: LocalCluster) -> KafkaException:
-    """What the first worker is told that was taken for dead."""
+    """The errors of the first worker, which was presumed dead."""
     first = Biller(cluster)
     first.bill(10)
     first.producer.commit_transaction(WAIT_S)

@@ -90,7 +90,7 @@ class Reader:
                 self.numbers.append(int(record.value))
 
     async def check(self, count: int) -> None:
-        """It has read so many records, each of them once."""
+        """Check that it has read the given number of records, each exactly once."""
 
         async def read() -> bool:
             if self._task.done():

@@ -1,4 +1,4 @@
-"""A topic gets more partitions under load, and nothing that uses it is opened anew: each record is read once."""
+"""A topic gets more partitions under load. No client is reopened, and each record is read once."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ async def test_a_topic_grows_under_load_and_each_record_is_read_once(cluster: Lo
 
 
 async def _connect(stack: AsyncExitStack, cluster: LocalCluster) -> raftmq.Client:
-    """A client of its own: it is told of new partitions by no other."""
+    """A separate client, so that it does not learn of new partitions through another one."""
     return await stack.enter_async_context(raftmq.connect(cluster.bootstrap))
 
 

@@ -69,7 +69,7 @@ async def test_metrics_follow_the_work(cluster: LocalCluster) -> None:
 
 
 async def every_node_coordinates_groups_and_tells_how_far_behind_they_are(cluster: LocalCluster) -> None:
-    """In records and in seconds, as ``describe`` does. A group is told of by its coordinator alone."""
+    """Lag is reported in records and seconds, as in ``describe``. Only a group's coordinator reports it."""
     committed = {f"team-{number}": number % 6 for number in range(24)}
     lags = {name: 5 - offset for name, offset in committed.items()}
     told: list[Samples] = []
@@ -168,7 +168,7 @@ async def go_beyond_limits(client: raftmq.Client, cluster: LocalCluster) -> None
 
 
 async def _refused(client: raftmq.Client, topic: str, error: type[RaftmqError]) -> bool:
-    """One request more is told that it is one too many."""
+    """One more request is rejected as exceeding the limit."""
     node = client._router.metadata.channels()[0]
     try:
         await node.call(node.broker.Produce, _one_record(topic), timeout_ms=60_000)
@@ -229,7 +229,7 @@ async def test_a_node_that_stops_says_so_before_it_goes(cluster: LocalCluster) -
     async with aio.insecure_channel(str(node.client_bind)) as channel:
         watched = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest(service="raftmq.v1.Broker"))
         assert (await watched.read()).status == health_pb2.HealthCheckResponse.SERVING
-        # A call under way, for which the node waits a while.
+        # The node waits a while for this in-flight call.
         fetch = broker_pb2_grpc.BrokerStub(channel).Fetch(
             broker_pb2.FetchRequest(topic=TOPIC, partition=0, offset=0, max_wait=Duration(seconds=30))
         )

@@ -111,8 +111,11 @@ def _request(method: str) -> Any:
 
 
 async def _error(channel: aio.Channel, method: str) -> RaftmqError | None:
-    """What a call with names in it ends in. A refusal may be lost: gRPC's client puts INTERNAL in the place of what the
-    node said, where it was about to write when the call ended. Then the call is made again, as raftmq's client does."""
+    """Return the outcome of a call that names resources.
+
+    A denial can be lost: gRPC's client reports INTERNAL instead if it was about to write when the call ended. The call
+    is then retried, as raftmq's client does.
+    """
     while (error := await _ending(channel, method)) is not None and error.metadata.get("grpc_code") == "INTERNAL":
         pass
     return error

@@ -1,4 +1,4 @@
-"""Full partitions on real processes: what is refused is told so, and there is room again once somebody makes it."""
+"""Full partitions on real processes reject records with an error, and accept them again once capacity is freed."""
 
 from __future__ import annotations
 

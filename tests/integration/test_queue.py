@@ -434,7 +434,7 @@ async def test_who_waits_is_told_what_was_deleted(client: Client, cluster: Local
             return "one" in [found.group for found in await client.queues.list_groups(TOPIC)]
 
         async def group_is_deleted() -> bool:
-            """Again, if the call has made it anew: it had not come to its partition yet."""
+            """Retry if the call has recreated it, which means that it had not reached its partition yet."""
             with suppress(UnknownQueueGroup):
                 await client.queues.delete_group(TOPIC, "one")
             return waiting.done()

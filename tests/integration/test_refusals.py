@@ -70,7 +70,7 @@ async def call(client: Client, method: str, request: Any) -> Any:
 
 
 def produce(size: int, topic: str = TOPIC) -> broker_pb2.ProduceRequest:
-    """A record of that size, with a minute's patience."""
+    """Send a record of that size, with a timeout of one minute."""
     request = broker_pb2.ProduceRequest(topic=topic, partition=0, records=[types_pb2.Record(value=bytes(size))])
     request.timeout.FromMilliseconds(TIMEOUT_MS)
     return request

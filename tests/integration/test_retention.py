@@ -1,4 +1,4 @@
-"""Old records go, on real processes, and whoever still asks for them is told so."""
+"""Retention removes old records on real processes, and a request for them gets an error."""
 
 from __future__ import annotations
 

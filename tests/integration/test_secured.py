@@ -67,7 +67,7 @@ async def _rejection(bootstrap: str, tls: Path | raftmq.Tls | None) -> str:
 
 
 class _Load:
-    """Records one after the other, on connections that are made anew all the time, until told to stop."""
+    """Send records one at a time over constantly reopened connections, until stopped."""
 
     def __init__(self, cluster: LocalCluster, tls: Path) -> None:
         self._cluster = cluster
@@ -99,7 +99,7 @@ async def test_a_cluster_with_certificates(tmp_path: Path) -> None:
         _raftmq(tmp_path, "topic", "create", "orders", "--partitions", "2", "--replicas", "3")
         assert [topic["name"] for topic in json.loads(_raftmq(tmp_path, "topic", "list", "--json"))] == ["orders"]
 
-        # Whoever is refused is told why, at once.
+        # A rejected client gets the reason immediately.
         first = cluster.bootstrap.split(",")[0]
         assert "the node speaks TLS" in await _rejection(first, None)
         assert "asks for a client certificate" in await _rejection(first, certs / "ca.pem")

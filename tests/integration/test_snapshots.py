@@ -1,4 +1,4 @@
-"""A node that was away for longer than records are kept comes back by snapshot, on real processes."""
+"""On real processes, a node that was down for longer than the retention catches up from a snapshot."""
 
 from __future__ import annotations
 

@@ -320,7 +320,7 @@ async def test_a_topic_becomes_a_queue_and_outlives_it(sqs: Speaker, client: raf
 async def test_polls_do_not_bring_a_deleted_queue_back(
     cluster: LocalCluster, sqs: Speaker, other: Speaker, client: raftmq.Client, partitions: int, paused: bool
 ) -> None:
-    """Its topic stays: a group that is made anew would deliver all of it again."""
+    """Its topic stays, so a recreated group would deliver all of it again."""
     await client.admin.create_topic("events", partitions=partitions)
     queue = await sqs.create("events")
     await sqs.send(queue, "done")

@@ -43,7 +43,7 @@ async def test_a_table_follows_its_topic_while_leaders_die(cluster: LocalCluster
 
 
 async def test_a_table_is_the_same_once_its_topic_is_compacted(cluster: LocalCluster) -> None:
-    """Readers find gaps where records were replaced, and the newest of each key."""
+    """Readers find the latest value per key, and gaps where records were replaced."""
     settings: dict[str, Any] = {"cleanup_policy": "compact", "min_dirty_percent": 0, "delete_retention_ms": 0}
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("states", partitions=1, **settings)

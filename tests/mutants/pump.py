@@ -1,4 +1,4 @@
-"""Bugs between the core and the disk: what is written when, and who is told."""
+"""Bugs between the core and the disk, in the order of writes and responses."""
 
 from __future__ import annotations
 

@@ -8,15 +8,13 @@
          ├─────> observer  ──> who leads what ───┼──> history.jsonl ──────────────┘
          └─────> faults    ──> inject, prove, heal ──> faults.jsonl
 
-What makes a verdict worth something:
+A verdict rests on three rules:
 
-* *Unknown is a third outcome.* An operation is ``ok``, ``fail`` (surely not done) or ``info`` (unknown). The
+* *Unknown is a third outcome.* An operation is ``ok``, ``fail`` (certainly not applied) or ``info`` (unknown). The
   checks hold raftmq to exactly what it said.
-* *A fault proves that it fired*: bytes that did not come through the proxy, a process in state T, an error counter
-  of the shim. A run in which a fault did not fire is INVALID, however well the cluster did; so is one with too few
-  operations, or in which a check found nothing to look at.
-* *The history is kept*, and can be judged again by later and better checks: ``raftmq chaos check FOLDER``.
+* *A fault proves that it fired*: bytes that did not come through the proxy, a process in state T, an error counter of the preloaded library. A run in which a fault did not fire is INVALID, however well the cluster did; so is one with too few
+  operations, or in which a check had nothing to examine.
+* *The history is kept*, and can be checked again by a later version with ``raftmq chaos check FOLDER``.
 
-The package knows the client and the configuration, and nothing of what is inside a node, but for ``wrapped``, which
-runs there and puts a layer around the receiver of frames. Processes are handed in (``nodes.Processes``).
+The package uses only the client and the configuration. The exception is ``wrapped``, which runs inside a node and wraps its frame receiver and its store. The caller provides the processes (``history.launcher.Processes``).
 """

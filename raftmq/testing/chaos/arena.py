@@ -1,4 +1,4 @@
-"""What faults may touch: the processes, the proxies, the shims, and who leads what."""
+"""The resources that faults act on: processes, proxies and preloaded libraries, and the current leaders."""
 
 from __future__ import annotations
 
@@ -19,23 +19,25 @@ from raftmq.testing.chaos.workers import WorkerProcesses
 from raftmq.testing.history.launcher import Processes
 
 TOPIC = "records"
-"""The topic of the load."""
+"""The topic that the workloads use."""
 
 
 @dataclass(frozen=True)
 class Capabilities:
-    """What this machine cannot do, each with the reason; empty where it can. Known before any node is started."""
+    """The reason for each capability that this machine lacks, or an empty string. It is known before any node starts.
+    """
 
     why_no_proxies: str = ""
     why_no_shims: str = ""
     why_no_disks: str = ""
-    """Nodes' directories on small file systems of their own."""
+    """Why the data directories of nodes cannot be put on small file systems of their own."""
 
 
 @dataclass
 class RunContext:
-    """One run's world. ``proxies`` is None where there are none; ``shims`` and ``frames`` are empty unless a fault
-    needs them.
+    """The cluster and tools of one run.
+
+    ``proxies`` is None without Toxiproxy, and ``shims`` and ``frames`` are empty unless a fault needs them.
     """
 
     folder: Path
@@ -43,7 +45,7 @@ class RunContext:
     processes: Processes
     observer: Observer
     admin: Client
-    """Goes past the proxies."""
+    """A client that bypasses the proxies."""
     proxies: Proxies | None
     shims: Mapping[NodeId, Shim]
     frames: Mapping[NodeId, Frames]
@@ -52,7 +54,7 @@ class RunContext:
     python: str
     worker_processes: WorkerProcesses
     given_up: set[NodeId] = field(default_factory=set)
-    """Nodes that a fault has damaged so that they refuse to run: they are not expected back."""
+    """Nodes that refuse to start because a fault damaged them. They are not expected to recover."""
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
@@ -62,7 +64,7 @@ class RunContext:
         return self.topology.config.node(node).data_directory
 
     def choose(self, target: One | Some) -> tuple[NodeId, ...]:
-        """The nodes that a target means now. Where there is no leader, any node stands for it."""
+        """Resolve a target to nodes. If the target is a leader and there is none, any node is used."""
         if isinstance(target, int):
             return (NodeId(target),)
         if target == "all":

@@ -1,4 +1,4 @@
-"""File systems of their own for single nodes, so that a disk can be full, or lose its power, for one of them alone."""
+"""Mounts a separate file system for a node, so that its disk can fill up or lose power without affecting the others."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from pathlib import Path
 
 SMALL_BYTES = 512 * 1024 * 1024
 IMAGE_BYTES = 1024 * 1024 * 1024
-"""Of a sparse file: what is not written takes no room."""
+"""The size of the image. It is a sparse file, so unwritten blocks take no space."""
 BALLAST = "ballast"
 
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _NO_LOG_FLUSH = 2
-"""Neither data nor journal is written any more: what a power cut does. (1 would flush the journal first.)"""
+"""The shutdown flag that flushes neither data nor journal, like a power cut. (1 would flush the journal first.)"""
 
 
 def mount_small(directory: Path) -> str:
-    """Put a small file system in memory at `directory`. Returns why it cannot be done, or ""."""
+    """Mount a small in-memory file system at `directory`. Returns the reason if that is impossible, or ""."""
     if reason := _needs_root():
         return reason
     directory.mkdir(parents=True, exist_ok=True)
@@ -29,7 +29,8 @@ def mount_small(directory: Path) -> str:
 
 
 def mount_image(directory: Path) -> str:
-    """Put an ext4 file system at `directory`, on an image file beside it. Returns why it cannot be done, or ""."""
+    """Mount an ext4 image, stored next to `directory`, at `directory`. Returns the reason if that is impossible, or "".
+    """
     if reason := _needs_root():
         return reason
     image = _image(directory)
@@ -40,14 +41,14 @@ def mount_image(directory: Path) -> str:
     directory.mkdir(parents=True, exist_ok=True)
     if reason := _run(["mount", "-o", "loop", str(image), str(directory)]):
         return reason
-    # It is for disks that lost their names; a data directory holds nothing that is not the node's.
+    # Remove lost+found, because a data directory must contain only the node's own files.
     shutil.rmtree(directory / "lost+found", ignore_errors=True)
     directory.chmod(0o700)
     return ""
 
 
 def cut_power(directory: Path) -> None:
-    """From this moment nothing reaches the image any more. Raises OSError."""
+    """Stop all writes to the image immediately. Raises OSError if that fails."""
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
@@ -63,7 +64,7 @@ def restore_power(directory: Path) -> None:
 
 
 def unmount(directory: Path) -> None:
-    """Keep what is there, and give the file system back."""
+    """Unmount the file system, and keep its files."""
     kept = directory.with_name(directory.name + ".kept")
     shutil.copytree(directory, kept, ignore=shutil.ignore_patterns(BALLAST), dirs_exist_ok=True)
     _run(["umount", str(directory)])
@@ -81,7 +82,7 @@ def _needs_root() -> str:
 
 
 def _run(command: Sequence[str]) -> str:
-    """Empty if it worked, else why not."""
+    """Run a command. Returns the error text if it failed, or an empty string."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
     except OSError as error:

@@ -1,4 +1,4 @@
-"""One run of one experiment, from an empty folder to a verdict."""
+"""Runs one experiment, from an empty folder to a verdict."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ from raftmq.testing.history.launcher import Processes
 from raftmq.testing.history.recording import Recorder, load
 
 DRAIN_SECONDS = 90.0
-"""Longer than any delivery timeout: by then every send has its answer."""
+"""The time to wait for outstanding sends. It is longer than any delivery timeout."""
 START_SECONDS = 60.0
 ATTEMPTS, RESTART_SECONDS = 3, 10.0
-"""So often, and for so long, it is tried to bring a cluster up whose nodes end at once."""
+"""The number of attempts, and the time limit, for starting a cluster whose nodes exit immediately."""
 MEASURED_AT_S = 1.9
 TOPIC_TIMEOUT_MS = 30_000
 
@@ -59,9 +59,7 @@ class Settings:
 
 
 async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[Verdict, History]:
-    """Run it, and leave everything in the folder. Whatever goes wrong, there is a verdict in the end; only who cancels
-    it has none.
-    """
+    """Run the experiment and write its results to the folder. Unless it is cancelled, it always returns a verdict."""
     folder = settings.folder
     folder.mkdir(parents=True)
     _write_json(folder / EXPERIMENT_FILE, experiment.model_dump(mode="json"))
@@ -114,7 +112,7 @@ def _said(error: Exception) -> str:
 
 
 def _means(experiment: Experiment, folder: Path, stack: AsyncExitStack) -> Capabilities:
-    """What this machine can do. File systems that are needed are mounted for it."""
+    """Detect the capabilities of this machine, and mount the file systems that the experiment needs."""
     built = topology.build(experiment.cluster, folder, proxied=proxies.why_missing() is None)
     return Capabilities(
         why_no_proxies=proxies.why_missing() or "",
@@ -146,7 +144,8 @@ def _mount_disks(experiment: Experiment, built: Topology, stack: AsyncExitStack)
 async def _come_up(
     experiment: Experiment, settings: Settings, means: Capabilities, view: View, stack: AsyncExitStack
 ) -> RunContext:
-    """The cluster. It is tried again, on other ports, where a node ends at once: another process may have taken one."""
+    """Start the cluster. If a node exits immediately, retry on other ports, because another process may have taken one.
+    """
     gives_up = asyncio.get_running_loop().time() + RESTART_SECONDS
     apart, proxied = workloads.process_names(experiment.workloads), not means.why_no_proxies
     kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
@@ -166,7 +165,7 @@ async def _come_up(
 
 
 async def _ready(processes: Processes) -> None:
-    """Until all nodes are up. Raises an error as soon as one of them has ended."""
+    """Wait until all nodes are up, and raise an error as soon as one exits."""
     ready = asyncio.create_task(processes.wait_ready(timeout=START_SECONDS))
     while not ready.done():
         await asyncio.wait({ready}, timeout=0.1)
@@ -182,7 +181,7 @@ async def _ready(processes: Processes) -> None:
 async def _arena(
     experiment: Experiment, settings: Settings, built: Topology, means: Capabilities, view: View
 ) -> AsyncIterator[RunContext]:
-    """The cluster, up and settled, with everything around it; taken down again whatever happens."""
+    """Yield a started and stable cluster with its proxies and tools, and always shut it down afterwards."""
     folder = settings.folder
     launcher = Launcher(folder / "launch", settings.python)
     shims, layers = _attach(experiment, built.nodes, folder / "launch", launcher, means)
@@ -215,7 +214,7 @@ async def _arena(
 def _attach(
     experiment: Experiment, nodes: tuple[NodeId, ...], directory: Path, launcher: Launcher, means: Capabilities
 ) -> tuple[dict[NodeId, Shim], dict[NodeId, Frames]]:
-    """What every node is started with, where a fault needs it: the preloaded library, and the layer around messages."""
+    """Configure the nodes to start with the preloaded library and the message layer, if a fault needs them."""
     shims: dict[NodeId, Shim] = {}
     layers: dict[NodeId, Frames] = {}
     here = directory.resolve()
@@ -233,7 +232,7 @@ def _attach(
 
 @dataclass
 class _Run:
-    """Load, faults, settling, the last reading."""
+    """Runs the phases of an experiment: load, faults, settling and the final read."""
 
     experiment: Experiment
     seed: int
@@ -241,7 +240,7 @@ class _Run:
     recorder: Recorder
     view: View
     log: list[dict[str, Any]]
-    """Where every fault writes what became of it, also where the run breaks off."""
+    """The log in which each fault records its result, even if the run is aborted."""
 
     async def run(self) -> None:
         experiment, arena = self.experiment, self.arena
@@ -265,7 +264,7 @@ class _Run:
             await self._last_reading(load)
         finally:
             watching.cancel()
-            # Done by now, unless it broke off.
+            # These have already finished unless the run was aborted.
             tasks = *load.tasks, *load.working, *load.endless
             for task in tasks:
                 task.cancel()
@@ -273,13 +272,13 @@ class _Run:
 
     async def _under_load(self, load: Load) -> None:
         experiment, arena, view = self.experiment, self.arena, self.view
-        # Processes first: on a busy machine they take seconds, and what came meanwhile would lie before them for long.
+        # Start worker processes first. They take seconds on a busy machine, and would start with a long backlog.
         for is_apart in (True, False):
             for number, plan in enumerate(experiment.workloads):
                 if getattr(plan, "processes", False) is is_apart:
                     workloads.start(plan, load, number, self.seed)
             await arena.worker_processes.wait_begun(workloads.process_names(experiment.workloads))
-        # Connections are made by then, and nothing is broken yet.
+        # By then the connections are open, and no fault is active yet.
         begins = [occurrence.begin for occurrence in schedule(experiment.faults, experiment.duration, self.seed)]
         asyncio.get_running_loop().call_later(
             min([MEASURED_AT_S, *begins]), observer.write_resources, arena.processes, self.recorder
@@ -294,7 +293,7 @@ class _Run:
             await asyncio.sleep(experiment.settle)
         finally:
             load.stopping.set()
-        view.phase = "settling what is under way"
+        view.phase = "waiting for operations in flight"
         await self._drain(load)
         await arena.observer.stop()
 
@@ -306,8 +305,8 @@ class _Run:
         observer.write_resources(self.arena.processes, self.recorder)
 
     async def _drain(self, load: Load) -> None:
-        """Until everything has its outcome, or has had far more time than any of it is given; then until those who work
-        have done all there is, and consumers have it.
+        """Wait until every operation has an outcome or is long overdue, then until workers and consumers have caught
+        up.
         """
         stuck: set[asyncio.Task[None]] = set()
         if load.tasks:
@@ -324,7 +323,7 @@ class _Run:
         self.recorder.write("amiss", message=message, late=late)
 
     async def _inject_all(self) -> None:
-        """Every occurrence of the schedule at its time; returns when the load's time is over and all is healed."""
+        """Inject each scheduled fault at its time. Returns when the load period is over and all faults are healed."""
         began = asyncio.get_running_loop().time()
         occurrences = schedule(self.experiment.faults, self.experiment.duration, self.seed)
         tasks = [
@@ -357,12 +356,12 @@ class _Run:
             self.view.note(fault.title)
             await asyncio.sleep(began + occurrence.end - loop.time())
         finally:
-            # Where the run is broken off, too: what was done to processes and proxies is taken back.
+            # Undo the changes to processes and proxies even if the run is aborted.
             await asyncio.shield(self._attempt(fault.heal(), entry))
             self._healed(number, fault, entry)
 
     async def _attempt(self, step: Any, entry: dict[str, Any]) -> None:
-        """A fault that cannot be done makes the run invalid; it does not end it."""
+        """Run one step of a fault. A failure makes the run invalid but does not end it."""
         try:
             await step
         except Exception as error:  # noqa: BLE001  the fault's log says what it was
@@ -384,7 +383,7 @@ class _Run:
 
 
 async def _end_all(tasks: Sequence[asyncio.Task[None]]) -> None:
-    """Those that have not ended are cancelled. Raises what is no error of raftmq."""
+    """Cancel the tasks that are still running, and re-raise any exception that is not a raftmq error."""
     for task in tasks:
         task.cancel()
     for result in await asyncio.gather(*tasks, return_exceptions=True):

@@ -1,4 +1,4 @@
-"""An experiment's file: what cluster, what load, which faults and when, which properties.
+"""The schema of experiment files, which define a cluster, workloads, a schedule of faults and the properties to check.
 
 experiment = load(find("kill-leader"))
 """
@@ -18,17 +18,17 @@ from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeWorkers, Timed
 from raftmq.testing.history import properties
 
 FOLDERS = (Path("chaos"), Path(__file__).parent / "experiments")
-"""Where experiments are found by name: in the current directory, then among those that come with raftmq."""
+"""The folders in which experiments are looked up by name: the current directory first, then the built-in ones."""
 
 
 TIMEOUTS = (
     "heartbeat_interval_ms", "election_timeout_ms", "replica_lag_max_ms", "session_timeout_ms", "shutdown_timeout_ms",
 )  # fmt: skip
-"""Those of a cluster that an experiment may choose."""
+"""The cluster timeouts that an experiment may set."""
 
 
 class ExperimentError(Exception):
-    """A file cannot be used. ``problems``: a line for each cause, with its path in the file first."""
+    """An experiment file is invalid. ``problems`` has one line per error, starting with its path in the file."""
 
     def __init__(self, source: str, problems: Sequence[str]) -> None:
         self.problems = tuple(problems)
@@ -40,11 +40,11 @@ class ClusterPlan(Model):
     partitions: Annotated[int, Field(ge=1, le=64)] = 4
     replicas: Annotated[int, Field(ge=1, le=7)] = 3
     min_in_sync: Annotated[int, Field(ge=1, le=7)] | None = None
-    """None: the majority of the replicas."""
+    """The minimum number of in-sync replicas. None means a majority."""
     retention_bytes: Annotated[int, Field(ge=0)] = 0
-    """Of each partition of the load's topic; 0: nothing is removed."""
+    """The retention limit per partition of the workload topic. 0 means no limit."""
     snapshot_bytes_per_s: Annotated[int, Field(ge=1024)] | None = None
-    """None: as the configuration has it."""
+    """The rate limit for snapshots. None keeps the configured value."""
     limits: Limits = Limits()
     heartbeat_interval_ms: Annotated[int, Field(ge=1)] = 100
     election_timeout_ms: Annotated[int, Field(ge=1)] = 1000
@@ -52,11 +52,12 @@ class ClusterPlan(Model):
     session_timeout_ms: Annotated[int, Field(ge=1)] = 6000
     shutdown_timeout_ms: Annotated[int, Field(ge=1)] = 10_000
     tls: bool = False
-    """Connections are encrypted, and clients need certificates and permissions."""
+    """Whether connections are encrypted, and clients need certificates and permissions."""
 
     def like(self, config: ClusterConfig) -> Self:
-        """As many nodes as a cluster.yml has, with its timeouts and limits, and a topic as it makes them; what this
-        plan itself says of the topic stays.
+        """Return a plan with the node count, timeouts, limits and topic defaults of a cluster.yml.
+
+        Topic settings that this plan sets explicitly are kept.
         """
         topic: dict[str, object] = {"partitions": min(config.defaults.partitions, 64)}
         if "replicas" not in self.model_fields_set:
@@ -76,16 +77,16 @@ class Produce(Model):
     workload: Literal["produce"]
     producers: Annotated[int, Field(ge=1, le=64)] = 2
     rate: Annotated[int, Field(ge=1, le=100_000)] = 200
-    """Records a second, of all producers together."""
+    """The total rate of all producers, in records per second."""
     keys: Annotated[int, Field(ge=1)] = 64
     batch: Annotated[int, Field(ge=1, le=1000)] = 1
-    """Records handed in together, to be stored all or none."""
+    """The number of records that are sent as one atomic batch."""
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
     idempotent: bool = True
     acks: Literal["all", "quorum"] = "all"
     delivery_timeout_ms: Annotated[int, Field(ge=100)] = 20_000
     deliver_after_ms: Annotated[int, Field(ge=0, le=60_000)] = 0
-    """Queues do not hand the records out before so much later; 0: at once. Consumers are given them all the same."""
+    """The delay before queues deliver the records. 0 means no delay. Consumers of the log are not affected."""
 
 
 class Consume(Model):
@@ -96,14 +97,14 @@ class Consume(Model):
 
 
 class AskLatest(Model):
-    """Clients that ask where the partitions end."""
+    """Clients that request the end offsets of the partitions."""
 
     workload: Literal["latest"]
     every_ms: Annotated[int, Field(ge=10)] = 250
 
 
 class Churn(Model):
-    """Topics made, listed and deleted, a few names over and over."""
+    """Clients that repeatedly create, list and delete topics with a few names."""
 
     workload: Literal["churn"]
     clients: Annotated[int, Field(ge=1, le=16)] = 3
@@ -112,7 +113,7 @@ class Churn(Model):
 
 
 class Zombie(Model):
-    """A producer whose successor has taken over its id, and which does not know and goes on."""
+    """A zombie producer, which keeps writing after a successor has taken over its id."""
 
     workload: Literal["zombie"]
     takeover_ms: Annotated[int, Field(ge=100)] = 3000
@@ -120,118 +121,125 @@ class Zombie(Model):
 
 
 class WorkQueue(Model):
-    """Workers of a queue group over the load's topic, each with a client of its own."""
+    """Workers of a queue group on the workload topic, each with its own client."""
 
     workload: Literal["work-queue"]
     workers: Annotated[int, Field(ge=1, le=64)] = 3
     late: Annotated[int, Field(ge=0, le=64)] = 1
-    """Workers that sleep past their lease, and then acknowledge."""
+    """The number of workers that sleep past their lease and then acknowledge."""
     deserters: Annotated[int, Field(ge=0, le=64)] = 1
-    """Workers that take messages and say nothing of them, as those do that die."""
+    """The number of workers that receive messages and never settle them, as if they had crashed."""
     lease_ms: Annotated[int, Field(ge=100)] = 3000
     attempts_max: Annotated[int, Field(ge=1)] = 4
     ordered: bool = False
-    """By key."""
+    """Whether messages are delivered in order per key."""
     key_run_max: Annotated[int, Field(ge=1, le=1000)] = 1
-    """Messages of one key that a worker leases at once."""
+    """The maximum number of messages with one key that a worker leases at once."""
     own_leases: bool = False
-    """Workers make the leases of single messages longer and shorter, down to nothing."""
+    """Whether workers extend and shorten the leases of single messages, down to zero."""
     late_acks: bool = False
-    """An acknowledgement counts after its lease, unless another worker has the message."""
+    """Whether an acknowledgement counts after its lease has expired, unless another worker holds the message."""
     ack_and_publish: bool = False
-    """Every acknowledgement publishes a result in the same step. Results come back as messages, of which none come."""
+    """Whether every acknowledgement atomically publishes a result.
+
+    Results are delivered as messages too, but produce no further results.
+    """
     processes: bool = False
-    """Each worker is a process of its own, with links of its own, for the fault ``workers``."""
+    """Whether each worker is a separate process with its own links, which the fault ``workers`` requires."""
 
 
 class ConsumerGroup(Model):
-    """Members of a consumer group over the load's topic."""
+    """Members of a consumer group on the workload topic."""
 
     workload: Literal["group"]
     members: Annotated[int, Field(ge=0, le=64)] = 3
-    """They leave after a while, and others join."""
+    """The number of ordinary members. Each leaves after a while and is replaced."""
     zombies: Annotated[int, Field(ge=0, le=64)] = 1
-    """They stay, are now and then paused for longer than their session, and commit when they wake up."""
+    """The number of members that stay, sometimes pause for longer than their session, and then commit."""
     life_ms: Annotated[int, Field(ge=100)] = 8000
-    """How long a member stays, on the average."""
+    """The average time for which a member stays."""
     session_timeout_ms: Annotated[int, Field(ge=1000)] = 2000
     processes: bool = False
-    """Each member is a process of its own, with links of its own, for the fault ``workers``."""
+    """Whether each member is a separate process with its own links, which the fault ``workers`` requires."""
 
 
 class KafkaClients(Model):
-    """Programs that were written for Kafka, with the library confluent-kafka: idempotent producers, and members of one
-    group that read, commit, leave after a while and join again."""
+    """Kafka clients that use confluent-kafka: idempotent producers, and members of one consumer group that read,
+    commit, leave and rejoin.
+    """
 
     workload: Literal["kafka"]
     producers: Annotated[int, Field(ge=0, le=64)] = 2
     rate: Annotated[int, Field(ge=1, le=100_000)] = 200
-    """Records a second, of all producers together."""
+    """The total rate of all producers, in records per second."""
     keys: Annotated[int, Field(ge=1)] = 64
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
     delivery_timeout_ms: Annotated[int, Field(ge=1000)] = 20_000
     members: Annotated[int, Field(ge=0, le=64)] = 2
     life_ms: Annotated[int, Field(ge=100)] = 12_000
-    """How long a member stays, on the average."""
+    """The average time for which a member stays."""
     session_timeout_ms: Annotated[int, Field(ge=1000)] = 6000
 
 
 class AmqpClients(Model):
-    """Programs that were written for RabbitMQ, with the library pika: publishers with confirms, and consumers that
-    acknowledge or put back. The load's topic is their queue, and has one partition."""
+    """AMQP clients that use pika: publishers with confirms, and consumers that acknowledge or requeue.
+
+    Their queue is the workload topic, which must have one partition.
+    """
 
     workload: Literal["amqp"]
     publishers: Annotated[int, Field(ge=0, le=64)] = 3
     rate: Annotated[int, Field(ge=1, le=100_000)] = 150
-    """Messages a second, of all publishers together."""
+    """The total rate of all publishers, in messages per second."""
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
     consumers: Annotated[int, Field(ge=0, le=64)] = 3
     prefetch: Annotated[int, Field(ge=1, le=65_535)] = 100
     life_ms: Annotated[int, Field(ge=100)] = 20_000
-    """How long a program stays with a node, on the average."""
+    """The average time for which a client stays connected to one node."""
 
 
 class SqsClients(Model):
-    """Programs that were written for Amazon SQS, with the library boto3: senders, and workers that change the
-    visibility of single messages. The load's topic is their queue, and has one partition."""
+    """SQS clients that use boto3: senders, and workers that change the visibility timeout of single messages.
+
+    Their queue is the workload topic, which must have one partition.
+    """
 
     workload: Literal["sqs"]
     fifo: bool = False
     senders: Annotated[int, Field(ge=0, le=64)] = 2
     rate: Annotated[int, Field(ge=1, le=100_000)] = 20
-    """Messages a second, of all senders together."""
+    """The total rate of all senders, in messages per second."""
     groups: Annotated[int, Field(ge=1)] = 8
-    """Of a FIFO queue's messages."""
+    """The number of message groups in a FIFO queue."""
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
     workers: Annotated[int, Field(ge=0, le=64)] = 4
     visibility_s: Annotated[int, Field(ge=2, le=3600)] = 3
 
 
 class Transactions(Model):
-    """Programs that send records over all partitions in transactions."""
+    """Producers that write to all partitions in transactions."""
 
     workload: Literal["transactions"]
     users: Annotated[int, Field(ge=1, le=64)] = 3
-    """Each with a transactional id of its own."""
+    """The number of producers, each with its own transactional id."""
     rate: Annotated[int, Field(ge=1, le=100_000)] = 200
-    """Records a second, of all users together."""
+    """The total rate of all producers, in records per second."""
     records: Annotated[int, Field(ge=1, le=1000)] = 5
-    """Of one transaction."""
+    """The number of records per transaction."""
     given_up: Annotated[float, Field(ge=0, le=1)] = 0.2
-    """The share of transactions that their user aborts."""
+    """The share of transactions that their producer aborts."""
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
 
 
 class NewestOfEachKey(Model):
-    """A writer to a compacted topic beside the load's, of which the newest value of each key has to be there at the
-    end."""
+    """A writer to a separate compacted topic, which must hold the latest value per key at the end."""
 
     workload: Literal["newest"]
     keys: Annotated[int, Field(ge=1, le=100_000)] = 50
     rate: Annotated[int, Field(ge=1, le=10_000)] = 50
-    """Changes a second."""
+    """The number of updates per second."""
     deleted: Annotated[float, Field(ge=0, le=1)] = 0.1
-    """The share of changes that delete a key."""
+    """The share of updates that are tombstones."""
 
 
 WorkloadPlan = Annotated[
@@ -252,31 +260,39 @@ WorkloadPlan = Annotated[
 
 
 class Minimum(Model):
-    """A run with fewer is INVALID, and so is one whose faults fired less often."""
+    """The minimum numbers of operations and fired faults. A run with fewer is INVALID."""
 
     acknowledged: Annotated[int, Field(ge=0)] = 500
     polled: Annotated[int, Field(ge=0)] = 100
     in_faults: Annotated[int, Field(ge=0)] = 20
-    """Records sent while a fault was active."""
+    """The minimum number of records sent while a fault was active."""
     faults: Annotated[int, Field(ge=0)] = 1
 
 
 class BoundsPlan(Model):
-    """Of each partition. A run that misses one is a FAIL, or INVALID where the machine stalled meanwhile."""
+    """Limits on recovery time, unavailability and elections, per partition.
+
+    A run that misses one is a FAIL, or INVALID if the machine stalled meanwhile.
+    """
 
     leader_s: Annotated[float, Field(gt=0)] = 5
-    """From the end of the last fault until there is a leader; the next one: until a record is acknowledged."""
+    """The maximum time from the end of the last fault until there is a leader.
+
+    ``acknowledged_s`` is the same limit for the first acknowledged record.
+    """
     acknowledged_s: Annotated[float, Field(gt=0)] = 10
     latency_s: Annotated[float, Field(gt=0)] = 8
-    """From then on until acknowledgements take about as long as before; judged where ``settle`` is longer."""
+    """The maximum further time until latency is back to normal. It is checked only if ``settle`` is longer."""
     unavailable_s_max: Annotated[float, Field(gt=0)] | None = None
-    """The longest time without an acknowledgement within a fault, while records wait. Far less than the fault lasts, so
-    that who goes on only when it is over misses it.
+    """The maximum time without an acknowledgement during a fault, while records are pending.
+
+    Set it well below the duration of the fault, so that a cluster that only recovers afterwards fails.
     """
     unavailable_s_min: Annotated[float, Field(gt=0)] | None = None
-    """That time is at least so long: for faults that leave no node that may acknowledge."""
+    """The minimum of that time, for faults during which no node may acknowledge."""
     elections_max: Annotated[int, Field(ge=0)] | None = None
-    """From the first fault until the last one is healed, of the controller too."""
+    """The maximum number of elections from the first fault until the last is healed. It also applies to the controller.
+    """
 
 
 DEFAULT_CHECKS = (
@@ -294,17 +310,17 @@ DEFAULT_LOAD: tuple[WorkloadPlan, ...] = (
 class Experiment(Model):
     name: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]{0,60}$")]
     shows: str
-    """One sentence: what a PASS of it shows."""
+    """One sentence that says what a PASS shows."""
     cluster: ClusterPlan = ClusterPlan()
     workloads: Annotated[tuple[WorkloadPlan, ...], Field(strict=False, min_length=1)] = DEFAULT_LOAD
     faults: Annotated[tuple[FaultPlan, ...], Field(strict=False)] = ()
     duration: Annotated[float, Field(gt=0, le=24 * 3600)] = 30
-    """Seconds of load with faults. Whatever is not healed by then is healed at its end."""
+    """The duration of the load with faults, in seconds. Faults that are still active at its end are healed."""
     settle: Annotated[float, Field(ge=1, le=600)] = 10
-    """Seconds of load after it, without faults."""
+    """The duration of the fault-free load that follows, in seconds."""
     checks: Annotated[tuple[str, ...], Field(strict=False, min_length=1)] = DEFAULT_CHECKS
     also: Annotated[tuple[str, ...], Field(strict=False)] = ()
-    """Properties beside those of ``checks``."""
+    """Properties to check in addition to ``checks``."""
     minimum: Minimum = Minimum()
     bounds: BoundsPlan = BoundsPlan()
 
@@ -339,7 +355,7 @@ class Experiment(Model):
 
 
 class Occurrence(NamedTuple):
-    """One time that one fault is injected; seconds from the start of the load."""
+    """One injection of a fault. Times are seconds from the start of the load."""
 
     begin: float
     end: float
@@ -347,7 +363,7 @@ class Occurrence(NamedTuple):
 
 
 def schedule(faults: Sequence[FaultPlan], duration: float, seed: int) -> list[Occurrence]:
-    """When what happens, in order. Equal for equal arguments."""
+    """Return the occurrences of the faults in time order. The result depends only on the arguments."""
     found: list[Occurrence] = []
     for number, plan in enumerate(faults):
         found += [Occurrence(a, min(b, duration), plan) for a, b in _times(plan, random.Random(f"{seed}/{number}"))
@@ -368,12 +384,12 @@ def _times(plan: Timed, rng: random.Random) -> Iterable[tuple[float, float]]:
 
 
 def available() -> dict[str, Path]:
-    """The files of all experiments that have a name here, by name."""
+    """Return the files of all experiments that can be run by name."""
     return {file.stem: file for folder in reversed(FOLDERS) for file in sorted(folder.glob("*.yml"))}
 
 
 def find(name: str) -> Path:
-    """The file of a name or path. Raises ExperimentError naming what there is."""
+    """Resolve a name or path to a file. Raises ExperimentError, which lists the known names, if there is none."""
     if name.endswith((".yml", ".yaml")):
         return Path(name)
     known = available()
@@ -383,7 +399,7 @@ def find(name: str) -> Path:
 
 
 def load(path: Path) -> Experiment:
-    """Read and check a file. Raises ExperimentError."""
+    """Read and validate an experiment file. Raises ExperimentError if it is invalid."""
     try:
         text = path.read_text(encoding="utf-8")
     except OSError as error:
@@ -394,7 +410,7 @@ def load(path: Path) -> Experiment:
 
 
 def parse(text: str, *, source: str) -> Experiment:
-    """Check the text of a file. Raises ExperimentError."""
+    """Parse and validate the text of an experiment file. Raises ExperimentError if it is invalid."""
     try:
         document = yaml.safe_load(text)
     except yaml.YAMLError as error:
@@ -406,7 +422,7 @@ def parse(text: str, *, source: str) -> Experiment:
 
 
 def changed(experiment: Experiment, changes: Mapping[str, object]) -> Experiment:
-    """The same with other values of some keys. Raises ExperimentError."""
+    """Return a copy with some keys changed. Raises ExperimentError if the result is invalid."""
     try:
         return Experiment.model_validate(experiment.model_dump(mode="json") | dict(changes))
     except ValidationError as error:

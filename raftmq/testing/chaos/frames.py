@@ -1,10 +1,12 @@
-"""Faults that are made in the node itself, by layers around what arrives there and around what it writes.
+"""Controls the faults that are injected inside a node, by layers around its incoming frames and its writes.
 
-A node that is to have them is started through ``raftmq.testing.chaos.wrapped``, which puts the layers in from outside;
-no module of the server knows of them. The experiment and the layers both map a file of numbers (``SharedCounters``):
-what is to happen in its first half, what has happened in the second, which outlives the process that counted it. This
-is how messages come twice, out of order or out of date, which no byte stream lets happen; how links are cut where there
-is no toxiproxy-server; and how a process dies at the very write that makes its vote durable."""
+Such a node is started through ``raftmq.testing.chaos.wrapped``, which installs the layers without any support from
+server code. The experiment and the layers map the same file of counters (``SharedCounters``). Its first half holds
+commands, and its second half holds counts, which survive the process.
+
+The layers duplicate, reorder and replay messages, which a byte stream cannot do. They also cut links if there is no
+toxiproxy-server, and kill a process at an exact write, such as the one that makes its vote durable.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ _CELL = struct.Struct("=q")
 
 
 class SharedCounters:
-    """The cells of one file. A write is seen at once by every process that has mapped the same file."""
+    """Integer cells in a memory-mapped file. A write is immediately visible to every process that maps the file."""
 
     def __init__(self, path: Path, *, create: bool) -> None:
         self.path = path
@@ -45,11 +47,11 @@ VARIABLE = "RAFTMQ_CHAOS_FRAMES"
 
 
 class Order(IntEnum):
-    """What the experiment asks for. Masks have bit n for node n; the others are of 1000 frames so many."""
+    """The cells that hold the experiment's commands. A mask has bit n set for node n, and a rate is per 1000 frames."""
 
     DROP_FROM = 0
     MUTE_TO = 1
-    """Answers to calls of these nodes are never given: what this node says to them does not arrive."""
+    """The nodes whose calls never get a response from this node."""
     HOLD_FROM = 2
     DELAY_FROM = 3
     DELAY_MS = 4
@@ -57,7 +59,7 @@ class Order(IntEnum):
     REORDER = 6
     REPLAY = 7
     WRITE = 8
-    """The ``Write`` that the next three are about; 0: none."""
+    """The kind of ``Write`` that the next three cells apply to, or 0 for none."""
     DIE_BEFORE_WRITE = 9
     """SIGKILL before the n-th such write from now, after it, or after the sync that follows it."""
     DIE_BEFORE_SYNC = 10
@@ -65,7 +67,7 @@ class Order(IntEnum):
 
 
 class Count(IntEnum):
-    """What the layers have done. Frames, but for CALLS and what follows it."""
+    """The cells that count what the layers did. Those before CALLS count frames."""
 
     ARRIVED = 16
     DROPPED = 17
@@ -75,39 +77,39 @@ class Count(IntEnum):
     REORDERED = 21
     REPLAYED = 22
     CALLS = 23
-    """Forwarded calls, questions who this is and parts of snapshots that got no answer."""
+    """Forwarded calls, ``Identify`` requests and snapshot parts that got no response."""
     DIED = 24
-    """1 for each death at a write."""
+    """The number of crashes at a write."""
     DIED_GROUP = 25
-    """Whose write the last one was at."""
+    """The Raft group whose write triggered the last crash."""
 
 
 class Write(IntEnum):
-    """What a batch of writes makes durable."""
+    """The kinds of state that a write batch can make durable."""
 
     HARD_STATE = 1
     """A term, or a vote."""
     APPLIED_STATE = 2
-    """How far a log is applied, with what came of it."""
+    """The applied index of a log, with the resulting state."""
     LOG_TRUNCATION = 3
-    """Entries go that another leader did not keep."""
+    """The removal of entries that conflict with a new leader's log."""
     SNAPSHOT_INSTALL = 4
-    """A snapshot takes the place of a log."""
+    """A snapshot that replaces a log."""
     MEMBERSHIP_CHANGE = 5
-    """Another configuration of a group."""
+    """A new configuration of a Raft group."""
 
 
 class Frames(SharedCounters):
-    """The cells of one node."""
+    """The shared cells of one node's layers."""
 
     @property
     def environment(self) -> tuple[str, ...]:
-        """Shell lines that start the node through the wrapper. Its arguments end as they did: they say which node it
-        is."""
+        """Return shell lines that start the node through the wrapper, keeping the trailing arguments that identify it.
+        """
         return (f'export {VARIABLE}="{self.path}"', 'set -- -m raftmq.testing.chaos.wrapped "$@"')
 
     def mark(self, order: Order, nodes: Iterable[int], marked: bool) -> None:
-        """Put nodes into a mask, or take them out."""
+        """Add nodes to a mask, or remove them."""
         for node in nodes:
             self[order] = self[order] | 1 << node if marked else self[order] & ~(1 << node)
 

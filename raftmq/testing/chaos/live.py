@@ -19,7 +19,7 @@ EVENTS_SHOWN = 8
 
 @dataclass
 class View:
-    """Without a terminal it prints a line an event, and nothing else."""
+    """Shows the progress of a run. Without a terminal, it only prints one line per event."""
 
     console: Console
     title: str
@@ -49,7 +49,7 @@ class View:
         grid.add_column(style="dim")
         grid.add_column()
         now = self.recorder.now_us / 1e6 if self.recorder else 0.0
-        of = f" of {self.ends_s:.0f} s" if now < self.ends_s else ""  # what comes behind the load takes what it takes
+        of = f" of {self.ends_s:.0f} s" if now < self.ends_s else ""  # the phases after the load have no fixed duration
         grid.add_row("time", f"{now:5.1f} s{of}   {self.phase}")
         grid.add_row("faults", Text(", ".join(self.active.values()) or "none now", style="red" if self.active else ""))
         if self.recorder is not None:

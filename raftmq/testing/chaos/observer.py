@@ -1,6 +1,8 @@
-"""What is asked and measured while a run goes on, past all proxies: what every node leads and says of the cluster; what
-it holds of the machine; and once a second how busy the machine is, so that a slow machine is not taken for a slow
-cluster."""
+"""Monitors the cluster during a run, bypassing the proxies.
+
+It records each node's leaderships, metadata and resource usage. It also samples the machine's load every second, so
+that a slow machine is not mistaken for a slow cluster.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +25,13 @@ from raftmq.v1 import broker_pb2, broker_pb2_grpc
 
 ASK_EVERY_S = 0.25
 METADATA_EVERY = 4
-"""Of so many questions one is about the cluster."""
+"""Every n-th poll also requests the cluster metadata."""
 CALL_TIMEOUT_MS = 1_000
 
 
 @dataclass
 class Observer:
-    """One task a node, so that a silent node does not delay the others."""
+    """Polls each node in a separate task, so that an unresponsive node does not delay the others."""
 
     ports: dict[NodeId, int]
     client: Client
@@ -52,7 +54,9 @@ class Observer:
         await asyncio.gather(*self.tasks, return_exceptions=True)
 
     def leaders(self) -> dict[str, tuple[int, NodeId]]:
-        """Of each partition ("topic/0", the controller's is "/0") that a node says to lead: newest term, and node."""
+        """Return the latest term and leader of each partition that has one, keyed as "topic/0" ("/0" for the
+        controller).
+        """
         newest: dict[str, tuple[int, NodeId]] = {}
         for node, led in self.led.items():
             for partition, (term, _, _) in led.items():
@@ -85,7 +89,8 @@ class Observer:
             await asyncio.sleep(ASK_EVERY_S)
 
     async def write_metadata(self, node: NodeId, *, is_last: bool = False) -> int:
-        """Write down what a node says of the cluster. Returns its version; 0 where it does not say, or is restarted."""
+        """Record a node's cluster metadata and return its version, or 0 if the node does not respond or has restarted.
+        """
         pid, timeout = self.pid(node), CALL_TIMEOUT_MS / 1000
         options = [("grpc.enable_http_proxy", 0)]
         async with open_channel(f"{HOST}:{self.ports[node]}", self.tls, options) as channel:
@@ -109,7 +114,7 @@ class Observer:
 
 
 def direct_client(ports: dict[NodeId, int], address_map: dict[int, int], tls: Path | None) -> Client:
-    """A client that reaches every node past its proxy. `address_map`: from advertised ports to the nodes' own."""
+    """Return a client that bypasses the proxies. `address_map` maps advertised ports to the nodes' real ports."""
     return connect(
         ",".join(f"{HOST}:{port}" for port in ports.values()),
         connect_timeout_ms=30_000,
@@ -127,7 +132,7 @@ _PAGE = 4096
 
 
 async def watch_machine(processes: Processes, recorder: Recorder) -> None:
-    """Until it is cancelled."""
+    """Record the load of the machine every second, until cancelled."""
     loop = asyncio.get_running_loop()
     before = _waited_ns(processes)
     while True:
@@ -143,7 +148,7 @@ async def watch_machine(processes: Processes, recorder: Recorder) -> None:
 
 
 def _waited_ns(processes: Processes) -> dict[int, int]:
-    """By process id: how long its main thread, a node's event loop, has waited for a processor since its start."""
+    """Return the total time that each node's main thread has waited for a CPU, by process id."""
     found: dict[int, int] = {}
     for pid in filter(None, map(processes.pid, processes.nodes)):
         with suppress(OSError):  # it has ended
@@ -152,7 +157,7 @@ def _waited_ns(processes: Processes) -> dict[int, int]:
 
 
 def write_resources(processes: Processes, recorder: Recorder) -> None:
-    """What every node that runs holds now."""
+    """Record the current resource usage of every running node."""
     for node in processes.nodes:
         here = Path(f"/proc/{processes.pid(node)}")
         with suppress(OSError):  # it has ended

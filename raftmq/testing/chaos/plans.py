@@ -1,4 +1,4 @@
-"""What an experiment's file may say of its faults. Times are seconds from the start of the load."""
+"""The schema of the faults in an experiment file. Times are seconds from the start of the load."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 Seconds = Annotated[float, Field(ge=0, le=3600)]
 Span = Annotated[tuple[Seconds, Seconds], Field(strict=False)]
-"""Least and most, of which one is drawn."""
+"""The minimum and maximum of a randomly drawn duration."""
 
 One = Literal["leader", "follower", "controller", "random"] | Annotated[int, Field(ge=1)]
 """One node: the leader of the load's partition 0, a node that does not lead it, the controller, any, or by id."""
@@ -20,7 +20,7 @@ class Model(BaseModel):
 
 
 class Repeat(Model):
-    """Again and again: the fault for a time drawn from `lasts`, then peace for one drawn from `pause`."""
+    """Repeats a fault for durations drawn from `lasts`, with gaps drawn from `pause`."""
 
     begin: Seconds = 2
     end: Seconds
@@ -38,7 +38,7 @@ class Repeat(Model):
 
 
 class Timed(Model):
-    """Either once, `at` a time, or by a random schedule that the seed decides."""
+    """The timing of a fault: once `at` a given time, or on a random schedule that the seed determines."""
 
     at: Seconds | None = None
     lasts: Seconds = 5
@@ -53,44 +53,54 @@ class Timed(Model):
     fewest: ClassVar[int] = 1
 
     def fewest_nodes(self, replicas: int) -> int:
-        """With fewer nodes it would touch nothing. `replicas`: of each partition of the load."""
+        """Return the smallest cluster on which the fault has an effect, given the workload's replication factor."""
         return max(self.fewest, 2 if getattr(self, "target", None) == "follower" else 1)
 
 
 class Kill(Timed):
-    """SIGKILL; started again when healed."""
+    """Kills nodes with SIGKILL, and restarts them when healed."""
 
     fault: Literal["kill"]
     target: Some = "leader"
 
 
 class Pause(Timed):
-    """SIGSTOP; SIGCONT when healed."""
+    """Pauses nodes with SIGSTOP, and resumes them with SIGCONT when healed."""
 
     fault: Literal["pause"]
     target: Some = "leader"
 
 
 class RollingRestart(Timed):
-    """SIGTERM to one node after the other, each waited for and started again."""
+    """Stops each node in turn with SIGTERM, waits for it to exit, and restarts it."""
 
     fault: Literal["rolling-restart"]
-    fewest = 2  # to whom would one hand over?
+    fewest = 2  # leadership needs another node to move to
 
 
 class Cut(Timed):
-    """Links that carry nothing."""
+    """Cuts network links."""
 
     fault: Literal["cut"]
     target: One = "leader"
     shape: Literal["isolate", "deaf", "mute", "one-link", "halves", "bridge", "ring", "clients"] = "isolate"
-    """isolate: all links between the target and its peers. deaf: it does not hear its peers, mute: they do not hear it.
-    one-link: only those between the target and one peer. halves: a minority with the target in it, and the others.
-    bridge: two halves that only one node, not the target, is in touch with. ring: every node has two neighbours, so
-    that of five each sees another majority. clients: only the links from clients to the target."""
+    """The links to cut.
+
+    - isolate: all links between the target and its peers.
+    - deaf: the target receives nothing from its peers.
+    - mute: the peers receive nothing from the target.
+    - one-link: only the links between the target and one peer.
+    - halves: the links between a minority that includes the target and the other nodes.
+    - bridge: the links between two halves, which stay connected through one node other than the target.
+    - ring: every node reaches only two neighbours, so each of five nodes sees a different majority.
+    - clients: only the links from clients to the target.
+    """
     manner: Literal["black-hole", "hold", "refuse"] = "black-hole"
-    """black-hole: bytes vanish, connections stay. hold: bytes wait and are delivered when healed. refuse: connections
-    are closed and new ones refused.
+    """How the links are cut.
+
+    - black-hole: data is discarded, and connections stay open.
+    - hold: data is buffered, and delivered when the fault is healed.
+    - refuse: connections are closed, and new ones are refused.
     """
 
     def fewest_nodes(self, replicas: int) -> int:
@@ -98,13 +108,14 @@ class Cut(Timed):
 
 
 class Disturb(Timed):
-    """Links that carry, but badly: one of Toxiproxy's toxics on them."""
+    """Degrades network links with one of Toxiproxy's toxics."""
 
     fault: Literal["disturb"]
     toxic: Literal["latency", "bandwidth", "slicer", "reset_peer", "limit_data", "slow_close"]
     attributes: dict[str, Annotated[int, Field(ge=0)]] = Field(default_factory=dict)
     links: Literal["peers", "clients", "target"] = "peers"
-    """peers: all links between nodes. clients: all links from clients. target: those between one node and its peers."""
+    """The links to degrade: all between nodes (peers), all from clients (clients), or one node's peer links (target).
+    """
     target: One = "leader"
 
     def fewest_nodes(self, replicas: int) -> int:
@@ -118,7 +129,7 @@ class Disturb(Timed):
 
 
 class SyncError(Timed):
-    """fdatasync and fsync of one node's data fail with EIO. Such a node must stop."""
+    """Makes fdatasync and fsync of one node's data fail with EIO. The node must stop."""
 
     fault: Literal["sync-error"]
     target: One = "leader"
@@ -132,8 +143,9 @@ class SlowSync(Timed):
 
 
 class ReadError(Timed):
-    """Reads of one node's tables, blobs and write-ahead logs fail with EIO: of a node that starts, or of one that has
-    just started, so that nothing is cached, and serves.
+    """Makes reads of one node's tables, blobs and write-ahead logs fail with EIO.
+
+    This happens either during startup or while the node serves just after a restart, when nothing is cached.
     """
 
     fault: Literal["read-error"]
@@ -143,7 +155,7 @@ class ReadError(Timed):
 
 
 class SlowRead(Timed):
-    """The same reads take longer; the node is started anew, so that nothing is cached."""
+    """Slows down one node's reads of its database files. The node is restarted first, so that nothing is cached."""
 
     fault: Literal["slow-read"]
     target: One = "leader"
@@ -151,24 +163,33 @@ class SlowRead(Timed):
 
 
 class Die(Timed):
-    """SIGKILL at one certain point of the way to the disk; started again when healed."""
+    """Kills a node at an exact point of the write path, and restarts it when healed."""
 
     fault: Literal["die"]
     target: One = "leader"
     write: Literal["hard-state", "applied-state", "log-truncation", "snapshot-install", "membership-change"] | None = (
         None
     )
-    """Only where this is written, for whichever partition. hard-state: a term or a vote. applied-state: how far the
-    log is applied, with what came of it. log-truncation: entries go that another leader did not keep. snapshot-install:
-    a snapshot takes the place of a log. membership-change: another configuration. Other faults have to bring it about,
-    within half a minute. None: whatever is written.
+    """The kind of write, in any partition, at which the node dies. None means any write.
+
+    - hard-state: a term or a vote.
+    - applied-state: the applied index, with the resulting state.
+    - log-truncation: the removal of entries that conflict with a new leader's log.
+    - snapshot-install: a snapshot that replaces a log.
+    - membership-change: a new configuration.
+
+    Other faults must cause such a write within 30 seconds.
     """
     where: Literal["before-write", "before-sync", "after-sync", "in-write"] = "before-sync"
-    """before-write: nothing of it is written; needs ``write``. before-sync: written, not synced. after-sync: synced,
-    and no answer was sent. in-write: half of it is written, whatever it is.
+    """The point at which the node dies.
+
+    - before-write: nothing is written. This requires ``write``.
+    - before-sync: the data is written but not synced.
+    - after-sync: the data is synced, but no response was sent.
+    - in-write: half of the data of an arbitrary write is written.
     """
     after: Annotated[int, Field(ge=1)] | None = None
-    """How many such syncs or writes from the injection on. None: the first of a certain ``write``, else 20."""
+    """The node dies at the n-th such write or sync after the injection. The default is 1 with ``write``, else 20."""
 
     @property
     def count(self) -> int:
@@ -188,18 +209,19 @@ class Die(Timed):
 
 
 class DiskFull(Timed):
-    """A file system of the node's own is filled up (without root: writes are refused by the preloaded library)."""
+    """Fills a node's own file system. Without root, the preloaded library fails the writes instead."""
 
     fault: Literal["disk-full"]
     target: Annotated[int, Field(ge=1)] = 1
     leave_bytes: Annotated[int, Field(ge=0)] = 0
-    """What stays free (root only): a node with little room refuses records, and goes on with all else."""
+    """The number of bytes to leave free (root only). A node that is low on space rejects records but keeps running."""
 
 
 class PowerCut(Timed):
-    """Nothing reaches the disk any more from one moment on, and the node is dead: what was not synced is lost. Every
-    node gets a file system of its own (without root: the preloaded library keeps what was synced, and the rest is taken
-    back).
+    """Cuts the power of nodes, which die and lose their unsynced data.
+
+    Every node gets its own file system. Without root, the preloaded library tracks the synced data, and the rest is
+    rolled back.
     """
 
     fault: Literal["power-cut"]
@@ -207,7 +229,7 @@ class PowerCut(Timed):
 
 
 class ClockJump(Timed):
-    """The wall clock of one node jumps, and jumps back when healed; its monotonic clock does not."""
+    """Makes a node's wall clock jump, and jump back when healed. Its monotonic clock is not affected."""
 
     fault: Literal["clock-jump"]
     target: Some = "leader"
@@ -215,12 +237,13 @@ class ClockJump(Timed):
 
 
 class ClockRate(Timed):
-    """All clocks of a process, the monotonic one too, run faster or slower than true ones. What they gained stays."""
+    """Runs all clocks of a process, including the monotonic one, too fast or too slow. The drift remains after healing.
+    """
 
     fault: Literal["clock-rate"]
     target: Some = "leader"
     rate: Annotated[float, Field(ge=0.25, le=4)] = 2.0
-    """Seconds that they count in one true second; not 1."""
+    """The seconds that the clocks count per real second. It must not be 1."""
 
     @model_validator(mode="after")
     def _differs(self) -> Self:
@@ -230,13 +253,14 @@ class ClockRate(Timed):
 
 
 class Starve(Timed):
-    """A process gets little of a processor."""
+    """Starves a process of CPU time."""
 
     fault: Literal["starve"]
     target: Some = "leader"
     manner: Literal["throttle", "hogs"] = "throttle"
-    """throttle: stopped most of the time, in turns too short for a pause. hogs: it shares one processor with busy
-    loops.
+    """With throttle, the process is stopped most of the time, in slices too short to be a pause.
+
+    With hogs, it shares one CPU with busy loops.
     """
     run_ms: Annotated[int, Field(ge=1, le=1000)] = 15
     stop_ms: Annotated[int, Field(ge=1, le=5000)] = 135
@@ -244,11 +268,11 @@ class Starve(Timed):
 
 
 class Messages(Timed):
-    """What nodes say to each other arrives twice, out of order, or again when it is long out of date."""
+    """Duplicates or reorders messages between nodes, or replays stale ones."""
 
     fault: Literal["messages"]
     duplicate: Annotated[int, Field(ge=0, le=1000)] = 0
-    """Of 1000 frames, so many."""
+    """The number of duplicated frames per 1000."""
     reorder: Annotated[int, Field(ge=0, le=1000)] = 0
     replay: Annotated[int, Field(ge=0, le=1000)] = 0
     fewest = 2
@@ -261,18 +285,21 @@ class Messages(Timed):
 
 
 class Outlive(Timed):
-    """A node is away until the logs of all others begin behind what it has. Needs ``cluster.retention_bytes``."""
+    """Keeps a node down until all other logs start after its last entry. Requires ``cluster.retention_bytes``."""
 
     fault: Literal["outlive"]
     target: One = "follower"
     manner: Literal["cut", "kill"] = "cut"
     interrupt: Annotated[int, Field(ge=0, le=20)] = 0
-    """So often it is killed while it fetches a snapshot; ``cluster.snapshot_bytes_per_s`` makes that long enough."""
+    """How often the node is killed while it fetches a snapshot.
+
+    Use ``cluster.snapshot_bytes_per_s`` to make the fetch long enough.
+    """
     fewest = 3  # the others go on meanwhile
 
 
 class MoveReplicas(Timed):
-    """Replicas of the load's partitions move from node to node, one after the other. Needs more nodes than replicas."""
+    """Moves replicas of the workload's partitions between nodes, one at a time. Requires more nodes than replicas."""
 
     fault: Literal["move-replicas"]
 
@@ -281,7 +308,7 @@ class MoveReplicas(Timed):
 
 
 class DrainNode(Timed):
-    """Everything is moved off a node; it is taken back when healed. Needs more nodes than replicas."""
+    """Drains a node, and undrains it when healed. Requires more nodes than replicas."""
 
     fault: Literal["drain-node"]
     target: One = "random"
@@ -291,26 +318,29 @@ class DrainNode(Timed):
 
 
 class SlowConsumers(Timed):
-    """Consumers that ask for everything from the beginning, and do not take it."""
+    """Starts consumers that request the whole log and do not read it."""
 
     fault: Literal["slow-consumers"]
     consumers: Annotated[int, Field(ge=1, le=1000)] = 20
 
 
 class StrikeWorkers(Timed):
-    """Something happens to workers that are processes of their own: those of a work-queue or group with
-    ``processes: true``.
-    """
+    """Kills, pauses or cuts off the workers of a work-queue or group workload that has ``processes: true``."""
 
     fault: Literal["workers"]
     manner: Literal["kill", "pause", "cut"] = "kill"
-    """kill: SIGKILL, and another process when healed. pause: SIGSTOP, SIGCONT when healed. cut: they reach no node."""
+    """What happens to the workers.
+
+    - kill: SIGKILL, and a new process when healed.
+    - pause: SIGSTOP, and SIGCONT when healed.
+    - cut: they cannot reach any node.
+    """
     count: Annotated[int, Field(ge=1, le=64)] = 1
-    """So many of them, drawn anew each time."""
+    """The number of workers, which are chosen at random for each occurrence."""
 
 
 class Damage(Timed):
-    """A node is killed, its files are damaged, and it is started again when healed. It may refuse to start."""
+    """Kills a node, damages its files, and restarts it when healed. The node may refuse to start."""
 
     fault: Literal["damage"]
     target: One = "follower"
@@ -319,14 +349,14 @@ class Damage(Timed):
 
 
 class Twin(Timed):
-    """A second process with the id of a node that runs, the same cluster.yml and an empty directory."""
+    """Starts a second process with the id and cluster.yml of a running node, and an empty data directory."""
 
     fault: Literal["twin"]
     target: One = "follower"
 
 
 class LeaderStorm(Timed):
-    """Leadership of every partition is moved, as fast as the cluster lets it."""
+    """Transfers the leadership of every partition as fast as the cluster allows."""
 
     fault: Literal["leader-storm"]
     every_ms: Annotated[int, Field(ge=10)] = 200

@@ -1,11 +1,11 @@
-"""A real toxiproxy-server, and one proxy for every directed link.
+"""Runs a real toxiproxy-server with one proxy for every directed link.
 
-A node's peers dial it through ``peer_overrides``, clients through the address that it advertises; so that each pair of
-nodes has two links, which can be cut one by one. A gRPC call from 1 to 2 goes *upstream* through the proxy ``1-2``, and
-its answer comes back *downstream* through the same proxy.
+Peers dial a node through ``peer_overrides``, and clients through its advertised address. Each pair of nodes therefore
+has two links, which can be cut separately. A gRPC call from node 1 to node 2 goes *upstream* through the proxy ``1-2``,
+and its response comes back *downstream* through the same proxy.
 
-The server's HTTP client has no timeouts and blocks: every call runs in a thread. It keeps its address in a class
-attribute: one server a process.
+Toxiproxy's HTTP client blocks and has no timeouts, so every call runs in a thread. It keeps the server's address in a
+class attribute, so a process can use only one server.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ TOOLS = Path(".tools/bin/toxiproxy-server")
 START_SECONDS = 10.0
 REMOVE_ATTEMPTS = 4
 HOLD = "hold"
-"""No type of the server's own: bytes wait, and are delivered in order when it is removed."""
+"""A pseudo toxic that buffers data and delivers it in order when it is removed. Toxiproxy has no such type."""
 DAY_MS = 86_400_000
 
 Stream = Literal["upstream", "downstream"]
 
 
 class Toxic(NamedTuple):
-    """One disturbance of one direction of one proxy."""
+    """One Toxiproxy fault on one direction of one proxy."""
 
     proxy: str
     type: str
     stream: Stream
     attributes: Mapping[str, int]
     owner: int = 0
-    """Tells it from those of the same type that other faults have put there."""
+    """Distinguishes this toxic from those of the same type that other faults added."""
 
     @property
     def name(self) -> str:
@@ -51,7 +51,7 @@ class Toxic(NamedTuple):
 
 
 def find_server() -> Path | None:
-    """The server's program: the variable TOXIPROXY_BIN, then PATH, then what ``make toxiproxy`` built."""
+    """Find the server binary through TOXIPROXY_BIN, then on PATH, then where ``make toxiproxy`` builds it."""
     named = os.environ.get(BINARY_VARIABLE)
     if named:
         return Path(named) if os.access(named, os.X_OK) else None
@@ -62,7 +62,7 @@ def find_server() -> Path | None:
 
 
 def why_missing() -> str | None:
-    """What keeps this machine from network faults, or None where nothing does."""
+    """Return why this machine cannot use Toxiproxy, or None if it can."""
     try:
         import toxiproxy  # noqa: F401
     except ImportError:
@@ -76,27 +76,27 @@ def why_missing() -> str | None:
 
 
 class Proxies:
-    """The server and its proxies. Made by `start`; `stop` ends the process."""
+    """A toxiproxy-server process and its proxies. `start` creates it, and `stop` ends the process."""
 
     def __init__(self, process: subprocess.Popen[bytes], listen: Mapping[str, int]) -> None:
         self._process = process
         self.listen = dict(listen)
-        """Port of loopback of each proxy, by name."""
+        """The loopback port of each proxy, by name."""
         self._proxies: dict[str, Proxy] = {}
         self._holding: tuple[str, dict[str, int]] = ("", {})
         self.version = ""
 
     @classmethod
     async def start(cls, routes: Mapping[str, tuple[int, int]], log: Path) -> Proxies:
-        """`routes`: for each name the port to listen on and the port to go to.
+        """Start the server with `routes`, which maps each proxy's name to its listen port and upstream port.
 
-        Raises OSError where the server does not come up.
+        Raises OSError if the server does not start.
         """
         from toxiproxy import Toxiproxy
 
         binary = find_server()
         assert binary is not None, "ask why_missing() first"
-        # Its HTTP client believes the environment, which is about the web and not about this machine.
+        # The HTTP client obeys the proxy variables of the environment, which must not apply to loopback.
         os.environ["NO_PROXY"] = os.environ["no_proxy"] = ",".join(
             filter(None, [os.environ.get("NO_PROXY", os.environ.get("no_proxy", "")), HOST])
         )
@@ -123,13 +123,13 @@ class Proxies:
         return proxies
 
     async def add(self, toxics: Sequence[Toxic]) -> None:
-        """Begin all disturbances, within milliseconds. None of them may be there already."""
+        """Add all toxics within milliseconds of each other. None of them may exist already."""
         await self._each(toxics, self._add)
 
     async def remove(self, toxics: Sequence[Toxic]) -> None:
-        """End disturbances, and deliver what they held. Those that are not there any more are passed over.
+        """Remove toxics and deliver the data that they held. Toxics that no longer exist are skipped.
 
-        The server waits 5 s for each connection that has died while bytes for it were held.
+        The server waits 5 s for each connection that died while its data was held.
         """
         await self._each(toxics, self._remove)
 
@@ -139,13 +139,13 @@ class Proxies:
         return {name: dict(toxic.attributes) for name, toxic in toxics.items()}
 
     async def enable(self, names: Sequence[str], enabled: bool) -> None:
-        """Disabled, a proxy closes its connections and refuses new ones."""
+        """Enable or disable proxies. A disabled proxy closes its connections and refuses new ones."""
         for name in names:
             proxy = self._proxies[name]
             await asyncio.to_thread(proxy.enable if enabled else proxy.disable)
 
     async def _each(self, toxics: Sequence[Toxic], change: Callable[[Toxic], None]) -> None:
-        """Change all proxies at once, and one after the other what concerns one proxy."""
+        """Apply `change` to the toxics, concurrently across proxies and sequentially within each proxy."""
         by_proxy: dict[str, list[Toxic]] = {}
         for toxic in toxics:
             by_proxy.setdefault(toxic.proxy, []).append(toxic)
@@ -161,7 +161,7 @@ class Proxies:
         self._proxies[toxic.proxy].add_toxic(type=kind, stream=toxic.stream, name=toxic.name, attributes=attributes)
 
     def _remove(self, toxic: Toxic) -> None:
-        """The server gives up a request after 25 s and goes on with the work: then it is asked once more."""
+        """Remove a toxic. The server times out a request after 25 s but keeps working on it, so it is retried once."""
         from toxiproxy.exceptions import NotFound
 
         for _ in range(REMOVE_ATTEMPTS):
@@ -182,7 +182,7 @@ class Proxies:
 
 
 def _what_holds(unused: Proxy) -> tuple[str, dict[str, int]]:
-    """The toxic that holds bytes, of a server that nothing goes through yet.
+    """Find the toxic that holds data in this server version, using a proxy without traffic.
 
     Up to 2.12 that is a `bandwidth` of 0, while a `latency` cannot be removed any more once a connection behind it has
     died. From 2.13 on that `bandwidth` lets everything through, and the `latency` can be removed. A server that was
@@ -199,7 +199,7 @@ def _what_holds(unused: Proxy) -> tuple[str, dict[str, int]]:
 
 
 def version_of(answer: bytes) -> str:
-    """Old servers answer in plain text, new ones in JSON."""
+    """Parse the version response, which is plain text in old servers and JSON in new ones."""
     text = answer.decode(errors="replace").strip()
     try:
         return str(json.loads(text)["version"])

@@ -1,5 +1,7 @@
-"""The last reading: when all is quiet, everything that is there goes into the history, also what each replica itself
-gives to readers, so that copies are compared by their records, too."""
+"""The final read, which records all data in the history once the cluster is idle.
+
+It also reads from each replica directly, so that replicas are compared by their records too.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ READ_TIMEOUT_MS = 60_000
 
 
 async def wait_drained(arena: RunContext, load: Load) -> None:
-    """Until queue and group workloads have done all that there is to do; the history shows whether they had."""
+    """Wait until the queue and group workloads have no work left. The history shows whether they finished."""
 
     async def is_drained() -> bool:
         return all([await ask(arena.admin) for ask in load.is_drained])
@@ -39,7 +41,7 @@ async def wait_drained(arena: RunContext, load: Load) -> None:
 
 
 async def wait_consumed(arena: RunContext, load: Load) -> None:
-    """Until every consumer of the load has been given all that there is; the history shows whether it was."""
+    """Wait until every consumer has received all records. The history shows whether they did."""
 
     async def is_consumed() -> bool:
         bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
@@ -51,7 +53,7 @@ async def wait_consumed(arena: RunContext, load: Load) -> None:
 
 
 async def _wait(is_done: Callable[[], Awaitable[bool]], seconds: float = DONE_SECONDS) -> bool:
-    """Whether it came to that in time."""
+    """Poll until `is_done` returns true. Returns False on timeout."""
     deadline = asyncio.get_running_loop().time() + seconds
     while asyncio.get_running_loop().time() < deadline:
         with suppress(RaftmqError):  # no node has answered yet
@@ -62,8 +64,9 @@ async def _wait(is_done: Callable[[], Awaitable[bool]], seconds: float = DONE_SE
 
 
 async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
-    """Wait until replicas are equal, then write what they hold and what the log gives. Returns what was amiss, and of
-    each whether it was no more than too slow.
+    """Wait until the replicas are equal, then record their contents and the final log.
+
+    Returns the problems found, each with a flag that is true if it was only a timeout.
     """
     amiss = [(answer, False) for answer in _broken_nodes(arena)]
     if await _settled(arena) is None:
@@ -79,7 +82,7 @@ async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
         ) as consumer:  # fmt: skip
             async for batch in consumer.batches():
                 record(load, "final", batch)
-        # What is removed may have gone while it was read: it was not promised to stay.
+        # Retention may have removed records during the read, which is allowed.
         ends = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
         for end in ends:
             recorder.write(
@@ -97,7 +100,7 @@ async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
 
 
 async def _read_below(arena: RunContext, load: Load, partition: int, start: int) -> None:
-    """Write what a read below the start of the log is answered."""
+    """Record the response to a read below the log start offset."""
     answer = "records"
     try:
         async with arena.admin.consumer(
@@ -112,20 +115,20 @@ async def _read_below(arena: RunContext, load: Load, partition: int, start: int)
 
 
 def _broken_nodes(arena: RunContext) -> Iterator[str]:
-    """Nodes that ended by themselves, and bugs that they survived."""
+    """Describe the nodes that exited unexpectedly, and the bugs that nodes survived."""
     for node in _expected(arena):
         log = arena.processes.log_file(node).read_text(errors="replace")
         if arena.processes.pid(node) is None:
-            yield f"node {node} ended by itself; the last that it said: {log.rstrip().rpartition(chr(10))[2][:300]}"
+            yield f"node {node} exited unexpectedly; its last log line: {log.rstrip().rpartition(chr(10))[2][:300]}"
         if (position := log.find("Traceback (most recent call last)")) >= 0:
             yield f"node {node} met an unexpected error, at byte {position} of its log"
 
 
 async def _write_replicas(arena: RunContext, load: Load, ends: Sequence[PartitionOffsets]) -> list[str]:
-    """Write what every replica holds, and gives to readers of the load's topic. Returns which did not in time."""
+    """Record each replica's state and its records of the workload topic. Returns the replicas that timed out."""
     silent = []
     bounds = {load.partition_name(end.partition): end for end in ends}
-    # Of one moment: a node that is late may be fenced even now, which is an entry of the controller's log.
+    # Use the state of one moment, because a slow node may still be fenced, which appends to the controller's log.
     held = await _settled(arena) or {node: await arena.admin.cluster.list_replicas(node) for node in _expected(arena)}
     for node, replicas in held.items():
         for replica in replicas:
@@ -142,7 +145,7 @@ async def _write_replicas(arena: RunContext, load: Load, ends: Sequence[Partitio
 
 
 async def _write_metadata(arena: RunContext) -> bool:
-    """Write what every node says of the cluster, once all say the same, or have had the time to."""
+    """Record every node's metadata once all nodes agree, or the wait has timed out."""
 
     async def is_same(is_last: bool) -> bool:
         versions = {await arena.observer.write_metadata(node, is_last=is_last) for node in _expected(arena)}
@@ -158,7 +161,7 @@ Held = dict[NodeId, Sequence[ReplicaDescription]]
 
 
 async def _settled(arena: RunContext) -> Held | None:
-    """What each node holds, once that is equal and led. None: it was not in time."""
+    """Return each node's replicas once they are equal and have leaders, or None on timeout."""
     held: Held = {}
 
     async def is_settled() -> bool:
@@ -170,7 +173,7 @@ async def _settled(arena: RunContext) -> Held | None:
 
 
 def _equal(held: Held) -> bool:
-    """All nodes hold the same entries, to the same end, and every group has a leader."""
+    """Return whether all nodes hold the same entries up to the same end, and every group has a leader."""
     chains: dict[str, set[tuple[int, bytes]]] = {}
     led: set[str] = set()
     for replicas in held.values():
@@ -198,8 +201,10 @@ _OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 4
 
 
 async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: PartitionOffsets) -> dict[int, str] | None:
-    """Fingerprints of what a node itself has of a partition, from the first whole hundred on; None where it does not
-    give it within the time. Other nodes do not answer for it.
+    """Return fingerprints of a node's own copy of a partition, from the first full block of 100 offsets, or None on
+    timeout.
+
+    The read is never forwarded to another node.
     """
     rows: list[tuple[int, int, int]] = []
     first = offset = -(-bound.log_start_offset // TOGETHER) * TOGETHER

@@ -1,4 +1,4 @@
-"""Where everything listens: nodes, and a proxy for every directed link between them and to each from the clients."""
+"""Assigns the ports of the nodes, and of a proxy for every directed link between nodes and from clients to nodes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftmq.testing.history.launcher import HOST, Processes, entry, free_ports
 
 
 def link(source: int | str, node: int) -> str:
-    """Name of the proxy through which a node, ``clients``, or a worker that is a process of its own dials `node`."""
+    """Return the name of the proxy through which a node, ``clients`` or a worker process dials `node`."""
     return f"{source}-{node}"
 
 
@@ -26,25 +26,25 @@ def link(source: int | str, node: int) -> str:
 class Topology:
     config: ClusterConfig
     routes: dict[str, tuple[int, int]]
-    """Of each proxy: the port that it listens on, and the port that it goes to. Empty without proxies."""
+    """The listen port and upstream port of each proxy. It is empty without proxies."""
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
         return tuple(NodeId(node.id) for node in self.config.nodes)
 
     def ports_of(self, worker: str) -> dict[int, int]:
-        """Of each node: the port that it advertises, and the one by which a worker with links of its own dials it."""
+        """Map each node's advertised port to the port at which `worker` dials it through its own links."""
         advertised = {node.id: self.config.node(NodeId(node.id)).client_address.port for node in self.config.nodes}
         return {port: self.routes.get(link(worker, node), (port, 0))[0] for node, port in advertised.items()}
 
     @property
     def tls(self) -> Path | None:
-        """The administrator's certificate; None: the nodes speak plain text."""
+        """The administrator's certificate, or None if the nodes use plaintext."""
         return None if self.config.tls is None else self.config.tls.ca.with_name(ADMIN_FILE)
 
     @property
     def kafka_addresses(self) -> str:
-        """Empty: Kafka's clients have no port here."""
+        """The addresses of the Kafka listeners, or an empty string if there are none."""
         return ",".join(f"{HOST}:{node.kafka_port}" for node in self.config.nodes if node.kafka_port)
 
     @property
@@ -60,8 +60,11 @@ def build(
     plan: ClusterPlan, directory: Path, *, proxied: bool, workers: Sequence[str] = (), kafka: bool = False,
     amqp: bool = False, sqs: bool = False,
 ) -> Topology:  # fmt: skip
-    """Nodes 1 to n with free ports, their data in `directory`. `workers`: who gets links of its own. `kafka`, `amqp`,
-    `sqs`: the nodes have a port for the clients of that protocol, which no proxy stands before."""
+    """Configure nodes 1 to n on free ports, with their data in `directory`.
+
+    Each of `workers` gets its own links. `kafka`, `amqp` and `sqs` add a listener for that protocol, which is not
+    proxied.
+    """
     numbers = range(1, plan.nodes + 1)
     links: list[tuple[int | str, int]] = []
     if proxied:
@@ -93,7 +96,7 @@ def build(
 
 
 class Launch(Protocol):
-    """Makes the `Processes` of a configuration file. ``python`` is run as the interpreter of every node."""
+    """Creates the `Processes` of a configuration file, with ``python`` as the interpreter of every node."""
 
     def __call__(self, config: ClusterConfig, *, config_file: Path, python: str) -> Processes: ...
 
@@ -109,7 +112,9 @@ exec "{python}" "$@"
 
 
 class Launcher:
-    """An interpreter for the nodes that reads a file of settings first: what an experiment preloads or limits."""
+    """A wrapper around the nodes' interpreter that first reads a settings file with the experiment's preloads and
+    limits.
+    """
 
     def __init__(self, directory: Path, python: str) -> None:
         self._directory = directory
@@ -119,5 +124,5 @@ class Launcher:
         self.path.chmod(0o755)
 
     def set(self, node: NodeId, lines: Iterable[str]) -> None:
-        """Shell lines that run before the node does, from its next start on."""
+        """Set the shell lines that run before the node, from its next start on."""
         (self._directory / f"{node}.env").write_text("".join(f"{line}\n" for line in lines))

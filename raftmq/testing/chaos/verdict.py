@@ -1,10 +1,12 @@
-"""From a history and a log of faults to a verdict.
+"""Computes the verdict of a run from its history and its fault log.
 
-PASS: every property that the experiment names was examined and holds, every fault fired, and enough was done.
-FAIL: a property does not hold; the smallest evidence stands beside it.
-INVALID: nothing false was seen, but the run shows nothing: a fault did not fire, too few operations, nothing to
-examine, something was too slow on a machine that was measured to stall, or the run broke off.
-UNAVAILABLE: this machine cannot inject what the experiment asks for, so that it was not run."""
+- PASS: every property that the experiment names was examined and holds, every fault fired, and there were enough
+  operations.
+- FAIL: a property is violated. The verdict includes the first violations.
+- INVALID: no violation was found, but the run proves nothing. A fault did not fire, there were too few operations, a
+  property had nothing to examine, a bound was missed while the machine stalled, or the run was aborted.
+- UNAVAILABLE: this machine cannot inject the experiment's faults, so it was not run.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +35,12 @@ RUN_FILE = "run.json"
 
 
 STRAINED = 0.25
-"""Share of the time."""
+"""The share of time spent waiting for a CPU above which the machine counts as overloaded."""
 ELECTION_TIMEOUTS = 4
-"""So many may pass until there is a leader: a silent one is missed after two at most, and votes may be split."""
+"""The election timeouts allowed until there is a leader.
+
+Detecting a silent leader takes up to two, and votes may split.
+"""
 
 
 class Level(Enum):
@@ -47,7 +52,10 @@ class Level(Enum):
 
 @frozen
 class PropertyResult:
-    """One property. ``wanted``: the experiment names it; others are shown, and count where they are violated."""
+    """The result of one property.
+
+    ``wanted`` is true if the experiment names it. Other properties are reported too, and their violations count.
+    """
 
     name: str
     statement: str
@@ -66,7 +74,7 @@ class Verdict:
     experiment: str
     level: Level
     reasons: tuple[str, ...]
-    """Why it is not PASS."""
+    """The reasons why the verdict is not PASS."""
     judged: tuple[PropertyResult, ...] = ()
     figures: dict[str, Any] = field(default_factory=dict)
     faults: tuple[dict[str, Any], ...] = ()
@@ -76,12 +84,12 @@ class Verdict:
 
 
 def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> Verdict:
-    """Hold a history to its properties."""
+    """Check a history against its properties, and return the verdict."""
     figures = _figures(events, faults)
     # Whatever else happened.
     wrong = [f"{fault['name']}: {fault['violation']}" for fault in faults if fault.get("violation")] + events.amiss
     if events.broken:
-        # Properties are not asked for: what such a history lacks would look like loss.
+        # Skip the properties, because the gaps in an aborted history would look like data loss.
         level = Level.FAIL if wrong else Level.INVALID
         return Verdict(experiment.name, level, (*wrong, *events.broken), (), figures, tuple(faults))
     bounds = _bounds(experiment)
@@ -106,7 +114,7 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
 
 
 def _bounds(experiment: Experiment) -> Bounds:
-    """Those of the file, which are for an election timeout of a second: with more, all of it takes longer."""
+    """Return the experiment's bounds, which assume an election timeout of one second, scaled up for a longer one."""
     cluster, found = experiment.cluster, experiment.bounds.model_dump()
     longer_s = ELECTION_TIMEOUTS * max(0, cluster.election_timeout_ms - 1000) / 1000
     for name in ("leader_s", "acknowledged_s", "latency_s", "unavailable_s_max"):
@@ -116,13 +124,13 @@ def _bounds(experiment: Experiment) -> Bounds:
 
 
 def _is_strained(events: History) -> bool:
-    """Whether the machine was so busy after the last fault that what took too long says nothing."""
+    """Return whether the machine was so busy after the last fault that missed time bounds are inconclusive."""
     healed = liveness.healed_at(events) or 0
     return events.stalled_s(healed, events.end) > STRAINED * (events.end - healed) / 1e6
 
 
 def judge_folder(folder: Path) -> tuple[Verdict, History]:
-    """Judge a run again by what it left. Raises OSError and ValueError where that cannot be read."""
+    """Check a finished run again from its folder. Raises OSError or ValueError if its files are unreadable."""
     experiment = Experiment.model_validate_json((folder / EXPERIMENT_FILE).read_text())
     faults = [json.loads(line) for line in (folder / FAULTS_FILE).read_text().splitlines()]
     events = recording.load(folder / HISTORY_FILE)
@@ -186,17 +194,19 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
 
 
 NOISE_MS = 20.0
-"""Below it, twice as much means nothing."""
+"""Latencies below this are noise, so a doubling is not significant."""
 
 
 def count_in_faults(events: History, times: Sequence[int]) -> int:
-    """How many of some moments, which grow, lie within a fault."""
+    """Count the sorted `times` that lie within a fault."""
     return sum(bisect_left(times, end) - bisect_left(times, begin) for begin, end in events.fault_spans)
 
 
 def latencies(events: History) -> dict[str, Any]:
-    """99th percentiles of acknowledgements before the first fault, at the end, and after how many seconds from the last
-    one's healing they were back at twice what they had been. None where there are too few.
+    """Return the p99 acknowledgement latency before the first fault and at the end, and the seconds after the last
+    fault until it fell to twice the former.
+
+    A value is None if there are too few samples.
     """
     found = latency.measure(events, NOISE_MS)
     if found is None:
@@ -210,9 +220,7 @@ def latencies(events: History) -> dict[str, Any]:
 
 
 def service(events: History) -> dict[str, Any]:
-    """Of the partition that fared worst while faults lasted: its longest time without an acknowledgement, and how many
-    elections it had.
-    """
+    """Return the longest outage and the number of elections of the worst partition during the faults."""
     unavailable = [outage.seconds for outage in availability.longest_in_faults(events).values()]
     held = [sum(finding.terms for finding in found) for found in elections.in_faults(events).values()]
     return {
@@ -222,7 +230,7 @@ def service(events: History) -> dict[str, Any]:
 
 
 def resources(events: History) -> dict[str, Any]:
-    """By node: threads, files and megabytes before the faults, and at the end."""
+    """Return each node's threads, files and megabytes of memory, before the faults and at the end."""
     found: dict[str, Any] = {}
     for usage in events.resources:
         now = [usage.threads, usage.files, usage.memory_bytes >> 20]

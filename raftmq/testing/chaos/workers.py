@@ -1,7 +1,7 @@
-"""Workers of a load that are processes of their own, so that they can be killed, stopped and cut off as a user's are.
+"""Runs workers in separate processes, so that they can be killed, paused and cut off like real applications.
 
-Each is ``python -m raftmq.testing.chaos.workloads.alone``. It writes a history of its own, beside that of the run and
-by the same clock; ``reading`` puts them together.
+Each process is ``python -m raftmq.testing.chaos.workloads.alone``. It writes its own history next to the run's, by the
+same clock, and ``recording.load`` merges them.
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ from raftmq.testing.history.recording import beside
 
 MODULE = "raftmq.testing.chaos.workloads.alone"
 STOP = b"stop\n"
-"""The order to a worker when the load ends. At the end of its input it exits."""
+"""The command that a worker receives when the load ends. It exits when its input is closed."""
 BEGIN_SECONDS = 60.0
 END_SECONDS = 20.0
 _lives = itertools.count(1)
 
 
 class Task(BaseModel):
-    """The orders of a worker at its start, as a line of JSON."""
+    """The startup parameters of a worker process, which are sent as one line of JSON."""
 
     plan: WorkloadPlan
     number: int
-    """The workload's place in the experiment."""
+    """The index of the workload in the experiment."""
     position: int
-    """The worker's place in the workload."""
+    """The index of the worker in the workload."""
     seed: int
     topic: str
     partitions: int
     began_ns: int
     """When the run began, by the monotonic clock of the machine."""
     ports: dict[int, int] = {}
-    """Of each node: the port that it advertises, and the one by which this worker dials it."""
+    """Maps each node's advertised port to the port at which this worker dials it."""
     tls: Path | None = None
-    """Its certificate; None: the nodes speak plain text."""
+    """The worker's certificate, or None if the nodes use plaintext."""
     history: Path = Path()
     first: int = 0
     """The numbers of its operations, and of its values, are above this one."""
 
 
 class Worker:
-    """One process after the other, as often as a fault kills it."""
+    """One worker, whose process is replaced whenever a fault kills it."""
 
     def __init__(self, name: str, history: Path, python: str) -> None:
         self.name = name
@@ -61,15 +61,16 @@ class Worker:
         self._may_live.set()
         self._process: asyncio.subprocess.Process | None = None
         self._killed: asyncio.subprocess.Process | None = None
-        """The last one that was. Whether it may live again by the time that its end is noticed says nothing of that."""
+        """The last process that a fault killed. The worker may already be revived when that process's exit is noticed.
+        """
 
     @property
     def pid(self) -> int | None:
-        """Of the process that runs now, or is stopped."""
+        """The id of the current process, whether it is running or paused."""
         return None if self._process is None or self._process.returncode is not None else self._process.pid
 
     async def run(self, task: Task, stopping: asyncio.Event) -> None:
-        """Keep it at work until this is cancelled. Raises OSError where it ends and no fault has killed it."""
+        """Keep the worker running until cancelled. Raises OSError if it exits without being killed by a fault."""
         life = 0
         try:
             while True:
@@ -83,12 +84,12 @@ class Worker:
                 finally:
                     stopper.cancel()
                 if process is not self._killed:
-                    raise OSError(f"{self.name} ended by itself, with status {status}: see {self._log.name}")
+                    raise OSError(f"{self.name} exited unexpectedly with status {status}: see {self._log.name}")
         finally:
             await self._end()
 
     async def kill(self) -> None:
-        """SIGKILL. It stays away until `revive`."""
+        """Kill the process with SIGKILL. It stays down until `revive` is called."""
         self._may_live.clear()
         if self._process is not None and self.pid is not None:
             self._killed = self._process
@@ -143,7 +144,7 @@ async def _stop_process(process: asyncio.subprocess.Process, stopping: asyncio.E
 
 @dataclass
 class WorkerProcesses:
-    """All of them, by name."""
+    """All worker processes of a run, by name."""
 
     topology: Topology
     history: Path
@@ -151,13 +152,14 @@ class WorkerProcesses:
     workers: dict[str, Worker] = field(default_factory=dict)
 
     async def run(self, name: str, task: Task, stopping: asyncio.Event) -> None:
-        """Keep a worker at work until this is cancelled. Raises OSError where it ends and no fault has killed it."""
+        """Keep a worker running until cancelled. Raises OSError if it exits without being killed by a fault."""
         worker = self.workers[name] = Worker(name, self.history, self.python)
         own = {"ports": self.topology.ports_of(name), "tls": self.topology.tls}
         await worker.run(task.model_copy(update=own), stopping)
 
     async def wait_begun(self, names: Sequence[str]) -> None:
-        """Until all of these are at work: on a busy machine that takes seconds. Raises TimeoutError."""
+        """Wait until these workers have started, which takes seconds on a busy machine. Raises TimeoutError otherwise.
+        """
         async with asyncio.timeout(BEGIN_SECONDS):
             first = [beside(self.history, f"{name}.1") for name in names]
             while not all(history.exists() for history in first):  # noqa: ASYNC110  there is no event for it

@@ -1,14 +1,12 @@
-"""Runs inside a node of an experiment: ``python -m raftmq.testing.chaos.wrapped -m raftmq serve ...`` does what
-``python -m raftmq serve ...`` does, with a layer around what arrives from other nodes, and one around what it writes.
-``frames.py`` has the file by which the experiment gives the layers orders.
+"""Injects faults inside a node. ``python -m raftmq.testing.chaos.wrapped -m raftmq serve ...`` does what
+``python -m raftmq serve ...`` does, with one layer around incoming peer traffic and one around writes. The experiment controls the layers through the file that ``frames.py`` describes.
 
-The layer around writes ends the process at the write that makes something certain durable:
+The write layer kills the process at a chosen kind of write, at one of three points:
 
     before-write        before-sync      after-sync
          |  one batch of writes  |  sync  |  ... peers and clients are answered
 
-A batch holds whatever the node's partitions had to write at that moment, so what dies with it is not one partition's
-alone.
+A batch holds the pending writes of all partitions of the node, so a crash affects more than one partition.
 """
 
 from __future__ import annotations
@@ -49,15 +47,15 @@ from raftmq.testing.chaos.frames import VARIABLE, Count, Order, SharedCounters, 
 RequestT = TypeVar("RequestT")
 AnswerT = TypeVar("AnswerT")
 REMEMBERED = 2_000
-"""Frames that may be replayed: some ten seconds of a busy node."""
+"""The number of frames kept for replay, which is about ten seconds of a busy node's traffic."""
 LATE_S = (0.002, 0.08)
-"""How much later than its successors a frame comes that is out of order, and a second copy."""
+"""The range of the delay of a reordered or duplicated frame."""
 LOOK_S = 0.02
-"""How often held frames are looked at."""
+"""The interval at which held frames are checked."""
 
 
 class FaultyReceiver:
-    """Hands frames on to the node's own receiver, as the orders say: once, twice, later, again, or never."""
+    """Wraps a node's frame receiver, and duplicates, delays, replays or drops frames as the experiment commands."""
 
     def __init__(self, receiver: Receiver, cells: SharedCounters, rng: random.Random) -> None:
         self._receiver = receiver
@@ -94,7 +92,7 @@ class FaultyReceiver:
             self._again(peer, frame)
 
     def _again(self, peer: PeerInfo, frame: Frame) -> None:
-        """What has arrived as it should arrives once more; now and then also something from long ago."""
+        """Duplicate a frame that was delivered normally, and sometimes replay an old one."""
         if self._drawn(Order.DUPLICATE):
             self._count(Count.DUPLICATED)
             self._later(self._rng.choice((0.0, self._rng.uniform(*LATE_S))), peer, frame)
@@ -120,7 +118,7 @@ class FaultyReceiver:
             asyncio.get_running_loop().call_later(LOOK_S, self._release)
 
     def _release(self) -> None:
-        """Deliver what is not to be held any more, in order."""
+        """Deliver, in order, the frames that no longer have to be held."""
         waiting, self._held = self._held, deque()
         for peer, frame in waiting:
             if is_marked(self._cells, Order.HOLD_FROM, peer.node):
@@ -133,7 +131,7 @@ class FaultyReceiver:
     def answers(
         self, answer: Callable[[RequestT], Awaitable[AnswerT]], caller: Callable[[RequestT], int]
     ) -> Callable[[RequestT], Awaitable[AnswerT]]:
-        """Calls from a node that is not heard are not heard either; answers to one that does not hear are lost."""
+        """Wrap a call handler, so that calls from a muted node and responses to a deaf node are lost."""
 
         async def disturbed(request: RequestT) -> AnswerT:
             node = caller(request)
@@ -147,7 +145,7 @@ class FaultyReceiver:
     async def parts(
         self, node: int, parts: AsyncGenerator[peer_pb2.SnapshotPart, None]
     ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
-        """The same for a snapshot that `node` fetches; a cut stops it in its middle."""
+        """Wrap a snapshot that `node` fetches in the same way, so that a cut stops it midway."""
         await self._heard(node)
         async with aclosing(parts):
             async for part in parts:
@@ -155,7 +153,7 @@ class FaultyReceiver:
                 yield part
 
     async def _heard(self, node: int) -> None:
-        """Return when a call of a node has arrived: late, or never."""
+        """Wait until a call from `node` may be delivered, which may be never."""
         cells = self._cells
         if is_marked(cells, Order.DROP_FROM, node) or is_marked(cells, Order.HOLD_FROM, node):
             await self._for_ever()
@@ -163,12 +161,12 @@ class FaultyReceiver:
             await asyncio.sleep(2 * cells[Order.DELAY_MS] / 1000)
 
     async def _may_answer(self, node: int) -> None:
-        """Return when an answer may go to a node, or never."""
+        """Wait until a response may be sent to `node`, which may be never."""
         if is_marked(self._cells, Order.MUTE_TO, node):
             await self._for_ever()
 
     async def _for_ever(self) -> None:
-        """Until the caller gives up, which cancels it."""
+        """Block until the caller gives up and cancels the call."""
         self._count(Count.CALLS)
         await asyncio.Event().wait()
 
@@ -194,7 +192,7 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
     async def around_fetch(
         server: PeerServer, request: peer_pb2.FetchSnapshotRequest, call: Any
     ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
-        # The handler of snapshots does not know who fetches: only the call itself knows.
+        # The snapshot handler does not know which node is fetching, so the call itself is wrapped.
         async with aclosing(layers[server].parts(request.from_node, fetch(server, request, call))) as parts:
             async for part in parts:
                 yield part
@@ -207,7 +205,8 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
 
 
 def group_of(write: Write, ops: Iterable[WriteOp], before: Iterable[ReplicaRow]) -> GroupId | None:
-    """The first group for which `ops` hold such a write, or None. `before`: the replicas until then."""
+    """Return the first group for which `ops` contain such a write, or None. `before` holds the previous replica rows.
+    """
     rows = {row.group: row for row in before}
     groups = {row.generation: row.group for row in rows.values()}
     for op in ops:
@@ -237,18 +236,18 @@ def _brings(write: Write, old: ReplicaRow, new: ReplicaRow) -> bool:
 
 
 def die() -> None:
-    """At once: nothing is flushed, closed or said."""
+    """Kill this process immediately, without flushing, closing or logging anything."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 class CrashInjector:
-    """Goes around the writes and syncs of one store, on the one thread that makes them."""
+    """Wraps the writes and syncs of one store on its storage thread, and kills the process at the chosen point."""
 
     def __init__(self, cells: SharedCounters, die: Callable[[], None] = die) -> None:
         self._cells = cells
         self._die = die
         self._unsynced: GroupId | None = None
-        """The sync that follows is the last thing to happen: it is that of this group's write."""
+        """The group whose write was chosen, if the process is to die after the next sync."""
 
     def write(self, store: Store, ops: Sequence[WriteOp], write: Callable[[], None]) -> None:
         wanted = self._cells[Order.WRITE]
@@ -270,7 +269,7 @@ class CrashInjector:
             self._end(self._unsynced)
 
     def _is_due(self, order: Order) -> bool:
-        """Count one more write towards it."""
+        """Count a write towards `order`, and return whether the crash is due."""
         left = self._cells[order]
         if left > 0:
             self._cells[order] = left - 1

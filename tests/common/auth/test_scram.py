@@ -121,7 +121,7 @@ def test_messages_of_another_login() -> None:
 
 
 def test_damaged_messages_raise_nothing_else() -> None:
-    """Any bit of a proof changed: a refusal, never a login and never another error."""
+    """A proof with any bit flipped is rejected, and causes neither a login nor a different error."""
     verifier = make_verifier("SCRAM-SHA-256", "right", iterations=4096)
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
     server = ServerExchange("SCRAM-SHA-256", client.first())

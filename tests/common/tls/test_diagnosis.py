@@ -1,5 +1,7 @@
-"""A client that cannot connect is told why. Real sockets; what nodes say to clients of closed clusters stands in
-tests/integration/test_secured.py."""
+"""A client that cannot connect gets an error that explains why.
+
+These tests use real sockets. tests/integration/test_secured.py covers the errors of secured clusters.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ def _serving(names: tuple[str, ...], days: float = 9) -> grpc.ServerCredentials:
 
 
 class _Console(asyncio.Protocol):
-    """Answers as an HTTP server does, whatever it is told."""
+    """Respond to any input as an HTTP server does."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -48,7 +50,7 @@ class _Kafka(_Console):
 
 
 class _Gone(_Console):
-    """Closes for everything, as a proxy does whose node is away."""
+    """Close every connection, as a proxy does when its node is down."""
 
     def data_received(self, data: bytes) -> None:
         self._transport.close()

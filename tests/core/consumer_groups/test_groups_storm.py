@@ -60,7 +60,7 @@ class Storm(RuleBasedStateMachine):
 
     @rule(name=members)
     def hear(self, name: str) -> None:
-        """A heartbeat is answered: it begins to read what it is told at once, and stops nothing yet."""
+        """Apply a heartbeat response: start reading the new partitions immediately, and revoke nothing yet."""
         member = self.known[name]
         if member.is_alive:
             member.epoch = self.log.group.epoch

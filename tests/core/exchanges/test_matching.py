@@ -15,7 +15,7 @@ Pairs = Sequence[tuple[str, bytes]]
 
 
 def naive(kind: ExchangeKind, binding: Binding, key: str, headers: Pairs) -> bool:
-    """The rules, as they are told to people."""
+    """Apply the matching rules as they are documented."""
     match kind:
         case ExchangeKind.DIRECT:
             return key == binding.routing_key

@@ -205,7 +205,7 @@ def test_the_end_of_a_topic_is_the_end_of_its_bindings() -> None:
     assert left.exchanges["topic"].bindings == (kept,)
     again = left.replay(created(3, "orders", 5))
     assert again.exchanges["topic"].bindings == (kept,)
-    # Nothing was bound to this one: nothing is compiled anew.
+    # Nothing was bound to this one, so nothing is recompiled.
     assert IMAGE.replay(TopicDeleted(1)).exchanges is IMAGE.exchanges
 
 

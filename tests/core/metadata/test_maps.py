@@ -12,7 +12,7 @@ from raftmq.core.metadata.maps import SharedMap, differences, touched, with_chan
 
 
 class Key(int):
-    """Counts how often a dict asks for its hash: once for each key that is put into it by itself."""
+    """Counts how often a dict requests its hash, which is once for each key that is inserted individually."""
 
     hashed = 0
 

@@ -90,7 +90,7 @@ def test_time_passes_with_every_kind_of_entry_and_producers_expire_by_it() -> No
     applied, gone = machine.take_rows()
     assert applied[0] is StateKind.APPLIED
     assert gone == (StateKind.PRODUCER, (1).to_bytes(8, "big"), None)
-    # Its id may begin anew.
+    # Its id may start over.
     machine.apply(log.data(1, producer=(1, 0, 0)))
 
 

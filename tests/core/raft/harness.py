@@ -1,7 +1,7 @@
-"""A small deterministic cluster: real ``RaftNode``s, disks that can lose what was not synced, a network in a list.
+"""A small deterministic cluster of real ``RaftNode``s, with disks that can lose unsynced data and a list as network.
 
-Nothing happens by itself. A test moves time (``tick``), disks (``sync``) and messages (``deliver``), or lets
-``run`` do all three in a fixed order. ``Host`` does what the caller's contract of ``RaftNode`` asks, and no more.
+Nothing happens automatically. A test advances time (``tick``), disks (``sync``) and messages (``deliver``), or lets
+``run`` do all three in a fixed order. ``Host`` does exactly what ``RaftNode`` requires of its caller.
 """
 
 from __future__ import annotations

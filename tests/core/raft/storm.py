@@ -281,7 +281,7 @@ class Storm:
         self.lose_leader()
 
     def lose_leader(self) -> None:
-        """Somebody is told that the leader's process is gone, and believes it."""
+        """Report to a node that the leader's process is gone."""
         for number in self.up():
             if self.rng.random() < 0.8:
                 self.cluster[number].leader_lost(self.cluster.now)

@@ -90,7 +90,7 @@ def test_a_mark_that_does_not_come_back_is_not_taken_for_the_one_that_looks_like
     marks.issue(Term(2), LogIndex(16))  # of a Ready that has nothing to write
     marks.withdraw()
     marks.truncated(LogIndex(16))
-    marks.issue(Term(2), LogIndex(16))  # of the one that writes entry 16 anew
+    marks.issue(Term(2), LogIndex(16))  # of the one that rewrites entry 16
     assert marks.persisted(Term(2), LogIndex(16))
     assert (marks.index, marks.in_flight) == (16, 0)
 

@@ -131,7 +131,7 @@ def test_a_repeated_end_gets_the_same_answer_and_the_other_one_is_refused() -> N
 
 @pytest.mark.parametrize("commit", [True, False])
 def test_an_empty_transaction_ends_once_all_parts_know_of_the_end_before(commit: bool) -> None:
-    """Or a coordinator that starts anew would tell those no more that have yet to hear of it."""
+    """Otherwise a restarted coordinator would not notify the participants that are still waiting."""
     log = Log()
     ended = log.end(log.enlist(log.begin()), commit=True)
     with pytest.raises(NotReady):
@@ -164,8 +164,7 @@ def test_epochs_run_out_into_another_producer_id() -> None:
 
 
 def test_ends_that_keep_their_epoch_are_counted_from_the_first_that_may_be() -> None:
-    """Also by a coordinator that has yet to hear of the cluster's version, or has started again; and anew in each
-    epoch."""
+    """This holds in each epoch, and for a coordinator that has restarted or does not know the cluster's version yet."""
     log, numbers = Log(), []
     known = log.begin()
     for keep, numbered in ((True, False), (True, True), (True, False), (True, True), (False, False), (True, True)):

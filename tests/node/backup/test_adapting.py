@@ -1,4 +1,4 @@
-"""What was under way when a backup was made: its log ends it before the new cluster begins."""
+"""Operations that were in progress during a backup are ended in its log before the new cluster starts."""
 
 from __future__ import annotations
 

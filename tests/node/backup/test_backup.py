@@ -44,7 +44,7 @@ async def test_a_new_cluster_has_the_records_and_knows_who_sent_them(tmp_path: P
     for number in range(5):
         produce(source, b"%d" % number, sequence=number)
     produce(source, b"named", message_id="only-once")
-    source.world.crash(1)  # one node is away
+    source.world.crash(1)  # one node is down
     await back_up(source, tmp_path / "b")
 
     world = started(restored(tmp_path / "b", config(1, 2, 3)))

@@ -140,7 +140,7 @@ class FakeHost:
         self.replicas = FakeReplicas()
         self.logs: dict[GroupId, list[BatchRow]] = {}
         self.group_start = Offset(0)
-        """Where groups that are new begin, if there are so many records."""
+        """The offset at which new groups start, if there are that many records."""
         self.produced: list[Produced] = []
         self.expected: list[Offset | None] = []
         """What each produce expected."""
@@ -164,7 +164,7 @@ class FakeHost:
         self.polls = False
         """Whether a fetch that finds nothing waits; else it answers at once."""
         self.news = asyncio.Event()
-        """Set to make every waiting fetch look again; it looks by itself when something is produced."""
+        """Set this to make every waiting fetch check again. A produce wakes them automatically."""
         self.waiting = asyncio.Event()
         """Set when a fetch begins to wait."""
         self.watchers = 0

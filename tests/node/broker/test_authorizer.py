@@ -158,7 +158,7 @@ async def test_this_cluster_itself_and_administrators_need_no_rule(guarded: Node
 
 
 async def test_a_copied_session_changes_no_password(guarded: Node) -> None:
-    """Clients that are told so sign in anew, which takes the old password, and repeat the call."""
+    """Clients that get this error log in again with the old password, and retry the call."""
     guarded.cluster.image = guarded.cluster.image.replay(UserSet("billing", 1, ()))
     change = access_pb2.SetUserRequest(name="billing", replace=True)
     for one in make_verifiers("another password"):

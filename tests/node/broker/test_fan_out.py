@@ -1,4 +1,4 @@
-"""One call to several leaders, and the one door that every request comes through."""
+"""Calls that fan out to several leaders, and the single entry point of all requests."""
 
 from __future__ import annotations
 

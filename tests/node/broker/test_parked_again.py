@@ -67,7 +67,7 @@ class Copied(Queue):
 
 
 class Nobody:
-    """Copies nothing by itself."""
+    """Never copies dead letters automatically."""
 
     def __init__(self, *_: object) -> None: ...
 

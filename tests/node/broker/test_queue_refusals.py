@@ -148,7 +148,7 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
             event = QueueGroupSet(number, 1, name, QueueSettings())
             node.cluster.image = node.cluster.image.replay(event)
         node.cluster.image = replace(node.cluster.image, cluster_version=CLUSTER_VERSION)
-        # Of all partitions: what is told of several at once is not about who leads them.
+        # This covers all partitions, because an error for several partitions does not describe their leaders.
         node.host.leaders.update(dict.fromkeys(node.host.leaders, NodeId(1)))
         yield node
 

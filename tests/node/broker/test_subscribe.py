@@ -58,7 +58,7 @@ async def subscribed(node: Node, wanted: broker_pb2.Subscription, **credit: int)
 
 
 async def fill(node: Node, batches: int, *, size: int = 3, partition: int = 0, padding: int = 0) -> None:
-    """So many batches of so many records."""
+    """Produce the given number of batches, each with the given number of records."""
     for number in range(batches):
         records = [types_pb2.Record(value=b"%d.%d" % (number, place) + bytes(padding)) for place in range(size)]
         request = broker_pb2.ProduceRequest(topic="orders", partition=partition, batch=make_batch(records))

@@ -1,4 +1,4 @@
-"""A node that was away while another joined, and took over, finds its way back."""
+"""A node that was down while another one joined and became the leader rejoins the cluster."""
 
 from __future__ import annotations
 

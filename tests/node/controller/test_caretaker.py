@@ -87,7 +87,7 @@ def test_leaders_come_back_to_where_they_belong(cluster: Nodes) -> None:
 
 
 def test_a_node_that_is_about_to_stop_gets_nothing_back(cluster: Nodes) -> None:
-    """It takes up to seconds to answer what is under way, and whatever it led by then would need an election."""
+    """Finishing in-flight requests can take seconds, and any group that it led by then would need an election."""
     cluster.create_topic("orders", partitions=3)
     cluster.pass_time(SESSION_MIN_MS / 1000 + 5)
     stopping = cluster.others(cluster.leader())[0]

@@ -122,7 +122,7 @@ def test_leadership_lost_with_an_uncommitted_entry_leaves_one_history(cluster: N
 
 
 def test_a_wait_for_the_log_ends_when_leadership_does(cluster: Nodes) -> None:
-    """The second caller waits for the first one's entry, and is told at once that this node no longer leads."""
+    """The second caller waits for the first one's entry, and learns immediately that this node no longer leads."""
     old = cluster.leader()
     cluster.cut_off(old)
 

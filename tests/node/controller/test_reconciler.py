@@ -136,7 +136,7 @@ def test_an_image_that_is_replayed_after_a_restart_moves_nothing(
 def test_a_follower_that_restarts_in_the_same_term_replays_to_its_end_first(
     cluster: Nodes, log: list[tuple[str, int, GroupId]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A replica made anew of a topic that is deleted by now would have forgotten its votes."""
+    """A recreated replica of a topic that has since been deleted would have forgotten its votes."""
     monkeypatch.setattr(replication, "READ_BYTES", 1)
     cluster.create_topic("old", partitions=2)
     delete(cluster, "old")
@@ -223,7 +223,7 @@ def test_a_row_that_may_have_been_lost_comes_back_suspect_and_catches_up(
 
 
 def test_a_topic_that_is_created_after_a_loss_is_trusted(cluster: Nodes, log: list[tuple[str, int, GroupId]]) -> None:
-    """The loss is remembered for ever, and may cover every number; a single replica would be suspect for ever."""
+    """The loss is remembered permanently and may cover every number, so a single replica would stay suspect forever."""
     cluster.create_topic("before")
     lose_and_return(cluster, 3)
     lost = cluster.nodes[3].store.identity.lost

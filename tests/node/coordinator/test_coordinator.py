@@ -1,4 +1,4 @@
-"""What a coordinator does by itself, on groups without Raft."""
+"""The background work of a coordinator, tested on groups without Raft."""
 
 from __future__ import annotations
 
@@ -140,7 +140,8 @@ async def test_who_is_being_taken_for_dead_is_not_told_that_all_is_well(setting:
 
 
 async def test_who_does_not_give_up_keeps_what_it_was_told_for_as_long_as_it_may_believe_it(setting: Setting) -> None:
-    """What it keeps is not to be given away while it takes its session for valid; it is told nothing more meanwhile."""
+    """Its partitions are not reassigned while it considers its session valid, and it gets no further updates meanwhile.
+    """
     await setting.beat(AT, "a")
     await setting.beat(AT, "b")
     half = SESSION_MS // 2

@@ -23,7 +23,7 @@ SESSION_MS = 3_600_000
 
 
 class Coordinators(Cluster):
-    """The logs of groups are trimmed at once, and nobody waits for a node that is away."""
+    """The logs of groups are trimmed immediately, without waiting for a node that is down."""
 
     place: GroupId
 

@@ -1,4 +1,4 @@
-"""What needs somebody: each trouble is on the list, with its subject and its remedy; nothing else is."""
+"""Every problem, and nothing else, raises an alert with its subject and its remedy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whoever asks why readers stand still is told which transaction is open, and how to end it."""
+"""When readers are blocked, the report names the hanging transaction and explains how to end it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HERE = Position("orders", 2, 40)
 
 
 class Nodes:
-    """Producer 8 has a transaction open at offset 40 of a partition that ends at 90. Producers are told one a page."""
+    """Producer 8 has an open transaction at offset 40 of a partition that ends at 90. Each page lists one producer."""
 
     def __init__(self, *known: transactions_pb2.TransactionListing, ends: bool = False) -> None:
         self.known = known

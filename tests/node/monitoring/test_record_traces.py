@@ -1,4 +1,4 @@
-"""What people are told of a message that a transaction decides on."""
+"""The trace of a message whose outcome depends on a transaction."""
 
 from __future__ import annotations
 

@@ -92,7 +92,7 @@ def test_an_entry_has_no_more_bytes_and_records_than_it_may_and_no_request_is_sp
     leader = world.elect()
     held_up(world, leader)
     small = [world.gather(leader, bytes(100), bytes(100), max_bytes=500) for _ in range(3)]
-    large = world.gather(leader, bytes(1_000), max_bytes=500)  # as large as that by itself
+    large = world.gather(leader, bytes(1_000), max_bytes=500)  # this record alone is that large
     monkeypatch.setattr(accumulator, "COUNT_MAX", 3)
     many = [world.gather(leader, b"x", b"y", max_bytes=500) for _ in range(2)]
     assert world.run(5_000, lambda: all([*small, large, *many]))

@@ -34,7 +34,7 @@ from tests.support.replica.host import GROUP, Partition, error
 
 
 def entries(counts: list[int], wall_ms: int = 0) -> list[LogEntry]:
-    """Entries of so many records each, one millisecond after the other."""
+    """Entries with the given numbers of records, one millisecond apart."""
     made: list[LogEntry] = []
     for position, count in enumerate(counts):
         kind, payload = EntryKind.DATA if count else EntryKind.COMMAND, b"x" * SIZE * count
@@ -202,7 +202,7 @@ def test_the_oldest_go_with_a_little_to_spare() -> None:
     full = Full(Overflow.DROP_OLDEST, max_records=8)
     assert full.admit(batch()) == 3
     assert full.overflows.dropped == {(GROUP, Overflow.DROP_OLDEST): 3}
-    # The trim is under way: what it drops is not dropped a second time.
+    # The trim is in progress, so its records are not dropped a second time.
     assert full.admit(batch(), end=11) == 4
     assert full.overflows.dropped == {(GROUP, Overflow.DROP_OLDEST): 4}
     large = Full(Overflow.DROP_OLDEST, max_records=320)

@@ -69,7 +69,7 @@ class Disk:
 
 
 class Pump:
-    """In place of the replicas: hands out what a test has prepared, notes what it is told."""
+    """A fake of the replicas, which returns what a test has prepared and records the calls that it gets."""
 
     def __init__(self) -> None:
         self.due: list[Round] = []

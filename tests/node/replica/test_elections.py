@@ -42,7 +42,7 @@ def served(world: World, groups: Iterable[GroupId]) -> bool:
 
 
 def killed(world: World, number: int) -> None:
-    """The others are told at once."""
+    """The other nodes are notified immediately."""
     dead = world.nodes[NodeId(number)].info
     world.crash(number)
     for other in sorted(world.nodes.keys() - {number}):
@@ -166,7 +166,7 @@ def test_who_was_elected_and_deposed_between_two_rounds_tells_everybody_who_wait
 
 
 def leave_to(world: World, first: int, *others: int) -> None:
-    """`first` should lead the new group, whose other replicas are told so."""
+    """`first` should lead the new group, and its other replicas know that."""
     for number in others:
         world.nodes[NodeId(number)].replicas.elections.leave_to(GROUP, world.nodes[NodeId(first)].replica)
 

@@ -18,7 +18,7 @@ from tests.support.replica.host import GROUP, Partition
 def partition() -> Iterator[Partition]:
     with formed(Partition()) as cluster:
         cluster.create_topic("orders")
-        # Everybody is told who is in sync.
+        # Every replica learns the in-sync set.
         cluster.until(lambda: all(cluster.host(n).follows(GROUP) for n in cluster.others(cluster.lead)))
         yield cluster
 

@@ -43,7 +43,7 @@ async def test_it_waits_for_what_was_asked_before_and_goes_before_what_is_asked_
     leader = host.leader(PARTITION)
     before = asyncio.create_task(leader.execute(Extend(GROUP, LeaseId(1), SECRET, 400)))
     await asyncio.sleep(0)
-    await asyncio.sleep(0)  # it is under way
+    await asyncio.sleep(0)  # it is in progress
     first, second = hand_over(host, handover(0, b"one")), hand_over(host, handover(1, b"two"))
     await drive(world, before, first, second)
     assert isinstance(before.result(), Extended)
@@ -121,7 +121,7 @@ async def test_a_turn_that_nobody_waits_for_is_not_kept() -> None:
     leader = host.leader(PARTITION)
     before = asyncio.create_task(leader.execute(Extend(GROUP, LeaseId(1), SECRET, 400)))
     await asyncio.sleep(0)
-    await asyncio.sleep(0)  # it is under way
+    await asyncio.sleep(0)  # it is in progress
     with pytest.raises(DeadlineExceeded):  # the world stands still
         await hand_over(host, handover(0, b"one", limit_ms=1))
     assert not leader._idle_callbacks

@@ -257,7 +257,7 @@ def test_offsets_outside_the_log_are_refused_with_its_bounds(partition: Partitio
 
 
 def test_a_deposed_leader_does_not_say_that_an_offset_does_not_exist(partition: Partition) -> None:
-    """It has not seen what its successor acknowledged; a reader that is told so would be ended by it."""
+    """It has not seen what its successor acknowledged, and that error would be fatal to a reader."""
     old = partition.lead
     partition.produce(old, b"a")
     partition.cut_off(old)
@@ -327,7 +327,7 @@ def test_a_conditional_append_needs_the_offset_that_it_expects(partition: Partit
 
 
 def test_of_two_conditional_appends_at_once_one_wins(partition: Partition) -> None:
-    """What is under way counts, committed or not."""
+    """In-flight records count, whether they are committed or not."""
     lead = partition.lead
     partition.hang_followers()
     first = partition.begin(lead, b"a")

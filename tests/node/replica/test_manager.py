@@ -1,4 +1,4 @@
-"""All replicas of one node: what comes and goes while something is under way."""
+"""Replicas of one node are added and removed while operations are in progress."""
 
 from __future__ import annotations
 

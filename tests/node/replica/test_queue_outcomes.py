@@ -1,4 +1,4 @@
-"""What callers of queues are told where several ops, or several attempts, have had a part in it."""
+"""The outcome of a queue call that involves several operations or several attempts."""
 
 from __future__ import annotations
 

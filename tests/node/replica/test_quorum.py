@@ -1,4 +1,4 @@
-"""An election is told from a lost quorum, and for want of whom it is lost."""
+"""An election is distinguished from a lost quorum, which is reported with the missing nodes."""
 
 from __future__ import annotations
 

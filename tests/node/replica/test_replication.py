@@ -18,7 +18,7 @@ from tests.node.replica.world import World
 
 
 def watch(world: World, follower: int) -> tuple[list[tuple[Channel, AppendEntries]], list[AppendReply]]:
-    """Appends to a node, and its refusals, from here on."""
+    """Record the appends to a node, and its rejections, from now on."""
     appends: list[tuple[Channel, AppendEntries]] = []
     rejections: list[AppendReply] = []
     send = world.send
@@ -65,8 +65,10 @@ def test_a_follower_that_catches_up_under_load_refuses_nothing_that_was_overtake
 
 
 def test_derived_state_is_written_with_the_entries_that_it_comes_from(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower that was away may apply, and trim, what is committed before its own disk has it. Were the process to
-    end between two writes, it would begin anew with the state of entries that it never had."""
+    """A follower that was offline may apply and trim committed entries before its own disk has them.
+
+    If the process ended between two writes, it would restart with the state of entries that it never had.
+    """
     world = World().create_group()
     leader = world.elect()
     follower = next(number for number in (1, 2, 3) if number != leader)

@@ -123,7 +123,7 @@ def test_a_leader_whose_process_starts_anew_is_missed_from_when_it_was_heard_las
 
 
 def test_a_follower_that_went_on_to_another_term_is_missed_by_its_leader(world: World) -> None:
-    """It says so in its acknowledgements, and its node is as alive as ever: nobody else is told."""
+    """It reports this only in its acknowledgements. Its node is still alive, so no other node is notified."""
     leader = rested(world)
     gone, left = others(world, leader)
     isolate(world, gone)

@@ -19,7 +19,7 @@ EVERYTHING = 2**62
 
 
 def log(*batches: tuple[int, int], first: int = 1) -> list[LogEntry]:
-    """One record of so many bytes at such an instant, each a batch; -1 bytes: an entry without records."""
+    """One batch with one record per given size and time. A size of -1 makes an entry without records."""
     entries: list[LogEntry] = []
     for index, (size, wall_ms) in enumerate(batches, first):
         what = {"kind": EntryKind.NOOP, "count": 0} if size < 0 else {"payload": bytes(size), "payload_crc": 0}
@@ -112,7 +112,7 @@ def test_entries_that_only_a_replica_held_go_when_they_are_worth_a_command() -> 
 
 
 def test_what_trims_leave_in_the_log_does_not_lead_to_trims() -> None:
-    """An idle partition whose records are all gone would otherwise trim its last trim for ever."""
+    """An idle partition whose records are all gone would otherwise keep trimming its last trim forever."""
     entries = log((100, 0), (-1, 0))
     assert plan(entries, Retention(age_ms=1), now=10) == trim(1, 3)
     assert plan(entries, Retention(age_ms=1), now=20, log_start=1, raft_start=2) is None

@@ -12,7 +12,7 @@ from tests.node.storage.build import sealed
 
 
 def entries(*counts: int, first: int = 1, walls: Sequence[int] = ()) -> list[LogEntry]:
-    """Entries with so many records each; 0 makes a no-op. `walls`: their stamps."""
+    """Entries with the given numbers of records, where 0 makes a no-op. `walls` are their timestamps."""
     made: list[LogEntry] = []
     for position, count in enumerate(counts):
         kind, payload = EntryKind.DATA if count else EntryKind.NOOP, b"x" * 100 * count

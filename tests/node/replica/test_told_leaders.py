@@ -33,8 +33,10 @@ def test_a_replica_that_follows_is_believed(told: Leader) -> None:
 
 
 def test_a_replica_that_nobody_talks_to_any_more_is_not() -> None:
-    """A leader had begun to add it, and died. It never campaigns; an operation that was to take it away asked the dead
-    leader for ever."""
+    """A leader died while adding the replica, which therefore never campaigns.
+
+    An operation that removes it must not keep asking the dead leader.
+    """
     assert leader_of(own=(1, 1), term=1, told=(4, 3)) == (4, 3)
 
 

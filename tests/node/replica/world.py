@@ -409,7 +409,7 @@ class World:
         timeout: int = 5_000,
         max_bytes: int = 1 << 20,
     ) -> list[Ack | RaftmqError]:
-        """Hand in one request of plain records at node `number`; the list gets the answer."""
+        """Send one request with plain records to node `number`. The list receives the response."""
         records = plain_records([types_pb2.Record(value=value) for value in values])
         answers: list[Ack | RaftmqError] = []
         now = self.time.tick()

@@ -1,4 +1,4 @@
-"""Which directories are opened, and what the refusal says."""
+"""Which data directories can be opened, and the errors for the others."""
 
 from __future__ import annotations
 
@@ -224,7 +224,7 @@ def test_another_format_is_refused(path: Path) -> None:
 
 
 def test_a_replica_whose_promises_cannot_be_read_keeps_the_node_from_starting(path: Path) -> None:
-    """It names the group and says what to do; nothing is changed, so that whoever can mend the row may try."""
+    """The error names the group and the remedy. Nothing is changed, so the row can still be repaired."""
     store = RocksStore(path, node=NODE)
     store.write([PutReplica(row())])
     store.sync()

@@ -1,4 +1,4 @@
-"""MemoryStore: the conformance suite, and what it loses when it is told to."""
+"""MemoryStore passes the conformance suite, and loses data on request."""
 
 from __future__ import annotations
 

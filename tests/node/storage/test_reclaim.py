@@ -63,7 +63,7 @@ def test_files_without_a_live_value_go_at_no_cost(store: RocksStore, tmp_path: P
 
 
 def test_a_damaged_table_that_has_to_be_rewritten_ends_the_store_which_says_what_to_do(tmp_path: Path) -> None:
-    """Reads would cost one replica. But RocksDB joins files by itself, at every start anew."""
+    """Reads would cost one replica. But RocksDB merges files automatically, on every start."""
     path, log = tmp_path / "data", LogBuilder()
     for _ in range(2_000):
         log.data()

@@ -56,7 +56,7 @@ def append(index: int, payload: bytes = b"", source: int = 1, target: int = 2) -
 
 
 class Recorder:
-    """A receiver that keeps what it is told, and wakes whoever waits for it."""
+    """A receiver that records its calls and wakes the tasks that wait for them."""
 
     def __init__(self) -> None:
         self.frames: list[tuple[PeerInfo, Frame]] = []

@@ -128,7 +128,7 @@ async def test_there_is_no_room_behind_what_waits_until_it_has_left(pair: Pair) 
 
 
 async def test_a_full_queue_drops_and_the_stream_starts_over(pair: Pair) -> None:
-    """Whoever lost something is told by ``on_peer_up``; the other channel is not touched."""
+    """A node that lost frames is notified by ``on_peer_up``, and the other channel is not affected."""
     ups = len(pair.sender.ups)
     pair.stall(Channel.BULK)
     pair.transport.send(TWO, Channel.RAFT, append(1))

@@ -62,8 +62,11 @@ async def page(api: Api, chromium: str) -> AsyncIterator[Page]:
 
 @asynccontextmanager
 async def window(chromium: str, address: str) -> AsyncIterator[Page]:
-    """Of 1440 by 900. A script that fails, that the page's own rules forbid, or a request to anybody else fails the
-    test. Closed clusters of tests have an authority of their own, which the browser does not know."""
+    """A page of 1440 by 900 pixels.
+
+    The test fails on a script error, a violation of the page's content security policy, or a request to another host.
+    Secured test clusters have their own certificate authority, which the browser does not know.
+    """
     async with async_playwright() as playwright:
         browser = await playwright.chromium.connect_over_cdp(chromium, timeout=TIMEOUT_MS)
         page = await browser.new_page(

@@ -26,7 +26,10 @@ async def ask(url: str, body: object = None, **headers: str) -> tuple[int, Any]:
 
 
 async def test_the_api_is_that_of_grpc_and_not_for_other_sites(api: Api) -> None:
-    """Any program can call any method with JSON; errors say what a gRPC client is told; other sites change nothing."""
+    """Any program can call any method with JSON and gets the same errors as over gRPC.
+
+    Other sites cannot change anything.
+    """
     url = f"{api.address}/api"
     status, created = await ask(f"{url}/Admin/CreateTopic", {"name": "orders", "partitions": 1})
     assert (status, created["topic"]["name"]) == (200, "orders")

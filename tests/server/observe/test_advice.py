@@ -12,7 +12,7 @@ PACKAGE = Path(__file__).parents[3] / "raftmq"
 NO_NODE = ("client", "cli", "chaos", "sim")
 """What runs elsewhere than in a node."""
 WORDS = {"full": {"partition is full", "queue group is full"}}
-"""Events that are chosen where they are told: by the variable, what it may be."""
+"""The possible values of each variable that selects an event at its logging call."""
 
 
 def failures() -> Iterator[tuple[str, str]]:

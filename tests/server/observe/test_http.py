@@ -1,4 +1,4 @@
-"""The http port: what it answers, and to whom it does not listen for ever."""
+"""The responses of the HTTP listener, and its timeouts for slow clients."""
 
 from __future__ import annotations
 

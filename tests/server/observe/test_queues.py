@@ -1,4 +1,4 @@
-"""What is told of queue groups: every record in one state, breakers, what became of messages; and at what cost."""
+"""The metrics of queue groups and their cost: records by state, breakers, and message outcomes."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def acked(cluster: Cluster) -> int:
 
 
 def test_what_another_leader_has_counted_is_not_counted_again(cluster: Cluster) -> None:
-    """A counter that jumps, or falls and begins anew, is a burst of work that never was."""
+    """A counter that jumps or resets would look like a burst of work that never happened."""
 
     async def acknowledge(client: Client, count: int) -> None:
         async with client:

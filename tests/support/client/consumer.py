@@ -9,7 +9,7 @@ from tests.client.fake_broker import FakePartition
 
 
 def fill(partition: FakePartition, batches: int, size: int = 3) -> list[bytes]:
-    """Append so many batches of so many records; the values are their offsets."""
+    """Append the given number of batches with the given number of records each. The values are their offsets."""
     for _ in range(batches):
         first = partition.end
         partition.append(make_batch([types_pb2.Record(value=b"%d" % (first + i)) for i in range(size)]))

@@ -16,7 +16,7 @@ LEASE_MS = 60_000
 
 
 class Partition:
-    """One with so many messages, which takes every verdict."""
+    """Return one with the given number of messages, which accepts every settlement."""
 
     def __init__(self, messages: int) -> None:
         self.policy = RetryPolicy(initial_ms=1, max_ms=1)

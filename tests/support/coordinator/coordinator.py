@@ -51,7 +51,7 @@ class Setting:
     async def beat(
         self, at: GroupId, member_id: str, epoch: int = 0, *owned: int, wait_ms: int = 0, leave: bool = False
     ) -> tuple[int, list[int]]:
-        """(epoch, partitions) that the member is told."""
+        """Return the (epoch, partitions) that the member receives."""
         member = Member(member_id, ("orders",) if epoch == 0 else (), SESSION_MS, SESSION_MS)
         has = frozenset(TopicPartition(ORDERS.topic_id, number) for number in owned)
         standing = await self.coordinator.heartbeat(

@@ -94,7 +94,7 @@ class Cluster(Nodes):
         monkeypatch.setattr(local_partitions, "leader_of", lambda group: None if group == coordinator else asked(group))
 
     def group_start(self) -> int:
-        """Where a new group is told to begin."""
+        """Return the offset at which a new group starts."""
         lead = self.leader(GROUP)
         return self.do(lead, self.node_core(lead).local_partitions.bounds(GROUP, 5_000)).group_start_offset
 

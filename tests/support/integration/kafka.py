@@ -24,7 +24,7 @@ def settings(cluster: LocalCluster, **more: object) -> dict[str, object]:
 
 
 def produce(cluster: LocalCluster, topic: str, count: int, meanwhile: Callable[[], object] | None = None) -> None:
-    """Hand in `count` keyed records, with `meanwhile` half-way, and expect a receipt for each."""
+    """Send `count` keyed records, with `meanwhile` half-way, and expect a receipt for each."""
     failed: list[object] = []
     producer = Producer(settings(cluster, enable_idempotence=True, linger_ms=5, compression_type="lz4"))
     done = []

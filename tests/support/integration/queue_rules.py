@@ -51,7 +51,7 @@ async def receive(client: Client, name: str, most: int, group: str = GROUP, wait
 
 
 async def take(client: Client, name: str, count: int = 1, group: str = GROUP) -> list[bytes]:
-    """Tokens of so many messages."""
+    """Return the tokens of the given number of messages."""
     tokens: list[bytes] = []
     while len(tokens) < count:
         tokens += await receive(client, name, count - len(tokens), group, wait_ms=20_000)

@@ -87,7 +87,10 @@ class Table:
         return found
 
     def check(self, number: int) -> SegmentRow | None:
-        """Readers of a node find what was written, at its offset, and the newest of each key. Returns its base."""
+        """Check that a node serves each record at its offset, and the latest value per key.
+
+        Returns its compacted segment.
+        """
         group, store = self.world.group(number), self.world.nodes[NodeId(number)].store
         held = read_segment(store, group.generation)
         before, deletions = (held.before, held.deletions_before) if held is not None else (Offset(0), Offset(0))

@@ -1,4 +1,4 @@
-"""The layer around what a node is told: what the cells order happens, is counted, and nothing else does."""
+"""The message layer of a node injects and counts exactly the faults that its cells request."""
 
 from __future__ import annotations
 

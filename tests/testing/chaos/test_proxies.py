@@ -19,7 +19,7 @@ BOTH: tuple[Stream, ...] = ("upstream", "downstream")
 
 @pytest.fixture
 async def proxies(tmp_path: Path) -> AsyncIterator[Proxies]:
-    """One proxy, ``echo``, before a server that says what it is told."""
+    """One proxy, ``echo``, in front of an echo server."""
 
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError), contextlib.closing(writer):

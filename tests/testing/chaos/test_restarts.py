@@ -45,7 +45,7 @@ def test_a_node_that_was_never_told_has_handed_nothing_over() -> None:
 
 
 class Obedient(fake_arena.StubbornProcesses):
-    """They end as they are told, with a status, and leave a log behind."""
+    """Fake processes that exit with a given status and leave a log."""
 
     status = 0
     said = log("'starting'", began(0), "'stopping'", ended(0))

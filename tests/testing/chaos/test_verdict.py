@@ -61,8 +61,8 @@ def test_what_a_node_must_never_do_fails_it() -> None:
 
 
 def test_what_no_operation_shows_fails_it() -> None:
-    found = verdict(*good(), [{"t": 999, "f": "amiss", "message": "node 2 ended by itself"}])
-    assert (found.level, found.reasons) == (Level.FAIL, ("node 2 ended by itself",))
+    found = verdict(*good(), [{"t": 999, "f": "amiss", "message": "node 2 exited unexpectedly"}])
+    assert (found.level, found.reasons) == (Level.FAIL, ("node 2 exited unexpectedly",))
 
 
 def test_too_few_operations_make_it_invalid() -> None:

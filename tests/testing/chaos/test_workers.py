@@ -1,4 +1,4 @@
-"""Workers that are processes: they die and come back, and one that ends by itself is told of."""
+"""Worker processes are killed and revived, and an unexpected exit is reported."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ def test_o1_an_old_offset_is_told() -> None:
 
 
 def overlapping() -> tuple[Events, ...]:
-    """Two commits that are under way together, both accepted."""
+    """Two concurrent commits, which are both accepted."""
     return commit(1, "a", 1, 5, t=1, until=6), commit(2, "a", 1, 10, t=2, until=5)
 
 

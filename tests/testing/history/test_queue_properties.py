@@ -307,7 +307,7 @@ def test_q10_what_nobody_overtook_shows_nothing() -> None:
 
 
 def by_value(*more: Events) -> tuple[Events, ...]:
-    """Workers that are told no offsets get the record with value 10, which lies at offset 0, and acknowledge it."""
+    """Workers that do not see offsets receive the record with value 10, which is at offset 0, and acknowledge it."""
     told = [queue(attempts_max=0)[0] | {"by_value": True, "expiry_fails": False}]
     stored = send(1, 10, 11, t=1, until=2, offset=0), final(10, 11)
     return told, *stored, deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14), *more

@@ -1,4 +1,4 @@
-"""What a worker is told of how often a message was handed out: so often did somebody have it in hand."""
+"""The attempt count that a worker sees is the number of times that a worker actually held the message."""
 
 from __future__ import annotations
 

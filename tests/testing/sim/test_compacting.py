@@ -1,5 +1,4 @@
-"""Compacted topics in the simulation: records go, the newest of each key stays, and bugs that are put back are
-caught."""
+"""Log compaction in the simulator removes records and keeps the latest value per key, and injected bugs are caught."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ SECOND = 1_000_000
 
 
 def compacted(seed: int, delete_retention_ms: int) -> Plan:
-    """Few keys change in transactions, and a node is away for longer than the others wait for it."""
+    """A few keys change in transactions, and a node is down for longer than the others wait for it."""
     keys = CompactionPlan(5, 0.3, delete_retention_ms, pause_ms=20.0, look_ms=40, in_transactions=True)
     steps = [Step(200_000, ("kill", "power")[seed % 2], 600_000, (seed, 0, 0))]
     return replace(small_plan(seed), safety=3 * SECOND // 2, compaction=keys, steps=steps)

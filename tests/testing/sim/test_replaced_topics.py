@@ -70,7 +70,7 @@ async def values(client: Client) -> list[bytes | None]:
 
 
 def test_a_producer_goes_on_with_a_topic_made_anew() -> None:
-    """Its leader counts epochs from the start, and was once taken for one deposed long ago, for ever."""
+    """Its leader counts epochs from the start, and must not be mistaken for a leader that was deposed long ago."""
     with Cluster(seed=3) as cluster:
         cluster.create_topic("orders")
         for _ in range(2):

@@ -1,5 +1,4 @@
-"""What clients are told of topics, what nodes tell of leaders, and by which name processes go: with bugs put back, the
-simulation says so."""
+"""The simulator detects injected bugs in responses about topics, in leader reports and in process identities."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ def run(seed: int) -> Result:
 
 
 def delete_nothing(patch: Patch) -> None:
-    """Whoever wants a topic deleted is told that it is."""
+    """Every topic deletion is reported as successful."""
 
     async def deleting(self: Controller, name: str, timeout_ms: int) -> None:
         if name not in self.image.topics:
@@ -39,7 +38,7 @@ def delete_nothing(patch: Patch) -> None:
 
 
 def deny_a_deletion(patch: Patch) -> None:
-    """A topic is deleted, and its client is told that it surely is not."""
+    """A topic is deleted, but the deletion is reported as certainly failed."""
     delete = Controller.delete_topic
 
     async def deleting(self: Controller, name: str, timeout_ms: int) -> None:

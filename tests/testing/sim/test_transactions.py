@@ -62,7 +62,7 @@ def test_transactions_are_whole_whoever_dies_and_none_stays_open() -> None:
 
 
 def billing(seed: int) -> Plan:
-    """Users who bill, one of whom keeps its epoch, while ends come late and a node is away."""
+    """Billing clients, one of which keeps its epoch, run while transaction ends arrive late and a node is down."""
     lives = UserLife("id-0", 0, SECOND, "stay", keeps_epoch=True), UserLife("id-1", 0, SECOND // 2, "kill")
     steps = [Step(0, "late_ends", 60_000, (seed, 0, 0)), Step(600_000, DOWN[seed % len(DOWN)], 200_000, (seed, 1, 0))]
     using = replace(USING, lives=lives, lease_ms=200, commits=0.6)

@@ -44,7 +44,7 @@ _WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {"disk-full": shimmed.NoSpaceFault
 
 
 def kind(plan: FaultPlan, means: Capabilities) -> type[Fault[Any]]:
-    """What does it on this machine: the real thing, or what comes nearest to it without root or proxies."""
+    """Return the class that implements the fault here, which is a fallback if root or proxies are unavailable."""
     if isinstance(plan, Die) and plan.write is not None:
         return deaths.DieAtWriteFault
     instead: dict[str, type[Fault[Any]]] = {}

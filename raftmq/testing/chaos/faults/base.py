@@ -1,4 +1,4 @@
-"""What a fault is."""
+"""The base classes of faults."""
 
 from __future__ import annotations
 
@@ -14,34 +14,35 @@ from raftmq.testing.chaos.plans import Some, Timed
 
 PlanT = TypeVar("PlanT", bound=Timed)
 STOPS_SECONDS = 5.0
-"""A node under load syncs many times a second: by then it has met what it was to meet, and ended."""
+"""The time within which a faulty node must exit. Under load it syncs many times a second, so it hits the fault soon."""
 
 
 class NotAsPlanned(Exception):
-    """A fault could not be injected. The text says why; the run goes on, and cannot pass."""
+    """A fault could not be injected. The run continues but cannot pass."""
 
 
 @dataclass(slots=True)
 class Proof:
-    """Whether the fault happened, and what shows it: nothing here is what was asked for, all of it was measured."""
+    """The measured evidence of whether a fault fired."""
 
     fired: bool = False
     evidence: dict[str, Any] = field(default_factory=dict)
     violation: str = ""
-    """What a node did in the face of the fault that it must never do, where that shows at once."""
+    """Describes forbidden behaviour of a node during the fault, if it was observed directly."""
 
 
 class Fault(ABC, Generic[PlanT]):
-    """One occurrence. ``inject`` once, then ``heal`` once, whatever happened between; both may take their time."""
+    """One occurrence of a fault. ``inject`` is called once, and then ``heal`` is always called once. Both may be slow.
+    """
 
     words: ClassVar[str]
-    """Those of its title, as a template with `plan` and `where`."""
+    """The template of the title, with the fields `plan` and `where`."""
     means: str = "signals"
-    """What it is done with, for the report: on another machine it may be something else."""
+    """The mechanism that injects the fault, for the report. It can differ between machines."""
     keeps_synced: ClassVar[bool] = False
-    """Whether the preloaded library has to keep what is synced, from the start of the nodes on."""
+    """Whether the preloaded library must track synced data from the start of the nodes."""
     targets: tuple[NodeId, ...] = ()
-    """The nodes that it is done to; none before `inject` has chosen them."""
+    """The affected nodes. It is empty until `inject` has chosen them."""
 
     def __init__(self, plan: PlanT, arena: RunContext) -> None:
         self.plan = plan
@@ -50,29 +51,32 @@ class Fault(ABC, Generic[PlanT]):
 
     @classmethod
     def available(cls, plan: PlanT, means: Capabilities) -> str:
-        """Why this machine cannot do it; empty: it can. Asked before the load begins."""
+        """Return why this machine cannot inject the fault, or an empty string. Called before the load starts."""
         return ""
 
     @property
     def title(self) -> str:
-        """A few words for people; after `inject` with the nodes that it hit."""
+        """A short description. After `inject`, it names the affected nodes."""
         return self.words.format(plan=self.plan, where=self.where)
 
     @property
     def where(self) -> str:
-        """The nodes that it hit; before, whom the experiment means."""
+        """The affected nodes, or the experiment's target before they are chosen."""
         return named(self.targets) or str(getattr(self.plan, "target", ""))
 
     @abstractmethod
     async def inject(self) -> None:
-        """Raises NotAsPlanned."""
+        """Inject the fault. Raises NotAsPlanned if that fails."""
 
     @abstractmethod
     async def heal(self) -> None:
-        """Take it back, also where `inject` failed half way."""
+        """Undo the fault, even if `inject` failed partway."""
 
     def choose_running(self, target: Some) -> dict[NodeId, int]:
-        """Choose, of the nodes that are meant, those that run. Returns their process ids. Raises NotAsPlanned."""
+        """Choose the running nodes among the target, and return their process ids.
+
+        Raises NotAsPlanned if there are none.
+        """
         pids = {node: self.arena.processes.pid(node) for node in self.arena.choose(target)}
         running = {node: pid for node, pid in pids.items() if pid is not None}
         if not running:
@@ -81,18 +85,18 @@ class Fault(ABC, Generic[PlanT]):
         return running
 
     async def start_ended(self) -> None:
-        """Start those of its nodes again that do not run, unless they are given up."""
+        """Restart the affected nodes that are down, except those that are not expected to recover."""
         for node in self.targets:
             if self.arena.processes.pid(node) is None and node not in self.arena.given_up:
                 await self.arena.processes.start(node)
 
     async def has_ended(self, node: NodeId) -> bool:
-        """Wait until a node's process has ended by itself; False where it has not after STOPS_SECONDS."""
+        """Wait for a node's process to exit on its own. Returns False if it still runs after STOPS_SECONDS."""
         return await until(lambda: self.arena.processes.pid(node) is None, STOPS_SECONDS)
 
 
 class Shimmed(Fault[PlanT]):
-    """A fault that the preloaded library makes."""
+    """A fault that the preloaded library injects."""
 
     means = "preloaded library"
 
@@ -102,13 +106,13 @@ class Shimmed(Fault[PlanT]):
 
 
 class Layered(Fault[PlanT]):
-    """A fault that is made by a layer in the node: around what arrives there, or around what it writes."""
+    """A fault that a layer inside the node injects, around its incoming frames or its writes."""
 
     means = "message layer in the nodes"
 
 
 class Proxied(Fault[PlanT]):
-    """A fault that toxiproxy-server makes."""
+    """A fault that toxiproxy-server injects."""
 
     means = "toxiproxy"
 
@@ -126,7 +130,7 @@ class Mounted(Fault[PlanT]):
 
 
 async def until(is_so: Callable[[], bool], seconds: float, every_s: float = 0.02) -> bool:
-    """Wait until something is so; False where it was not within the time."""
+    """Poll until `is_so` returns true. Returns False on timeout."""
     deadline = asyncio.get_running_loop().time() + seconds
     while not is_so():
         if asyncio.get_running_loop().time() > deadline:
@@ -136,6 +140,6 @@ async def until(is_so: Callable[[], bool], seconds: float, every_s: float = 0.02
 
 
 def named(nodes: Iterable[int]) -> str:
-    """``node 1``, ``nodes 1, 2``; nothing before nodes were chosen."""
+    """Format nodes as ``node 1`` or ``nodes 1, 2``. The result is empty if there are none."""
     numbers = [str(node) for node in nodes]
     return f"node{'s' if len(numbers) > 1 else ''} {', '.join(numbers)}" if numbers else ""

@@ -1,4 +1,4 @@
-"""Clients that are slow, die, sleep, or lose the cluster. The nodes have no fault."""
+"""Faults of clients, which are slow, killed, paused or cut off while the nodes stay healthy."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftmq.testing.chaos.workers import Worker
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 
 ALL = 2**40
-"""Credit for more than there will ever be: only the connection's own window holds the node back."""
+"""Effectively unlimited credit, so that only the connection's flow control holds the node back."""
 FIRST_SECONDS = 20.0
 
 
@@ -34,8 +34,10 @@ class _Subscribed(NamedTuple):
 
 
 class SlowConsumersFault(Fault[SlowConsumers]):
-    """They speak by the generated stubs, because the client library asks only for what it takes. Proof: how far the
-    ends of the partitions were, when it was over, beyond what each of them had taken.
+    """Subscribes with unlimited credit and then stops reading.
+
+    It uses the generated stubs, because the client library requests only what it consumes. The proof is how far each
+    consumer lags behind the end of its partition when the fault ends.
     """
 
     words = "{plan.consumers} consumers that do not read"
@@ -46,7 +48,7 @@ class SlowConsumersFault(Fault[SlowConsumers]):
     async def inject(self) -> None:
         config, partitions = self.arena.topology.config, await self.arena.admin.list_offsets(TOPIC)
         addresses = itertools.cycle(str(config.node(node).client_address) for node in self.arena.nodes)
-        # A pool of its own: else all of them would be one connection.
+        # Use a separate subchannel pool, or all consumers would share one connection.
         options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
         tls = self.arena.topology.tls
         self._channels = [open_channel(next(addresses), tls, options) for _ in range(self.plan.consumers)]
@@ -71,7 +73,7 @@ class SlowConsumersFault(Fault[SlowConsumers]):
 
 
 async def _take_one(channel: grpc.aio.Channel, partition: int) -> _Subscribed:
-    """Subscribe with endless credit, take one answer, and leave the rest."""
+    """Subscribe with unlimited credit, read one response, and leave the rest unread."""
     call = broker_pb2_grpc.BrokerStub(channel).Subscribe()  # type: ignore[call-arg]
     subscription = broker_pb2.Subscription(topic=TOPIC, partition=partition, offset=0)
     await call.write(broker_pb2.SubscribeRequest(subscription=subscription, records=ALL, bytes=ALL))
@@ -86,7 +88,7 @@ async def _take_one(channel: grpc.aio.Channel, partition: int) -> _Subscribed:
 
 
 class StrikeWorkersFault(Fault[StrikeWorkers]):
-    """Proof: what the kernel says of the processes; of a cut, a probe through one of their links."""
+    """Kills, pauses or cuts off worker processes. The proof is their process state, or a probe through a cut link."""
 
     _struck: tuple[Worker, ...] = ()
     _toxics: tuple[Toxic, ...] = ()

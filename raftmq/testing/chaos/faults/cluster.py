@@ -1,8 +1,9 @@
-"""Faults of the cluster as a whole: a second process under a node's name, leaders that never stay, replicas that move,
-and a node that is away until no other has the records any more from which it would go on.
+"""Faults of the whole cluster: a duplicate node, constant leader transfers, replica moves, and a node that falls behind
+the retained log.
 
-Proof of a move: operations that the cluster says are done. Proof of an outlived node: the logs of all others begin
-behind what it had, and it says that it has fetched a snapshot."""
+The proof of a move is that the cluster reports its operation as done. The proof of an outlived node is that all other
+logs start after its last entry, and that it logs a fetched snapshot.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +28,10 @@ STARTS_SECONDS = 15
 
 
 class TwinFault(Fault[Twin]):
-    """The twin has the same cluster.yml but for what it binds, so that its seed is the cluster's own. Proof: it runs,
-    and says what it waits for. It must never serve: that would be a second node with one id.
+    """Starts a second process with the id of a running node, which must never serve.
+
+    The twin has the same cluster.yml except for its bind addresses, so its seed is the real cluster. The proof is that
+    it runs and reports what it is waiting for.
     """
 
     words = "a twin of {where}"
@@ -72,7 +75,7 @@ class TwinFault(Fault[Twin]):
 
 
 class LeaderStormFault(Fault[LeaderStorm]):
-    """Proof: transfers that succeeded."""
+    """Transfers leadership repeatedly. The proof is the number of successful transfers."""
 
     words = "move leaders every {plan.every_ms} ms"
     means = "operations"
@@ -111,9 +114,7 @@ BACK_OFF_S = 0.5
 
 
 class MoveReplicasFault(Fault[MoveReplicas]):
-    """One after the other, always to a node that does not hold the partition. What is under way at the end is waited
-    for.
-    """
+    """Moves replicas one at a time to nodes that do not hold their partition, and waits for the last move to finish."""
 
     words = "move replicas"
     means = "operations"
@@ -142,7 +143,7 @@ class MoveReplicasFault(Fault[MoveReplicas]):
         free = [node for node in self.arena.nodes if node not in moved.replicas]
         if not free:
             raise NotAsPlanned("every node holds every partition: there is nowhere to move to")
-        # In turn also the leader's own.
+        # The leader's own replica is moved in turn too.
         leaves = moved.replicas[turn // len(partitions) % len(moved.replicas)]
         return await self.arena.admin.cluster.move_replica(TOPIC, moved.partition, leaves, self.arena.rng.choice(free))
 
@@ -161,8 +162,7 @@ class MoveReplicasFault(Fault[MoveReplicas]):
 
 
 class DrainNodeFault(Fault[DrainNode]):
-    """Everything is moved off a node, and the node is taken back when it is healed. The evidence says when both are
-    done."""
+    """Drains a node, and undrains it when healed. The evidence gives the time at which each step finished."""
 
     words = "drain {where}"
     means = "operations"
@@ -189,11 +189,11 @@ class DrainNodeFault(Fault[DrainNode]):
 REMOVED_SECONDS = 90.0
 FETCHED_SECONDS = 60.0
 BEGUN, DONE = "fetching snapshot", "snapshot fetched"
-"""What a node says of it in its log."""
+"""The log messages of a node that fetches a snapshot."""
 
 
 class OutliveFault(Fault[Outlive]):
-    """Away by a cut or by a kill, as the experiment chooses. It is healed when it is outlived, not before."""
+    """Cuts off or kills a node, and heals it only after the other nodes have trimmed the entries that it needs."""
 
     words = "keep {where} away until its place in the logs is gone ({plan.manner})"
     _outage: Fault[Cut] | Fault[Kill] | None = None
@@ -236,21 +236,21 @@ class OutliveFault(Fault[Outlive]):
         self.proof.fired = self._outage.proof.fired and fetched > 0 and is_complete
 
     def _said(self, words: str) -> int:
-        """How often the node has said something since the run began."""
+        """Return how often `words` appears in the node's log since the run began."""
         return self.arena.processes.log_file(self.targets[0]).read_text(errors="replace").count(words)
 
     async def _says(self, words: str, before: int) -> int:
-        """Wait until it says it once more. Returns how often it has; 0 where it did not in time."""
+        """Wait until the node logs `words` again. Returns the new count, or 0 on timeout."""
         await until(lambda: self._said(words) > before, FETCHED_SECONDS, every_s=0.05)
         return self._said(words) - before
 
 
 class LayeredOutliveFault(OutliveFault, Layered[Outlive]):
-    """The same without proxies."""
+    """An ``OutliveFault`` that cuts links with the message layer instead of proxies."""
 
 
 def _is_outlived(had: Mapping[int, int], starts: Mapping[int, int]) -> bool:
-    """Whether of all partitions that a node holds the logs begin behind what it had. It need not hold every one."""
+    """Return whether every partition that the node holds now starts after the node's end offset."""
     return all(partition in starts and starts[partition] > end for partition, end in had.items())
 
 

@@ -1,5 +1,7 @@
-"""Processes that die at one certain point of the way to the disk. Proof: the layer that killed it had counted the
-writes up to the point, and the process is gone."""
+"""Faults that kill a process at an exact point of the write path.
+
+The proof is that the layer which killed the process counted the writes up to that point, and that the process is gone.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from raftmq.testing.chaos.frames import Count, Order, Write
 from raftmq.testing.chaos.plans import Die
 
 WRITES_SECONDS = 30.0
-"""What has to be brought about by other faults takes an election, a snapshot or a move."""
+"""The time to wait for the write, which may first need an election, a snapshot or a move."""
 
 
 class _Death(Fault[Die]):
@@ -40,15 +42,15 @@ class _Death(Fault[Die]):
 
     @abstractmethod
     def _is_armed(self, node: NodeId) -> bool:
-        """Whether another fault waits for it to die in a way that leaves no room for this one."""
+        """Return whether another fault has armed a crash on the node that conflicts with this one."""
 
     @abstractmethod
     def _disarm(self, node: NodeId) -> None:
-        """It dies no more."""
+        """Cancel the pending crash of the node."""
 
 
 class DieFault(_Death, Shimmed[Die]):
-    """At whatever is written."""
+    """Kills a node at a write or sync of any kind."""
 
     @property
     def _cell(self) -> int:
@@ -73,7 +75,7 @@ class DieFault(_Death, Shimmed[Die]):
 
 
 class DieAtWriteFault(_Death, Layered[Die]):
-    """Where something certain is written. The node may be stopped and started meanwhile: the order stands."""
+    """Kills a node at a given kind of write. The fault stays armed if the node restarts meanwhile."""
 
     means = "storage layer in the nodes"
 

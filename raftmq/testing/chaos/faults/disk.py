@@ -1,5 +1,7 @@
-"""Disks that are full, files that are not what they were when the node stopped, and power cuts: on a file system of the
-node's own, or, without root, by a kill after which everything is taken back that the node had not synced.
+"""Disk faults: full disks, damaged files and power cuts.
+
+A power cut uses a separate file system for the node. Without root, the node is killed and its unsynced data is rolled
+back.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ _PATTERNS = {"wal": "*.log", "sst": "*.sst", "manifest": "MANIFEST-*", "current"
 
 
 class DiskFullFault(Mounted[DiskFull]):
-    """Proof: a write of our own beside the node's files meets ENOSPC, or there is no more left than there was to be. A
-    node that meets ENOSPC stops; healed, it is started again.
+    """Fills a node's file system. A node that gets ENOSPC stops, and is restarted when the fault is healed.
+
+    The proof is that a write next to the node's files gets ENOSPC, or that no more than the planned space is free.
     """
 
     @property
@@ -54,7 +57,7 @@ class DiskFullFault(Mounted[DiskFull]):
 
 
 def _fill(path: Path) -> bool:
-    """Write until there is no room. True where there was none in the end."""
+    """Write until the disk is full. Returns whether it is."""
     with path.open("ab", buffering=0) as file:
         for size in (1 << 20, 4096, 1):
             try:
@@ -80,7 +83,10 @@ def _fill_up_to(path: Path, left: int) -> bool:
 
 
 class PowerCutFault(Mounted[PowerCut]):
-    """Proof: of two files written just before, the one that was not synced is gone afterwards, the other is not."""
+    """Cuts the power of a node's file system.
+
+    The proof is that of two files written just before, only the synced one survives.
+    """
 
     words = "power cut of {where}"
 
@@ -112,7 +118,9 @@ def _leave_traces(directories: Sequence[Path]) -> None:
 
 
 def _read_traces(directory: Path) -> list[str]:
-    """Which of the two are there. They are removed: a node lets nothing strange lie in its directory."""
+    """Return which of the two marker files exist, and remove them, because a node rejects foreign files in its
+    directory.
+    """
     found = []
     for name in (SYNCED, UNSYNCED):
         path = directory / name
@@ -124,7 +132,10 @@ def _read_traces(directory: Path) -> list[str]:
 
 
 class DamageFault(Fault[Damage]):
-    """Proof: the file is another one than before. The node may refuse to start: the others must do without it."""
+    """Damages a file of a stopped node.
+
+    The node may refuse to start, and the others must continue without it. The proof is that the file has changed.
+    """
 
     means = "damaged files"
 
@@ -165,7 +176,7 @@ class DamageFault(Fault[Damage]):
 
 
 def _choose(directory: Path, kind: str) -> Path:
-    """The largest file of a kind. Raises NotAsPlanned where there is none."""
+    """Return the largest file of a kind. Raises NotAsPlanned if there is none."""
     found = [p for p in directory.rglob(_PATTERNS[kind]) if p.is_file() and (p.stat().st_size or kind == "current")]
     if not found:
         raise NotAsPlanned(f"{directory.name} has no {kind} file")
@@ -192,7 +203,7 @@ def _damage(path: Path, what: str) -> dict[str, int]:
 
 
 def _written_bytes(content: bytes) -> int:
-    """Where the zeros begin that a file was made longer with in advance."""
+    """Return the offset at which a file's preallocated zeros begin."""
     return max(1, len(content.rstrip(b"\0")))
 
 
@@ -206,16 +217,21 @@ def _last_line(log: Path, word: str = "") -> str:
 
 
 HOLD_SECONDS = 30
-"""Syncs of write-ahead logs are held, so that something lies behind the last one when the power fails; the kill ends
-that. Other syncs are not: a node that waits for the tail marker's, which is due when it had nothing to do for a moment,
-writes nothing to its log."""
+"""Syncs of write-ahead logs are blocked until the kill, so that there is unsynced data when the power fails.
+
+Other syncs are not blocked: a node that waits for the sync of its tail marker, which is due after a moment of idleness,
+would write nothing to its log.
+"""
 WRITES_SECONDS = 5.0
 """A node under load writes many times a second."""
 
 
 class UnsyncedLossFault(Shimmed[PowerCut]):
-    """Proof: how many bytes of the nodes' write-ahead logs were taken back, of one of them at least (others may have
-    had nothing to write once a majority waited for its syncs); and none were written that cannot be."""
+    """Imitates a power cut by killing nodes and rolling back their unsynced data.
+
+    The proof is that bytes were rolled back from the write-ahead log of at least one node, and that none were written
+    that cannot be rolled back. Other nodes may have had nothing to write once a majority was waiting for its syncs.
+    """
 
     means = "preloaded library: killed, and bytes that were not synced taken back"
     keeps_synced = True

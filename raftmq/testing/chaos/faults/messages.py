@@ -1,7 +1,7 @@
-"""What nodes say to each other, disturbed in the node that hears it: see ``raftmq/testing/chaos/frames.py``.
+"""Faults of peer messages, injected in the receiving node. See ``raftmq/testing/chaos/frames.py``.
 
-Messages come twice, out of order or out of date only like this. Cut and slow links are made like this where there is
-no toxiproxy-server. Proof: what the layer in the nodes counted.
+This is the only way to duplicate, reorder or replay messages. It also cuts and delays links if there is no
+toxiproxy-server. The proof is the counters of the layer in the nodes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ NOT_BY_MESSAGES = "only a proxy can do this: {why_no_proxies}"
 
 class _Counted(Layered[PlanT]):
     _pairs: tuple[tuple[int, int], ...] = ()
-    """Who is not heard as usual, and by whom."""
+    """The affected pairs of sender and receiver."""
 
     def _count(self, count: Count) -> dict[NodeId, int]:
         return {node: cells[count] for node, cells in self.arena.frames.items()}
@@ -57,7 +57,7 @@ class MessagesFault(_Counted[Messages]):
 
 
 class SilenceFault(_Counted[Cut]):
-    """A cut without proxies. Connections are not touched: what arrives through them is dropped, or held."""
+    """Cuts links without proxies. The connections stay open, and incoming frames are dropped or held."""
 
     @classmethod
     def available(cls, plan: Cut, means: Capabilities) -> str:
@@ -91,7 +91,7 @@ class SilenceFault(_Counted[Cut]):
 
 
 class LateFault(_Counted[Disturb]):
-    """Latency without proxies."""
+    """Adds latency without proxies."""
 
     @classmethod
     def available(cls, plan: Disturb, means: Capabilities) -> str:

@@ -1,8 +1,9 @@
-"""Links that are cut or disturbed, by a real toxiproxy-server. First which toxics make which fault, as pure functions.
+"""Faults that cut or degrade links through a real toxiproxy-server, and pure functions that map them to toxics.
 
-Of the proxy ``1-2``, through which node 1 dials node 2, *upstream* is what 1 says, and *downstream* what 2 answers to
-it. Proof: a probe through one of the links meets the fault, after one before it was answered; and for links that hold
-what they are given, the answer comes once they are healed."""
+Node 1 dials node 2 through the proxy ``1-2``, where *upstream* is what node 1 sends and *downstream* is the response.
+The proof is that a probe through one of the links succeeds before the fault and is affected during it. On a link that
+holds data, the response must arrive after the link is healed.
+"""
 
 from __future__ import annotations
 
@@ -39,19 +40,19 @@ _MANNERS = {"black-hole": "", "hold": " (held)", "refuse": " (refused)"}
 
 
 def title(plan: Cut, where: str) -> str:
-    """A few words for people; `where`: the nodes that it hits."""
+    """Return a short description of a cut. `where` names the affected nodes."""
     return f"{_TITLES[plan.shape]} {where}{_MANNERS[plan.manner]}"
 
 
 def disturbance(plan: Disturb, where: str) -> str:
-    """The same for links that carry badly."""
+    """Return a short description of a degraded link."""
     links = {"peers": "between nodes", "clients": "of clients", "target": f"of {where}"}[plan.links]
     attributes = ", ".join(f"{name} {value}" for name, value in plan.attributes.items())
     return f"{plan.toxic} on links {links} ({attributes})"
 
 
 def silences(plan: Cut, target: int, peers: Sequence[int]) -> list[tuple[int, int]]:
-    """Pairs of nodes of which the second does not hear the first while `target` is cut off as planned."""
+    """Return the pairs (sender, receiver) between which nothing arrives while `target` is cut off."""
     if plan.shape == "clients":
         return []
     if plan.shape == "mute":
@@ -63,7 +64,7 @@ def silences(plan: Cut, target: int, peers: Sequence[int]) -> list[tuple[int, in
 
 
 def _apart(shape: str, nodes: Sequence[int]) -> list[tuple[int, int]]:
-    """Pairs of nodes, the first of which is the target, that do not hear each other."""
+    """Return the pairs of nodes that cannot reach each other. The first of `nodes` is the target."""
     count = len(nodes)
     if shape == "isolate":
         return [(nodes[0], other) for other in nodes[1:]]
@@ -91,23 +92,23 @@ def directions(plan: Cut, target: int, peers: Sequence[int]) -> list[Direction]:
 
 
 def cutting(plan: Cut, target: int, peers: Sequence[int]) -> list[Toxic]:
-    """Toxics of a cut that is not a refusal."""
+    """Return the toxics of a cut that drops or holds data instead of refusing connections."""
     ways = directions(plan, target, peers)
     return black_hole(ways) if plan.manner == "black-hole" else [Toxic(proxy, HOLD, way, {}) for proxy, way in ways]
 
 
 def black_hole(ways: Iterable[Direction]) -> list[Toxic]:
-    """Toxics that let bytes vanish: a `timeout` of 0 drops what comes and never ends."""
+    """Return toxics that discard data. A `timeout` toxic of 0 drops everything and never closes the connection."""
     return [Toxic(proxy, "timeout", stream, {"timeout": 0}) for proxy, stream in ways]
 
 
 def disturbed(plan: Disturb, target: int, nodes: Sequence[int]) -> list[tuple[int, int]]:
-    """The links between nodes that are meant."""
+    """Return the links between nodes that the plan affects."""
     return [(i, j) for i, j in permutations(nodes, 2) if plan.links == "peers" or target in (i, j)]
 
 
 def disturbing(plan: Disturb, target: int, nodes: Sequence[int]) -> list[Toxic]:
-    """Toxics of both directions of the links that are meant."""
+    """Return the toxics for both directions of the affected links."""
     if plan.links == "clients":
         names = [link("clients", node) for node in nodes]
     else:
@@ -120,11 +121,11 @@ def disturbing(plan: Disturb, target: int, nodes: Sequence[int]) -> list[Toxic]:
 
 LOOK_SECONDS = 1.5
 SLOWER_MS = 50
-"""A narrow link holds the first bytes back for longer than this; a busy machine does so seldom."""
+"""A bandwidth limit delays the first bytes by more than this, which a busy machine rarely does."""
 AFTER_HEAL_SECONDS = 60.0
-"""The held probe ends with its answer; the server may take long to let go of what other connections held."""
+"""The timeout of a held probe after healing. The server may take long to release the data of other connections."""
 PINGS = 2_000
-"""34 kB: more than any limit_data or slicer needs to show itself."""
+"""The pings add up to 34 kB, which is enough to trigger any limit_data or slicer toxic."""
 
 
 _owners = itertools.count(1)
@@ -142,7 +143,7 @@ def proxies_of(arena: RunContext) -> Proxies:
 
 
 async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> tuple[int, probe.Seen]:
-    """Port of the first of some proxies behind which a node answers, and what was seen there; else of the last one."""
+    """Return the port and probe result of the first proxy whose node responds, or else of the last proxy."""
     port, seen = 0, probe.Seen()
     for name in dict.fromkeys(names):
         port = proxies_of(arena).listen[name]
@@ -153,7 +154,7 @@ async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> t
 
 
 def choose(fault: Fault[Cut]) -> tuple[NodeId, list[NodeId]]:
-    """Choose the node that a cut is about. Returns it, and its peers in an order drawn anew."""
+    """Choose the target of a cut, and return it with its peers in random order."""
     (target,) = fault.targets = fault.arena.choose(fault.plan.target)
     peers = [node for node in fault.arena.nodes if node != target]
     fault.arena.rng.shuffle(peers)
@@ -221,7 +222,7 @@ class DisturbFault(Proxied[Disturb]):
         self.proof.fired = bool(present) and before.answered_ms is not None and self._met(before, during)
 
     async def _slow_to_close(self, proxies: Proxies) -> None:
-        """Connections are slow to end, and nothing else: one is ended, and it is seen when the other side ends it."""
+        """Probe a toxic that only delays closing: close a connection, and measure when the other side closes it."""
         tls = self.arena.topology.tls
         port, _ = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
         before = await probe.closing_ms(port, LOOK_SECONDS, tls=tls)
@@ -232,11 +233,12 @@ class DisturbFault(Proxied[Disturb]):
         self.proof.fired = before is not None and before < delay_ms <= (delay_ms if during is None else during)
 
     def _met(self, before: probe.Seen, during: probe.Seen) -> bool:
-        """Whether the probe saw this very toxic."""
+        """Return whether the probe observed this particular toxic."""
         attributes = self.plan.attributes
         match self.plan.toxic:
             case "latency":
-                # Once each way, less the jitter; no answer within the wait is late as well.
+                # The latency applies once in each direction, less the jitter. A probe that timed out also counts as
+                # late.
                 least = 2 * max(0, attributes.get("latency", 0) - attributes.get("jitter", 0))
                 return during.answered_ms is None or during.answered_ms >= max(least, before.answered_ms or 0)
             case "reset_peer":

@@ -1,8 +1,8 @@
-"""A look through a proxy from outside: what a new connection meets there is the proof of a network fault.
+"""Probes a proxy with a new connection, to prove that a network fault is active.
 
-The probe speaks just enough HTTP/2 to be answered by any gRPC server: preface, an empty SETTINGS frame and pings. A
-server says its own SETTINGS unasked; only the answer to a ping shows that both directions work. `tls`: the file with
-the certificate that it shows; None: the nodes speak plain text. What is counted is what a proxy passes on.
+The probe speaks just enough HTTP/2 for any gRPC server to respond: the preface, an empty SETTINGS frame and pings. A
+server sends its own SETTINGS unprompted, so only the response to a ping shows that both directions work. `tls` is the
+file with the probe's certificate, or None for plaintext. Reads and bytes are counted as the proxy forwards them.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ PONG = b"\x00\x00\x08\x06\x01\x00\x00\x00\x00" + bytes(8)
 
 @dataclass(slots=True)
 class Seen:
-    """Times in milliseconds from the attempt to connect."""
+    """The result of a probe. Times are milliseconds from the start of the connection attempt."""
 
     connected: bool = False
     pongs: int = 0
     answered_ms: int | None = None
     """When the first ping was answered."""
     done_ms: int | None = None
-    """When all were, or the connection ended."""
+    """When all pings were answered, or the connection ended."""
     reads: int = 0
     bytes: int = 0
     ended: str = ""
-    """``refused``, ``closed`` or ``reset``; empty where it was open to the last."""
+    """``refused``, ``closed`` or ``reset``, or empty if the connection stayed open."""
 
 
 class _Connection:
@@ -45,7 +45,7 @@ class _Connection:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._secured: ssl.SSLObject | None = None
         self.reads = self.bytes = 0
-        """As they came from the network."""
+        """The reads and bytes on the wire, before decryption."""
         if tls is not None:
             context = ssl.create_default_context(cafile=tls)
             context.load_cert_chain(tls)
@@ -72,7 +72,7 @@ class _Connection:
         return True
 
     async def read(self) -> bytes:
-        """What came next; empty: the other side has ended the connection."""
+        """Return the next bytes, or no bytes if the peer has closed the connection."""
         while data := await self._receive():
             if self._secured is None:
                 return data
@@ -90,7 +90,7 @@ class _Connection:
 
 
 def _decrypted(secured: ssl.SSLObject) -> bytes:
-    """All that is whole by now."""
+    """Return all bytes that can be decrypted so far."""
     plain = b""
     with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
         while data := secured.read(65536):
@@ -135,9 +135,9 @@ async def look(port: int, seconds: float, *, pings: int = 1, tls: Path | None = 
 
 
 async def closing_ms(port: int, seconds: float, *, tls: Path | None = None) -> int | None:
-    """How long after we have ended a connection the other side ends it too. None where it had not after `seconds`.
+    """Measure how long the peer takes to close a connection after we close it. Returns None after `seconds`.
 
-    Raises OSError where it has no answer before.
+    Raises OSError if the peer does not respond first.
     """
     loop = asyncio.get_running_loop()
     reader, writer = await asyncio.open_connection(HOST, port)

@@ -1,9 +1,9 @@
-"""Processes that die, stop for a while, are restarted in order as an operator does it, or are given little of a
-processor.
+"""Faults that kill, pause, gracefully restart or starve node processes.
 
-Proof of starving, which needs no root: for how long the process could not run. Stopped, that is the time between the
-two signals, as a share of all time; beside hogs it is how long its main thread waited for the processor, as the
-kernel's scheduler counted, as a share of the time in which it had something to do."""
+Starvation needs no root, and its proof is the time for which the process could not run. With signals, this is the time
+between SIGSTOP and SIGCONT as a share of the total. With CPU hogs, it is the time that the main thread waited for a
+CPU, as counted by the kernel's scheduler, as a share of the time in which it was runnable.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftmq.testing.chaos.plans import Kill, Pause, RollingRestart, Starve
 
 
 class KillFault(Fault[Kill]):
-    """Proof: the process ids before are gone."""
+    """Kills nodes with SIGKILL. The proof is that their process ids are gone."""
 
     words = "kill {where}"
 
@@ -41,7 +41,7 @@ class KillFault(Fault[Kill]):
 
 
 class PauseFault(Fault[Pause]):
-    """Proof: the kernel says that the processes are stopped."""
+    """Pauses nodes with SIGSTOP. The proof is that the kernel reports the processes as stopped."""
 
     words = "pause {where}"
 
@@ -59,12 +59,12 @@ class PauseFault(Fault[Pause]):
 
 
 def are_gone(pids: Iterable[int | None]) -> bool:
-    """Whether the kernel knows none of these processes, all of which there were."""
+    """Return whether all these processes existed and are now gone."""
     return all(pid is not None and not _state(pid).isalpha() for pid in pids)
 
 
 async def stopped(pids: Mapping[str, int | None]) -> dict[str, str]:
-    """The states of processes that were sent SIGSTOP, by name: "T" of each, unless that takes longer than a second."""
+    """Return the states of processes that were sent SIGSTOP, by name, waiting up to a second for each to be "T"."""
 
     def states() -> dict[str, str]:
         return {name: _state(pid) for name, pid in pids.items()}
@@ -89,8 +89,10 @@ _SAID = re.compile(r"event='(starting|stopping|leadership began|leadership ended
 
 
 class RollingRestartFault(Fault[RollingRestart]):
-    """Proof: every process ended by itself after SIGTERM, with status 0, and by its own log it had handed over
-    before what it led; and some of them led something.
+    """Restarts the nodes one at a time with SIGTERM.
+
+    The proof is that every process exits with status 0, that its log shows that it transferred its leaderships first,
+    and that at least one node was a leader.
     """
 
     words = "rolling restart"
@@ -114,7 +116,7 @@ class RollingRestartFault(Fault[RollingRestart]):
         status = processes.exit_status(node)
         led, kept = handed_over(processes.log_file(node).read_text(errors="replace"))
         await processes.start(node)
-        # A cluster that does not settle in time is for the checks to judge.
+        # The checks report a cluster that does not settle in time.
         with suppress(Exception):
             await processes.wait_ready(timeout=READY_SECONDS)
         return {
@@ -127,8 +129,9 @@ class RollingRestartFault(Fault[RollingRestart]):
 
 
 def handed_over(log: str) -> tuple[int, int]:
-    """From a node's log to the end of its last process: how many groups it led at SIGTERM, and how many
-    of these it led to its end. All that it led where there was no SIGTERM.
+    """Return how many groups a node's last process led at SIGTERM, and how many of them it still led when it exited.
+
+    Without a SIGTERM in the log, all groups that it led are counted.
     """
     leads: set[str] = set()
     led: set[str] | None = None
@@ -148,7 +151,7 @@ def handed_over(log: str) -> tuple[int, int]:
 
 
 LEAST_SHARE, LEAST_SECONDS = 0.4, 0.2
-"""Less than this was no starvation; and a share of next to nothing says nothing."""
+"""The minimum share and duration that count as starvation. A share of a very short time is meaningless."""
 
 
 class StarveFault(Fault[Starve]):
@@ -180,7 +183,7 @@ class StarveFault(Fault[Starve]):
             self._before[node] = _ran_and_waited_ns(pid)
             _pin(pid, {cpu})
         for _ in range(self.plan.hogs):
-            # In a session of its own: Linux shares processors out among sessions first, then within them.
+            # Use a separate session, because Linux divides CPU time among sessions first and then within them.
             hog = subprocess.Popen(  # noqa: ASYNC220, S603
                 [self.arena.python, "-c", "while True: pass"], start_new_session=True
             )
@@ -188,7 +191,7 @@ class StarveFault(Fault[Starve]):
             self._hogs.append(hog)
 
     async def _throttle(self, node: NodeId, pid: int) -> None:
-        with suppress(ProcessLookupError):  # it ended by itself: the last reading will show
+        with suppress(ProcessLookupError):  # it has exited, which the final read reports
             while True:
                 os.kill(pid, signal.SIGSTOP)
                 stopped = time.monotonic()
@@ -209,7 +212,7 @@ class StarveFault(Fault[Starve]):
         shares = {node: stopped / lasted for node, stopped in self._stopped_s.items()}
         for node, (ran_before, waited_before) in self._before.items():
             pid = self._pids[node]
-            with suppress(OSError):  # it ended by itself
+            with suppress(OSError):  # it has exited
                 ran, waited = _ran_and_waited_ns(pid)
                 _pin(pid, os.sched_getaffinity(0))
                 shares[node] = (waited - waited_before) / max(1, ran - ran_before + waited - waited_before)
@@ -224,13 +227,13 @@ class StarveFault(Fault[Starve]):
 
 
 def _ran_and_waited_ns(pid: int) -> tuple[int, int]:
-    """For how long a process's main thread has run, and has waited for a processor, since its start. Raises OSError."""
+    """Return the total run time and CPU wait time of a process's main thread. Raises OSError if it is gone."""
     ran, waited, _ = Path(f"/proc/{pid}/schedstat").read_text().split()
     return int(ran), int(waited)
 
 
 def _pin(pid: int, cpus: set[int]) -> None:
-    """Let all threads of a process run on some processors only. Raises OSError."""
+    """Pin all threads of a process to `cpus`. Raises OSError if that fails."""
     for thread in Path(f"/proc/{pid}/task").iterdir():
         with suppress(ProcessLookupError):  # a thread that ends meanwhile
             os.sched_setaffinity(int(thread.name), cpus)

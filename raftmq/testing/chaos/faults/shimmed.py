@@ -1,5 +1,7 @@
-"""Faults that the preloaded library makes: syncs, writes and reads that fail or are slow, and clocks. Proof: what it
-counted."""
+"""Faults of the preloaded library: failing or slow syncs, writes and reads, and wrong clocks.
+
+Its counters are the proof.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from raftmq.testing.chaos.plans import ClockJump, ClockRate, DiskFull, ReadError
 
 
 class SyncErrorFault(Shimmed[SyncError]):
-    """Healed, the node is started again: that it stopped by itself is part of the proof."""
+    """Makes a node's syncs fail, and restarts the node when healed. The proof includes that the node stopped itself."""
 
     words = "fsync EIO on {where}"
 
@@ -46,7 +48,7 @@ AdjustmentT = TypeVar("AdjustmentT", bound=SlowSync | ClockJump | ClockRate)
 
 
 class _Adjustment(Shimmed[AdjustmentT]):
-    """The library is given a value for as long as the fault lasts. Proof: on every node it was used."""
+    """Sets a parameter of the library for the duration of the fault. The proof is that every node used it."""
 
     cell: ClassVar[int]
     counter: ClassVar[int]
@@ -100,7 +102,7 @@ class ClockRateFault(_Adjustment[ClockRate]):
 
 
 class NoSpaceFault(Shimmed[DiskFull]):
-    """A full disk for those who may not mount one: writes to the database's files meet ENOSPC. Proof: their number."""
+    """Imitates a full disk without root by failing database writes with ENOSPC. The proof is the number of failures."""
 
     words = "disk full on node {plan.target}"
 
@@ -125,7 +127,7 @@ class NoSpaceFault(Shimmed[DiskFull]):
 
 # -- reads -------------------------------------------------------------------------------------------------------------
 
-# What a node has just written it has in memory: to make it read, it is started anew.
+# Restart the node so that it has to read from disk, because recent writes are still in memory.
 
 
 READY_SECONDS = 60.0
@@ -136,7 +138,7 @@ READ_TIMEOUT_MS = 5_000
 
 class _ReadFault(Shimmed[PlanT]):
     async def _restart_process(self, node: NodeId) -> None:
-        """Nothing of what it holds is in memory, and it leads all partitions that it can."""
+        """Restart the node with empty caches, and make it the leader of as many partitions as possible."""
         processes = self.arena.processes
         await processes.kill(node)
         await processes.start(node)
@@ -161,7 +163,7 @@ class ReadErrorFault(_ReadFault[ReadError]):
             await processes.kill(node)
             cells[shim.FAIL_READS] = self.plan.count
             await processes.start(node)
-            # Until it has met its errors and answers all the same, or has ended.
+            # Wait until the node has hit its errors and still responds, or has exited.
             await until(
                 lambda: (
                     processes.pid(node) is None
@@ -193,7 +195,7 @@ class SlowReadFault(_ReadFault[SlowRead]):
 
 
 async def _lead(arena: RunContext, node: NodeId) -> int:
-    """Have a node lead the load's partitions. Returns how many of them it leads in the end; at least one."""
+    """Transfer the workload's partitions to a node, and return how many it leads, which is at least one."""
     deadline = asyncio.get_running_loop().time() + LEADS_SECONDS
     partitions = [partition.partition for partition in (await arena.admin.admin.describe_topic(TOPIC)).partitions]
     while True:

@@ -1,1 +1,1 @@
-"""What a run looks like to people: on the terminal, and as one page with pictures."""
+"""Presents the result of a run, on the terminal and as an HTML page with charts."""

@@ -1,5 +1,4 @@
-"""The charts of a report: series made of a history, and SVG text made of those. All share one time axis, so that what
-lies below each other happened together."""
+"""Computes time series from a history and draws them as SVG charts, which share one time axis."""
 
 from __future__ import annotations
 
@@ -16,14 +15,14 @@ from raftmq.testing.history.history import NEVER, History, Outcome, Window
 from raftmq.testing.history.properties import availability
 
 SILENT_US = 2_500_000
-"""A node that was not heard of for so long is not known to lead any more."""
+"""After this time without a report, a node is no longer shown as the leader."""
 GAP_US = 1_000_000
-"""A partition without an acknowledgement for so long, while there was something to acknowledge, was unavailable."""
+"""A partition with pending records counts as unavailable after this time without an acknowledgement."""
 
 
 @dataclass(slots=True)
 class Bucket:
-    """What ended within one step of time. Latencies in milliseconds, of what was acknowledged."""
+    """The operations that ended in one time step. Latencies are in milliseconds, and cover acknowledged records."""
 
     acknowledged: int = 0
     failed: int = 0
@@ -35,7 +34,7 @@ class Bucket:
 
 
 class Span(NamedTuple):
-    """Microseconds. ``node`` is 0 where it is not about one."""
+    """A time span in microseconds. ``node`` is 0 if the span does not belong to a node."""
 
     begin: int
     end: int
@@ -44,7 +43,7 @@ class Span(NamedTuple):
 
 
 def buckets(history: History, step_us: int) -> list[Bucket]:
-    """One for each step of time from the beginning to the end of the run."""
+    """Return one bucket per time step of the run."""
     found = [Bucket() for _ in range(history.end // step_us + 1)]
     sends = history.sends
     for invoked, returned, outcome in zip(sends.invoked, sends.returned, sends.outcome, strict=True):
@@ -62,7 +61,7 @@ def buckets(history: History, step_us: int) -> list[Bucket]:
 
 
 def leadership(history: History) -> dict[str, list[Span]]:
-    """Of each partition, who led it when, as the nodes themselves said."""
+    """Return the leaders of each partition over time, as the nodes reported them."""
     spans: dict[str, list[Span]] = {}
     present: dict[str, Span] = {}
     for time, node, leads in history.observations:
@@ -87,7 +86,7 @@ def _close(spans: dict[str, list[Span]], present: dict[str, Span], partition: st
 
 
 def unavailable(history: History) -> dict[str, list[Span]]:
-    """Of each partition, the stretches without an acknowledgement although a send was waiting for one."""
+    """Return each partition's periods without an acknowledgement while a send was pending."""
     found = availability.outages(history, GAP_US)
     return {history.name(partition): [Span(*outage) for outage in spans] for partition, spans in found.items()}
 
@@ -100,14 +99,14 @@ LEFT, RIGHT = 92, 12
 PLOT = WIDTH - LEFT - RIGHT
 LANE = 24
 HEAD, NAME_ROW = 32, 12
-"""Room for names of faults, in rows."""
+"""The height of the area for fault names, and of one row in it."""
 NODE_CLASSES = 7
 NAME_MAX = 40
 Scale = Callable[[float], float]
 
 
 class Axis:
-    """Time in microseconds to x."""
+    """Maps times in microseconds to x coordinates."""
 
     def __init__(self, end_us: int) -> None:
         self.end_us = max(end_us, 1)
@@ -116,7 +115,7 @@ class Axis:
         return round(LEFT + PLOT * min(time_us, self.end_us) / self.end_us, 1)
 
     def ticks(self) -> list[int]:
-        """Whole seconds, ten or so of them."""
+        """Return about ten tick positions at whole seconds."""
         seconds = self.end_us / 1e6
         step = next((s for s in (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600) if seconds / s <= 14), 7200)
         return list(range(0, int(seconds) + 1, step))
@@ -130,7 +129,7 @@ def _svg(height: int, label: str, body: Sequence[str]) -> str:
 
 
 def _shades(axis: Axis, windows: Sequence[Window], height: int) -> list[str]:
-    """The time in which a fault was active, behind everything else."""
+    """Draw the periods with an active fault as a shaded background."""
     return [
         f'<rect class="fault" x="{axis.x(w.injected)}" y="0" '
         f'width="{max(2.0, axis.x(_end(axis, w)) - axis.x(w.injected)):.1f}" height="{height}">'
@@ -140,7 +139,7 @@ def _shades(axis: Axis, windows: Sequence[Window], height: int) -> list[str]:
 
 
 def _names(axis: Axis, windows: Sequence[Window]) -> list[str]:
-    """What the faults are called, above their shade, in two rows; a name that would run into others is left out."""
+    """Draw the names of the faults in two rows above their shading, omitting names that would overlap."""
     parts, free = [], [0.0, 0.0]
     for window in sorted(windows, key=lambda window: window.injected):
         x = axis.x(window.injected)
@@ -166,7 +165,7 @@ def _time_axis(axis: Axis, top: int, height: int) -> list[str]:
 
 
 def _path(points: Sequence[tuple[float, float] | None], css: str) -> str:
-    """A line that is broken where there is nothing to show; a lone point is a dot."""
+    """Draw a line with gaps where there is no data. An isolated point becomes a dot."""
     pieces: list[list[tuple[float, float]]] = [[]]
     for point in points:
         if point is None:
@@ -184,7 +183,7 @@ def _path(points: Sequence[tuple[float, float] | None], css: str) -> str:
 
 
 def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequence[Window]) -> str:
-    """Bars of what was acknowledged, with what failed and what is unknown on top of them."""
+    """Draw stacked bars of acknowledged, failed and unknown operations."""
     plot, height = 162, 184
     per_second = 1e6 / step_us
     top = max((b.acknowledged + b.failed + b.unknown for b in buckets), default=1) * per_second or 1
@@ -208,7 +207,7 @@ def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Seq
 
 
 def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequence[Window]) -> str:
-    """Median and 99th percentile on a logarithmic scale."""
+    """Draw the median and the 99th percentile on a logarithmic scale."""
     plot, height = 150, 172
     worst = max((max(b.latencies_ms) for b in buckets if b.latencies_ms), default=10.0)
     low, high = 0, max(2, math.ceil(math.log10(max(worst, 1.0))))
@@ -233,7 +232,7 @@ def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequen
 
 
 def lanes(axis: Axis, leaders: dict[str, list[Span]], gaps: dict[str, list[Span]], windows: Sequence[Window]) -> str:
-    """A lane for each partition: who leads it, in the node's colour; below, in red, when nothing was acknowledged."""
+    """Draw one lane per partition, with its leader in the node's colour and its unavailable periods in red below."""
     names = sorted(set(leaders) | set(gaps), key=lambda name: (name != "/0", name))
     plot = LANE * len(names)
     height = plot + 22
@@ -267,8 +266,9 @@ def _lead(axis: Axis, span: Span, top: int) -> str:
 
 
 def silences(spans: Sequence[Span]) -> list[tuple[Span, Span]]:
-    """Of one partition, before and after each time in which its leader only did not answer: who leads a term does so
-    without a break.
+    """Return the pairs of a partition's spans between which its leader merely did not respond.
+
+    A leader holds its term without interruption.
     """
     return [(a, b) for a, b in pairwise(spans) if (a.node, a.term) == (b.node, b.term)]
 

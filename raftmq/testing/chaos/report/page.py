@@ -1,4 +1,4 @@
-"""The report of a run: one page that needs nothing else, neither network nor scripts."""
+"""Writes the report of a run as a self-contained HTML page, which needs no network and no scripts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftmq.testing.chaos.verdict import PropertyResult, Verdict
 from raftmq.testing.history.history import History
 
 STEPS = 160
-"""About so many bars across the page."""
+"""The approximate number of bars across the page."""
 SHORTEST_STEP_US = 200_000
 EVIDENCE_SHOWN = 5
 
@@ -72,7 +72,7 @@ def _numbers(verdict: Verdict) -> str:
 
 
 def _sentences(figures: dict[str, Any]) -> str:
-    """What is no property, and worth knowing; a run of an earlier version may not have it."""
+    """Describe the figures that are not properties. A run of an earlier version may lack some of them."""
     said = []
     if figures.get("unavailable_in_faults_s") is not None:
         elections = figures["elections_in_faults"]

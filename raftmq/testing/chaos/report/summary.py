@@ -1,4 +1,4 @@
-"""A verdict as a terminal shows it."""
+"""Formats a verdict for the terminal."""
 
 from __future__ import annotations
 

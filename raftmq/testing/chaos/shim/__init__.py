@@ -1,6 +1,7 @@
-"""The library that is preloaded into nodes: built by `cc` into the run's folder, and spoken to through mapped cells.
+"""Builds and controls the library that is preloaded into nodes.
 
-See ``shim.c`` for what it does and for the meaning of the cells.
+`cc` compiles it into the run's folder, and the experiment controls it through memory-mapped cells. ``shim.c`` describes
+what it does and what the cells mean.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ FAILED, SLOWED, CHANGED, READS_FAILED, READS_SLOWED, DIED, RATED, REFUSED, NOT_K
 
 
 def why_missing() -> str | None:
-    """What keeps this machine from it, or None."""
+    """Return why this machine cannot build the library, or None if it can."""
     return None if shutil.which("cc") else "no C compiler: 'cc' is not on PATH"
 
 
 def build(directory: Path) -> Path:
-    """Compile the library. Raises RuntimeError with the compiler's words."""
+    """Compile the library. Raises RuntimeError with the compiler's output if that fails."""
     source, library = directory / "shim.c", directory / "shim.so"
     source.write_text(resources.files(__name__).joinpath("shim.c").read_text(encoding="utf-8"))
     command = ["cc", "-O2", "-Wall", "-Wextra", "-shared", "-fPIC", "-o", str(library), str(source), "-ldl"]
@@ -35,7 +36,7 @@ def build(directory: Path) -> Path:
 
 
 class Shim(SharedCounters):
-    """The cells of one node. They outlive its process. ``synced``, where asked for: the table of what it has synced."""
+    """The cells of one node's library, which survive its process. ``synced`` is the optional table of synced data."""
 
     def __init__(self, library: Path, path: Path, *, keeps_synced: bool = False) -> None:
         super().__init__(path, create=True)

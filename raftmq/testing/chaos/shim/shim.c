@@ -1,7 +1,7 @@
-/* Faults of disk and clock for one process, preloaded into it.
+/* A preloaded library that injects disk and clock faults into one process.
  *
- * RAFTMQ_CHAOS_SHIM names a file of 4096 bytes that the experiment and the process both map. The experiment writes what
- * is to happen into the first half, this library counts what has happened in the second: the proof that a fault fired.
+ * RAFTMQ_CHAOS_SHIM names a file of 4096 bytes that the experiment and the process both map. The experiment writes its
+ * commands into the first half. This library counts their effects in the second half, which proves that a fault fired.
  *
  *   cell  0  how many of the next syncs fail with EIO           cell 16  syncs that failed
  *   cell  1  microseconds that each sync takes longer           cell 17  syncs that took longer
@@ -12,18 +12,18 @@
  *   cell  6  SIGKILL after the n-th sync from now
  *   cell  7  SIGKILL half way through the n-th write to a write-ahead log from now
  *   cell  8  the clocks' rate, in millionths more than true     cell 22  readings at another rate
- *   cell  9  1: there is no room for data (ENOSPC)              cell 23  writes that found none
+ *   cell  9  1: writes of data fail with ENOSPC                 cell 23  writes that failed
  *   cell 10  microseconds that each sync of a write-ahead       cell 17  as for cell 1
  *            log takes longer
  *
  *                                                               cell 24  writes over synced bytes that were not kept
  *
  * "Data" are RocksDB's tables, blobs and write-ahead logs, known by their names. Clocks that ran at another rate keep
- * what they gained, for a monotonic clock must not go back; a new process starts with true ones.
+ * their drift, because a monotonic clock must not go back. A new process starts with correct clocks.
  *
- * RAFTMQ_CHAOS_SYNCED, where it is set, names a table of files that both map, too: of each that was written, up to what
- * length it is synced; and bytes that were synced and are written over lie in a file beside it (".undo"). So whoever
- * kills the process can take back all that was not synced, as a power cut does. See unsynced.py.
+ * RAFTMQ_CHAOS_SYNCED, if set, names a second mapped file with the synced length of every file that was written. Synced
+ * bytes that are overwritten are saved next to it (".undo"). After killing the process, the experiment can therefore
+ * roll back all unsynced data, as a power cut does. See unsynced.py.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -86,7 +86,7 @@ __attribute__((constructor)) static void attach(void) {
         undo = open(beside, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
 }
 
-/* One less in a cell that counts down; 1 where it was not yet at its end. */
+/* Decrement a countdown cell. Returns 1 if it had not reached zero yet. */
 static int taken(int cell) {
     int64_t left = cells[cell];
     while (left > 0) {
@@ -152,7 +152,7 @@ static struct file_row *row_of(int64_t inode) {
     return NULL;
 }
 
-/* Keep synced bytes that are about to be written over: the row's inode, its number of syncs, where, how many, and what. */
+/* Save synced bytes that are about to be overwritten, with the row's inode and sync count, their offset and length. */
 static int keep(int fd, const struct file_row *row, int64_t at, int64_t count) {
     int64_t head[4] = {row->inode, row->syncs, at, count};
     char *record = malloc(sizeof head + count);
@@ -189,7 +189,7 @@ static void before_write(int fd, int64_t at, int64_t count) {
     __sync_lock_release(&table_lock);
 }
 
-/* How long a file is: all of that is synced when a sync that begins now has ended. -1 where nobody wants to know. */
+/* The length of a file, all of which is durable once a sync that starts now has ended. -1 if it is not tracked. */
 static int64_t before_sync(int fd) {
     struct stat file;
     return table && fstat(fd, &file) == 0 && S_ISREG(file.st_mode) ? file.st_size : -1;

@@ -1,12 +1,12 @@
-"""What a process had written and not synced, and how it is taken back: a power cut for those who may not mount a disk.
+"""Rolls back the unsynced writes of a dead process, to imitate a power cut without mounting a disk.
 
-The preloaded library notes of every file that the process writes up to what length it was synced, before the process
-itself goes on, and keeps synced bytes that are written over (see ``shim.c``). When the process is dead, files are cut
-to that length, and the bytes put back: what is left is what fsync and fdatasync had promised, and nothing else.
+For every file that the process writes, the preloaded library records the synced length before the sync returns, and
+saves synced bytes that are overwritten (see ``shim.c``). After the process dies, the files are truncated to that length
+and the saved bytes are restored. What remains is exactly what fsync and fdatasync guaranteed.
 
-Stricter than most disks: everything that was not synced is lost, and sync_file_range, which promises nothing, counts
-for nothing. Milder in one thing: names stay. What was created, renamed or deleted is so whether or not the directory
-was synced; a file that never was is empty afterwards, where a file system may not have it at all.
+This is stricter than most disks: all unsynced data is lost, and sync_file_range, which guarantees nothing, has no
+effect. It is more lenient about directory entries: creations, renames and deletions persist even if the directory was
+not synced. A file that was never synced is left empty, whereas a real file system might lose it entirely.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import NamedTuple
 FILES = 8192
 _ROW = struct.Struct("=qqqq")
 _NOT_THE_NODES = ("LOG", "LOCK")
-"""RocksDB's diary, which is written past the library; and a file without content."""
+"""RocksDB's info log, whose writes bypass the library, and its empty lock file."""
 
 
 class _Row(NamedTuple):
@@ -36,7 +36,7 @@ class _Kept(NamedTuple):
 
 
 class Synced:
-    """The table of one node. It outlives its process."""
+    """The table of one node's synced file lengths, which survives its process."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -45,12 +45,16 @@ class Synced:
             file.truncate(FILES * _ROW.size)
 
     def unsynced(self, directory: Path) -> dict[Path, int]:
-        """Bytes of each file in `directory` that lie behind its last sync now. Those written over are not counted."""
+        """Return the number of bytes after the last sync in each file in `directory`.
+
+        Overwritten bytes are not counted.
+        """
         return {path: size - row.length for path, size, row in self._files(directory) if size > row.length}
 
     def take_back(self, directory: Path) -> dict[Path, int]:
-        """Undo all that was not synced of the files in `directory`. Returns how many bytes of each; those of which
-        nothing is lost are left out. The process must be dead.
+        """Roll back the unsynced data in `directory`, and return the bytes lost by each file that lost any.
+
+        The process must be dead.
         """
         lost: dict[Path, int] = {}
         kept = self._kept()
@@ -70,7 +74,7 @@ class Synced:
         return lost
 
     def _files(self, directory: Path) -> Iterator[tuple[Path, int, _Row]]:
-        """Files that were written, their sizes, and what is synced of them. Some may be gone by now."""
+        """Yield each written file with its size and sync record. Some of the files may have been deleted."""
         rows = {inode: _Row(length, syncs) for inode, length, syncs, _ in _ROW.iter_unpack(self.path.read_bytes())}
         for path in sorted(directory.rglob("*")):
             try:
@@ -82,7 +86,7 @@ class Synced:
                 yield path, status.st_size, row
 
     def _kept(self) -> dict[int, list[_Kept]]:
-        """By inode, in the order in which they were kept. A last one that was cut off was followed by no write."""
+        """Return the saved ranges by inode, in order. A truncated last record was not followed by its write."""
         found: dict[int, list[_Kept]] = defaultdict(list)
         content = self._undo.read_bytes() if self._undo.exists() else b""
         at = 0

@@ -1,4 +1,4 @@
-"""The loads that a cluster is put under. Each writes every operation, and its outcome, into the history."""
+"""The workloads of experiments. Each records every operation and its outcome in the history."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raftmq.testing.chaos.workloads.base import Load
 
 
 def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
-    """Start one workload's tasks; they end when ``load.stopping`` is set. `number`: its place in the experiment."""
+    """Start the tasks of the workload at index `number`. They end when ``load.stopping`` is set."""
     match plan:
         case Produce():
             for i in range(plan.producers):
@@ -63,12 +63,12 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
 
 
 def amqp_settings(plans: Sequence[WorkloadPlan], topic: str) -> str:
-    """Those of the load's topic. Empty: no workload speaks AMQP."""
+    """Return the AMQP settings of the workload topic, or an empty string if no workload uses AMQP."""
     return amqp.label(topic) if any(isinstance(plan, AmqpClients) for plan in plans) else ""
 
 
 def why_unavailable(plan: WorkloadPlan, *, tls: bool) -> str:
-    """Why this workload cannot run here; empty: it can."""
+    """Return why this workload cannot run here, or an empty string if it can."""
     if isinstance(plan, AmqpClients):
         return amqp.why_unavailable(tls=tls)
     if isinstance(plan, SqsClients):
@@ -77,7 +77,7 @@ def why_unavailable(plan: WorkloadPlan, *, tls: bool) -> str:
 
 
 def worker(plan: WorkloadPlan, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
-    """What one worker of a workload does that can have its workers in processes of their own."""
+    """Return the coroutine of one worker, for a workload that supports worker processes."""
     match plan:
         case ConsumerGroup():
             return group.member(plan, load, number, seed, position)
@@ -88,7 +88,7 @@ def worker(plan: WorkloadPlan, load: Load, number: int, seed: int, position: int
 
 
 def process_names(plans: Sequence[WorkloadPlan]) -> list[str]:
-    """Names of all workers that are processes of their own."""
+    """Return the names of all workers that run in separate processes."""
     found: list[str] = []
     for number, plan in enumerate(plans):
         match plan:

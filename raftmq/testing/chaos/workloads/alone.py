@@ -1,4 +1,4 @@
-"""One worker of a workload as a process of its own; ``raftmq.testing.chaos.workers`` starts it, and has its orders."""
+"""The entry point of a worker process, which ``raftmq.testing.chaos.workers`` starts and controls."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftmq.testing.history.recording import Recorder
 
 
 async def main() -> None:
-    """Work until the input ends: then the process that started this one has no more use for it, or is gone."""
+    """Work until the input is closed, which means that the parent process is done with this one or has died."""
     orders = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
     task = Task.model_validate_json(await orders.readline())

@@ -1,10 +1,11 @@
-"""Programs that were written for RabbitMQ: publishers with confirms and consumers with acknowledgements, through pika.
-Each stays with one node until its connection is lost, or its time is over, and then connects to the next.
+"""The AMQP workload: pika publishers with confirms and consumers with acknowledgements.
 
-They write the same kinds of lines into the history as raftmq's own clients, and the same properties judge them. AMQP
-tells neither offsets nor leases. So a message is known by its value, which is never published twice, and a lease by how
-often the message was delivered before. Nor does it answer an acknowledgement: one is known to be safe when a later
-``queue.declare`` of its queue, or ``channel.close``, was answered.
+Each client stays with one node until its connection is lost or its time is up, and then connects to the next. The
+clients record the same history as raftmq's own clients, and the same properties apply.
+
+AMQP exposes neither offsets nor leases. A message is therefore identified by its unique value, and a lease by the
+delivery count. AMQP does not confirm acknowledgements either, so one counts as durable once a later ``queue.declare``
+of its queue, or ``channel.close``, has been answered.
 """
 
 from __future__ import annotations
@@ -25,30 +26,30 @@ from raftmq.testing.chaos.workloads.base import BACK_OFF_S, TICK_S, Load, decode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
 
 ARGUMENTS = {"x-queue-type": "quorum"}
-"""Of that type a message says how often it was delivered."""
+"""A quorum queue reports the delivery count of its messages."""
 UNCONFIRMED_MAX = 500
 CONNECT_S = 2.0
 HOLD_S = 0.3
-"""How long a consumer has its messages before it settles them: so that faults find it with some."""
+"""How long a consumer holds its messages before it settles them, so that faults hit unacknowledged messages."""
 PUT_BACK = 0.1
 _Held = tuple[int, dict[str, object]]
-"""A delivery's tag, and what the history knows it by."""
+"""A delivery tag, and the fields that identify the delivery in the history."""
 
 
 def why_unavailable(*, tls: bool) -> str:
-    """Why this workload cannot run here; empty: it can."""
+    """Return why this workload cannot run here, or an empty string if it can."""
     if tls:
         return "it speaks plain text only"
     return "" if find_spec("pika") else "it needs the package pika: pip install 'raftmq[chaos]'"
 
 
 def label(topic: str) -> str:
-    """What makes a topic the queue that these programs declare."""
+    """Return the settings that make a topic match the queue that these clients declare."""
     return Declared(topic, arguments=ARGUMENTS).label
 
 
 def start(plan: AmqpClients, load: Load, number: int, seed: int) -> None:
-    logging.getLogger("pika").setLevel(logging.CRITICAL)  # nodes die here, which is no news
+    logging.getLogger("pika").setLevel(logging.CRITICAL)  # node failures are expected here
     for i in range(plan.publishers):
         publisher = _Publisher(plan, load, f"publisher-{number + 1}.{i + 1}", i, random.Random(f"{seed}/{number}/p{i}"))
         load.start(f"amqp-publish-{number}-{i}", publisher.run())
@@ -58,7 +59,7 @@ def start(plan: AmqpClients, load: Load, number: int, seed: int) -> None:
 
 
 async def _consume(plan: AmqpClients, queue: WatchedQueue, number: int, seed: int) -> None:
-    # As a declaration would make it, but that the log keeps what is done: the last reading needs it.
+    # Create the queue as a declaration would, except that the log keeps acknowledged messages for the final read.
     await queue.make(replace(group_settings(Declared(queue.load.topic)), retention="log"), by_value=True)
     async with asyncio.TaskGroup() as consumers:
         for i in range(plan.consumers):
@@ -67,11 +68,11 @@ async def _consume(plan: AmqpClients, queue: WatchedQueue, number: int, seed: in
 
 
 class _Lost(Exception):
-    """The connection, or its channel."""
+    """The connection or its channel was lost."""
 
 
 class _Line:
-    """A connection with one channel. What pika tells by callbacks can be awaited here."""
+    """A connection with one channel, which makes pika's callbacks awaitable."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         from pika import ConnectionParameters
@@ -99,7 +100,7 @@ class _Line:
         self._lose(channel, why)
 
     def check(self) -> None:
-        """Raises _Lost."""
+        """Raise _Lost if the connection or its channel is gone."""
         if self._lost.done():
             raise _Lost(repr(self._lost.result()))
 
@@ -112,7 +113,7 @@ class _Line:
     async def ask(
         self, method: Callable[..., object], *arguments: object, by: str = "callback", **named: object
     ) -> Any:
-        """What the node answers. Raises _Lost."""
+        """Send a method and return the node's reply. Raises _Lost if the connection fails."""
         self.check()
         answer = asyncio.get_running_loop().create_future()
         method(*arguments, **named, **{by: answer.set_result})
@@ -124,7 +125,7 @@ class _Line:
         self.channel.add_on_close_callback(self._on_channel_closed)
 
     async def close(self) -> None:
-        """Return when the node has answered the end of the channel. Raises _Lost."""
+        """Close the channel and wait for the node's reply. Raises _Lost if the connection fails."""
         self.check()
         self.channel.close()
         await self._await(self._closed)
@@ -140,12 +141,12 @@ class _Program:
     load: Load
     name: str
     turn: int
-    """Counts the nodes that it has connected to, from its own first one."""
+    """The index of the node to use, which starts at this client's first node and grows with each connection."""
     rng: random.Random
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[_Line]:
-        """Raises _Lost."""
+        """Yield a connection to the next node. Raises _Lost if it fails."""
         addresses = self.load.amqp_addresses
         line = _Line(addresses[self.turn % len(addresses)])
         self.turn += 1
@@ -168,7 +169,7 @@ class _Program:
 
 
 class _Publisher(_Program):
-    """Each connection is another client to the checks: AMQP promises an order only within a channel."""
+    """A publisher. Each connection counts as a new client, because AMQP guarantees order only within a channel."""
 
     async def run(self) -> None:
         for name in self.load.lives(self.name):
@@ -182,7 +183,7 @@ class _Publisher(_Program):
                 await self._lost(name, error)
 
     async def _publish(self, line: _Line, name: str, unconfirmed: dict[int, int]) -> None:
-        """`unconfirmed`: operations, by the numbers of their messages."""
+        """Publish messages. `unconfirmed` maps their sequence numbers to their operations."""
         from pika import BasicProperties
 
         load, recorder = self.load, self.load.recorder
@@ -253,8 +254,10 @@ class _Consumer(_Program):
         held.append((told.delivery_tag, about))
 
     def _settle(self, line: _Line, held: Sequence[_Held]) -> list[int]:
-        """The operations of those that are acknowledged. Of one that is put back nothing is promised but that it comes
-        again."""
+        """Settle the messages and return the operations of the acknowledgements.
+
+        For a requeued message, the only guarantee is that it is redelivered.
+        """
         said = []
         for tag, about in held:
             if self.rng.random() < PUT_BACK and not self.load.stopping.is_set():

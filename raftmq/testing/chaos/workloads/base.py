@@ -1,4 +1,4 @@
-"""What workloads share: one run's clock, history and stop signal, and how an error is judged."""
+"""The state that workloads share (the run's clock, history and stop signal), and the mapping of errors to outcomes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TICK_S = 0.02
 
 @dataclass
 class Load:
-    """What a workload needs of its run. ``stopping`` is set once, at the end of the load."""
+    """The context of the workloads of one run. ``stopping`` is set once, at the end of the load."""
 
     bootstrap: str
     topic: str
@@ -34,45 +34,46 @@ class Load:
     endless: list[asyncio.Task[None]] = field(default_factory=list)
     working: list[asyncio.Task[None]] = field(default_factory=list)
     positions: dict[str, dict[int, int]] = field(default_factory=dict)
-    """By consumer: the offset of each partition that it goes on with."""
+    """The next offset of each partition, by consumer."""
     ports: Mapping[int, int] = field(default_factory=dict)
-    """By which port a node is dialled that advertises another one."""
+    """Maps the advertised port of a node to the port to dial instead."""
     kafka_bootstrap: str = ""
-    """Where Kafka's clients reach the nodes; empty: nowhere."""
+    """The bootstrap addresses for Kafka clients, or an empty string if there are none."""
     amqp_addresses: Sequence[tuple[str, int]] = ()
-    """Where RabbitMQ's clients do."""
+    """The addresses for AMQP clients."""
     sqs_endpoints: Sequence[str] = ()
-    """Where those of SQS do."""
+    """The endpoints for SQS clients."""
     tls: Path | None = None
-    """The clients' certificate; None: plain text."""
+    """The clients' certificate, or None for plaintext."""
     worker_processes: WorkerProcesses | None = None
-    """Where workers are that are processes of their own; such a one has none."""
+    """The worker processes of the run. It is None inside a worker process."""
     is_drained: list[Callable[[Client], Awaitable[bool]]] = field(default_factory=list)
-    """Whether those who work have done all that there is to do. May raise RaftmqError."""
+    """Checks of whether the workers have finished all work. They may raise RaftmqError."""
     last_readings: list[Callable[[Client], Awaitable[None]]] = field(default_factory=list)
-    """Write into the history what is left when all is quiet. May raise RaftmqError."""
+    """Callbacks that record the final state once the cluster is idle. They may raise RaftmqError."""
 
     def client(self) -> Client:
-        """A client of its own, with connections of its own, as every process of a user has."""
+        """Return a new client with its own connections, as a separate application would have."""
         return connect(
             self.bootstrap, connect_timeout_ms=120_000, retry=RetryPolicy(), tls=self.tls,
             address_map=lambda host, port: (host, self.ports.get(port, port)),
         )  # fmt: skip
 
     def start(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Work that ends by itself once ``stopping`` is set and all of its operations have an outcome."""
+        """Start a task that finishes once ``stopping`` is set and all its operations have an outcome."""
         self.tasks.append(asyncio.create_task(work, name=name))
 
     def start_endless(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Work that is cancelled when all other work has ended."""
+        """Start a task that is cancelled when all other tasks have ended."""
         self.endless.append(asyncio.create_task(work, name=name))
 
     def start_working(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Work that is cancelled once `is_drained`, before consumers are: they have to be given what it publishes."""
+        """Start a task that is cancelled once `is_drained` holds. Consumers run longer, to receive what it publishes.
+        """
         self.working.append(asyncio.create_task(work, name=name))
 
     async def work_apart(self, name: str, plan: WorkloadPlan, number: int, seed: int, position: int) -> None:
-        """Keep a worker at work that is a process of its own. The arguments are those of ``workloads.worker``."""
+        """Keep a worker running in a separate process. The arguments are those of ``workloads.worker``."""
         assert self.worker_processes is not None
         task = Task(
             plan=plan, number=number, position=position, seed=seed, topic=self.topic,
@@ -82,8 +83,10 @@ class Load:
 
     @contextmanager
     def operation(self, f: str, **fields: object) -> Iterator[dict[str, Any]]:
-        """Write an operation that the block makes into the history, with its outcome. What the block puts into the
-        dictionary is its answer; with an ``error`` there it is not known what became of it.
+        """Record the operation that the block performs, with its outcome.
+
+        The block puts the response into the yielded dictionary, where an ``error`` key means that the outcome is
+        unknown.
         """
         op = self.recorder.invoke(f, **fields)
         answer: dict[str, Any] = {}
@@ -98,8 +101,9 @@ class Load:
         self.recorder.settle(f, op, "info" if "error" in answer else "ok", **answer)
 
     def lives(self, name: str, *, idempotent: bool = True) -> Iterator[str]:
-        """Names of a producer until the load ends. One that has ended for good is followed by another, which is another
-        client to the checks.
+        """Yield a new name for each incarnation of a producer until the load ends.
+
+        The checks treat each as a separate client.
         """
         for life in itertools.count(1):
             if self.stopping.is_set():
@@ -109,19 +113,19 @@ class Load:
             yield client
 
     async def batches_due(self, rate: float, batch: int = 1) -> AsyncIterator[int]:
-        """Again and again until the load ends: how many batches are due by now, at `rate` records a second."""
+        """Yield the number of batches that are due at `rate` records per second, until the load ends."""
         loop = asyncio.get_running_loop()
         last, owed = loop.time(), 0.0
         while await self.pause(TICK_S):
             now = loop.time()
-            # What a stalled loop owes is not made up for: a burst would hide the stall's end.
+            # Do not catch up after a stall of the event loop, because a burst would hide the end of the stall.
             owed = min(owed + (now - last) * rate, rate)
             last = now
             yield int(owed // batch)
             owed %= batch
 
     async def client_died(self, client: str, error: RaftmqError) -> None:
-        """Write what a client has died of. Returns when it is time for the next one."""
+        """Record the error that ended a client, and wait until its replacement may start."""
         self.recorder.write("died", client=client, error=error.reason, message=error.message)
         await asyncio.sleep(BACK_OFF_S)
 
@@ -132,7 +136,7 @@ class Load:
         return f"{self.topic}/{partition}"
 
     async def pause(self, seconds: float) -> bool:
-        """Wait; False where the load ends meanwhile."""
+        """Sleep for `seconds`. Returns False if the load ends meanwhile."""
         try:
             await asyncio.wait_for(self.stopping.wait(), seconds)
         except TimeoutError:
@@ -141,7 +145,9 @@ class Load:
 
 
 def outcome_of(error: BaseException) -> str:
-    """``fail`` where it is sure that nothing was done, ``info`` otherwise, also where it was done nobody says where."""
+    """Return ``fail`` if the operation was certainly not applied, and otherwise ``info``, even if it was applied at an
+    unknown offset.
+    """
     return "fail" if isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED else "info"
 
 
@@ -150,11 +156,11 @@ def reason_of(error: BaseException) -> str:
 
 
 def encode(value: int, size: int) -> bytes:
-    """The bytes of a value: its digits, filled up with dots to `size`."""
+    """Encode a value as its digits, padded with dots to `size` bytes."""
     return b"%d" % value + b"." * max(0, size - len(str(value)))
 
 
 def decode(data: bytes | None) -> int:
-    """The value of some bytes; -1 where no workload wrote them."""
+    """Decode a value, or return -1 if no workload wrote these bytes."""
     digits = (data or b"").rstrip(b".")
     return int(digits) if digits.isdigit() else -1

@@ -1,7 +1,7 @@
-"""Members of a consumer group: they join, read, commit what they have done, and leave; some are paused for longer than
-their session in the middle of their work, and commit when they wake up.
+"""The consumer group workload, whose members join, read, commit and leave.
 
-When the load ends all that are there stay and work until everything is committed.
+Some members pause for longer than their session timeout while processing, and commit when they resume. When the load
+ends, the remaining members work until everything is committed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ASK_EVERY_S = 0.3
 ASK_TIMEOUT_MS = 5_000
 READ_TIMEOUT_MS = 30_000
 OVERSLEPT_S = 1.5
-"""Beyond the session."""
+"""How long a zombie stays paused beyond its session timeout."""
 FREEZES = 0.04
 """Share of its batches after which a zombie is paused."""
 
@@ -41,13 +41,13 @@ def start(plan: ConsumerGroup, load: Load, number: int, seed: int) -> None:
 
 
 def member(plan: ConsumerGroup, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
-    """What the member at a place in the workload does, without end."""
+    """Return the endless coroutine of the member at `position` in the workload."""
     rng = random.Random(f"{seed}/{number}/{position}")
     return _Member(plan, load, _group_name(number), names(plan, number)[position], position >= plan.members, rng).run()
 
 
 def names(plan: ConsumerGroup, number: int) -> list[str]:
-    """Of all members, by their places."""
+    """Return the names of all members, in order of position."""
     return [f"member-{number + 1}.{position + 1}" for position in range(plan.members + plan.zombies)]
 
 
@@ -57,13 +57,13 @@ def _group_name(number: int) -> str:
 
 @dataclass
 class CommittedOffsets:
-    """Asks what a group has committed, and writes the answers into the history."""
+    """Polls a group's committed offsets and records them in the history."""
 
     load: Load
     name: str
 
     def watch(self, task: str) -> None:
-        """Ask again and again in a task of this name, and once more at the end."""
+        """Poll in a task with this name, and once more at the end."""
         self.load.start(task, self._keep_asking())
         self.load.is_drained.append(self._is_drained)
         self.load.last_readings.append(self._read_out)
@@ -92,7 +92,7 @@ class CommittedOffsets:
 
 
 class _Calls(CoordinatorCalls):
-    """Writes down every commit, with the member and the epoch that it names."""
+    """Records every commit with its member and epoch."""
 
     def __init__(self, load: Load, client: Client, group: str, consumer: GroupConsumer) -> None:
         super().__init__(client._router, group)
@@ -120,7 +120,7 @@ class _Calls(CoordinatorCalls):
 
 @dataclass
 class _Member:
-    """One process's worth of members: one life after the other, each under another member id."""
+    """A member that repeatedly joins and leaves, with a new member id each time."""
 
     plan: ConsumerGroup
     load: Load
@@ -193,7 +193,7 @@ class _Member:
                 raise
 
     async def _freeze(self, consumer: GroupConsumer) -> None:
-        """As a process that is paused: no heartbeat, and it finds out only after it has acted."""
+        """Imitate a paused process, which sends no heartbeats and notices its expired session only after acting."""
         membership = consumer._membership
         await membership.stop()
         self.load.recorder.counts["freezes"] += 1

@@ -1,7 +1,7 @@
-"""Programs that were written for Kafka: idempotent producers and members of one group, through confluent-kafka.
+"""The Kafka workload: idempotent producers and members of one consumer group, using confluent-kafka.
 
-They write the same kinds of lines into the history as raftmq's own clients, and the same properties judge them. All
-members of a group count as one consumer, so that together they have to be given every record.
+They record the same history as raftmq's own clients, and the same properties apply. All members of a group count as one
+consumer, so together they must receive every record.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 
 AT_ONCE = 200
-"""Most messages that a member takes before others have their turn."""
+"""The maximum number of messages that a member takes before it yields to other tasks."""
 
 
 def why_unavailable(*, tls: bool) -> str:
-    """Why this workload cannot run here; empty: it can."""
+    """Return why this workload cannot run here, or an empty string if it can."""
     if tls:
         return "it speaks plain text only"
     return "" if find_spec("confluent_kafka") else "it needs the package confluent-kafka: pip install 'raftmq[chaos]'"
@@ -58,7 +58,7 @@ class _ProducerLoop:
             "enable.idempotence": True,
             "delivery.timeout.ms": self.plan.delivery_timeout_ms,
             "linger.ms": 5,
-            "log_level": 0,  # nodes die here, which is no news
+            "log_level": 0,  # node failures are expected here
         }
         for name in load.lives(self.name):
             producer = Producer(settings)
@@ -86,7 +86,7 @@ class _ProducerLoop:
             )  # fmt: skip
         except Exception as error:
             recorder.settle("send", op, "fail", error=type(error).__name__)
-            if not isinstance(error, BufferError):  # too many wait for the cluster
+            if not isinstance(error, BufferError):  # the producer's queue is full
                 raise
 
     def _delivered(self, op: int, error: KafkaError | None, message: Message) -> None:
@@ -99,7 +99,7 @@ class _ProducerLoop:
 
 @dataclass
 class _Member:
-    """One member after the other: each joins, reads, commits what it has read, and leaves; after the load it stays."""
+    """A member that repeatedly joins, reads, commits and leaves. After the load ends, it stays in the group."""
 
     plan: KafkaClients
     load: Load
@@ -107,14 +107,14 @@ class _Member:
     name: str
     rng: random.Random
     assigned: int = 0
-    """How often this member was assigned partitions: it begins anew then, where the group has come to."""
+    """The number of assignments so far. After each one, the member restarts from the committed offsets."""
     runs: list[tuple[int, int, list[int]]] = field(default_factory=list)
-    """Partition, first offset and values of records that were read, and not written down yet."""
+    """The partition, first offset and values of records that were read but are not yet in the history."""
     read: dict[int, int] = field(default_factory=dict)
-    """By partition: the offset behind what was read since."""
+    """The offset after the last record read since the assignment, by partition."""
     committed: dict[int, int] = field(default_factory=dict)
     op: int | None = None
-    """The commit that is under way."""
+    """The commit that is in flight."""
 
     async def run(self) -> None:
         while True:
@@ -158,8 +158,10 @@ class _Member:
         self.assigned += 1
 
     def _ends(self, *_: object) -> None:
-        """The partitions are given up, or lost: their next owner commits for them. Also called by ``close``, when
-        nothing is left to write."""
+        """Handle revoked or lost partitions, for which their next owner commits.
+
+        ``close`` also calls this, when nothing is left to record.
+        """
         self._write_read()
         self.read.clear()
         self.committed.clear()
@@ -173,7 +175,7 @@ class _Member:
         runs[-1][2].append(decode(message.value()))
 
     def _write_read(self) -> None:
-        """Write what was read, a line for each run of records that follow each other."""
+        """Record what was read, with one line per run of consecutive records."""
         recorder = self.load.recorder
         for partition, offset, values in self.runs:
             name, end = self.load.partition_name(partition), offset + len(values)
@@ -182,8 +184,8 @@ class _Member:
                 "poll", client=self.group, session=f"{self.name}.{self.assigned}", partition=name, offset=offset,
                 epoch=-1, values=values,
             )  # fmt: skip
-            # "timely": who owns a partition is not asked. A member whose session is over may still be given what it has
-            # fetched, and Kafka's clients do not tell the generation under which they read.
+            # "timely" turns off the ownership check. A member whose session has expired may still receive records that
+            # it has fetched, and Kafka clients do not expose the generation under which they read.
             recorder.write(
                 "given", group=self.group, member=self.name, partition=name, offset=offset, next=end, timely=False
             )
@@ -191,7 +193,7 @@ class _Member:
         self.runs.clear()
 
     def _commit(self, consumer: Consumer) -> None:
-        """Begin to commit what was read, unless a commit is under way."""
+        """Start to commit what was read, unless a commit is in flight."""
         from confluent_kafka import KafkaException, TopicPartition
 
         load = self.load
@@ -211,7 +213,7 @@ class _Member:
             load.recorder.settle("commit", op, "fail", error=error.args[0].name())
 
     def _answered(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:
-        """Called in ``poll``, and by ``close``, when nothing is waited for any more."""
+        """Handle the response to a commit. ``poll`` calls this, and so does ``close`` when no commit is awaited."""
         op, self.op = self.op, None
         if op is None:
             return

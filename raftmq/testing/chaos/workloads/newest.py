@@ -1,4 +1,4 @@
-"""A compacted topic whose keys change all the time: the newest record of each may never be missing."""
+"""The log compaction workload: keys are updated constantly, and the latest value per key must never be lost."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ REQUEST_TIMEOUT_MS = 3_000
 
 
 class Keys:
-    """One writer, and what it knows of its keys."""
+    """A writer that tracks the possible values of its keys."""
 
     def __init__(self, plan: NewestOfEachKey, load: Load, number: int, seed: int) -> None:
         self._plan, self._load = plan, load
         self._topic = f"{load.topic}-newest-{number + 1}"
         self._rng = random.Random(f"{seed}/{number}")
         self._possible: dict[bytes, set[bytes | None]] = {}
-        """Values that may be the newest of a key: the last one that was acknowledged, and what came later and is in
-        doubt. None: the key was deleted."""
+        """The possible latest values of each key: the last acknowledged one, and later ones with an unknown outcome.
+
+        None stands for a tombstone.
+        """
 
     async def run(self) -> None:
         self._load.last_readings.append(self._compare)
@@ -44,7 +46,7 @@ class Keys:
                             self._load.recorder.counts["newest ok"] += 1
 
     async def _compare(self, client: Client) -> None:
-        """Write what a reader misses, or finds that is old."""
+        """Record the values that a reader finds missing or stale."""
         async with client.table(self._topic) as table:
             found = dict(table)
         wrong = [key for key, values in self._possible.items() if found.get(key) not in values]

@@ -1,5 +1,8 @@
-"""Clients of plain topics: producers at a steady rate, consumers, questions where partitions end, successive owners of
-one producer id, and topics that are created, listed and deleted over and over."""
+"""The workloads for plain topics.
+
+They are steady producers, consumers, requests for end offsets, successive owners of one producer id, and clients that
+repeatedly create, list and delete topics.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class ProducerLoop:
     load: Load
     name: str
     number: int = 0
-    """Of the last record, or batch."""
+    """The number of the last record or batch."""
 
     async def run(self) -> None:
         load, plan = self.load, self.plan
@@ -107,7 +110,7 @@ LATEST_TIMEOUT_MS = 5_000
 
 
 async def consume(load: Load, name: str) -> None:
-    """Session after session, each going on where the one before ended."""
+    """Consume in consecutive sessions, each of which continues where the previous one ended."""
     positions = load.positions[name] = dict.fromkeys(range(load.partitions), 0)
     session = 0
     async with load.client() as client:
@@ -130,7 +133,7 @@ async def consume(load: Load, name: str) -> None:
 
 
 def record(load: Load, f: str, batch: ConsumedBatch, **fields: object) -> None:
-    """Write a batch that was read; where its offsets have holes, a line for each stretch without."""
+    """Record a batch that was read, with one line per run of consecutive offsets."""
     load.recorder.counts[f"{f} ok"] += len(batch.records)
     stretch: list[int] = []
     first = batch.records[0].offset
@@ -160,13 +163,13 @@ async def ask_latest(plan: AskLatest, load: Load) -> None:
 
 # -- successive owners of a producer id --------------------------------------------------------------------------------
 
-# These speak to the cluster by the generated stubs: the client library would not go on under an id that it has lost.
+# Zombies use the generated stubs, because the client library stops using a producer id once it is fenced.
 
 
 CALL_TIMEOUT_S = 3.0
 PARTITION = 0
 GIVES_UP_AFTER = 20
-"""Refusals in a row after which a fenced owner believes it."""
+"""The number of consecutive rejections after which a fenced owner stops."""
 
 
 class Succession:
@@ -182,7 +185,7 @@ class Succession:
         self._turn = 0
 
     async def run(self) -> None:
-        """One owner after the other. The last one ends with the load."""
+        """Start successive owners of the producer id. The last one ends with the load."""
         owners: set[asyncio.Task[None]] = set()
         producer = epoch = 0
         while not self._load.stopping.is_set():
@@ -199,7 +202,7 @@ class Succession:
         await asyncio.gather(*owners)
 
     async def _own(self, producer: int, epoch: int) -> None:
-        """Send batch after batch; the same one again until it has an answer that means something."""
+        """Send batches, retrying each one until it has a definite response."""
         name, load = f"{self._name} epoch {epoch}", self._load
         load.recorder.write("client", client=name, idempotent=True, producer=str(producer), epoch=epoch)
         sequence = rejections = 0
@@ -212,7 +215,7 @@ class Succession:
             if outcome == "ok":
                 sequence, rejections = sequence + 1, 0
             elif outcome == "info":
-                return  # its number may be used up: this owner cannot go on
+                return  # its sequence number may be used, so this owner cannot continue
             else:
                 rejections += 1
 
@@ -245,13 +248,13 @@ class Succession:
         return await _answer(self._next().Produce(request, timeout=CALL_TIMEOUT_S))
 
     def _next(self) -> broker_pb2_grpc.BrokerAsyncStub:
-        """Another node each time: any of them takes any call."""
+        """Return a stub for the next node in turn. Any node accepts any call."""
         self._turn += 1
         return self._stubs[self._turn % len(self._stubs)]
 
 
 async def _answer(call: Awaitable[T]) -> T:
-    """Raises RaftmqError."""
+    """Await a call, and raise its failure as a RaftmqError."""
     try:
         return await call
     except grpc.aio.AioRpcError as error:
@@ -270,7 +273,7 @@ async def churn(plan: Churn, load: Load, rng: random.Random) -> None:
     async with load.client() as client:
         while await load.pause(plan.every_ms / 1000 * rng.uniform(0.5, 1.5)):
             action = rng.choice(("create", "delete", "list", "list"))
-            # New names every few seconds: of one whose fate is not known, nothing is known any more.
+            # Switch to new names every few seconds, because nothing can be checked for a name after an unknown outcome.
             era = load.recorder.now_us // ERA_US
             topic = "" if action == "list" else f"churn-{era}-{rng.randrange(plan.names)}"
             with suppress(RaftmqError), load.operation("topic", action=action, topic=topic) as answer:
@@ -278,7 +281,7 @@ async def churn(plan: Churn, load: Load, rng: random.Random) -> None:
 
 
 async def _call(client: Client, action: str, topic: str) -> dict[str, int]:
-    """Name and id of the topics in the answer."""
+    """Perform the action, and return the names and ids of the topics in the response."""
     if action == "create":
         made = await client.admin.create_topic(topic, partitions=1, timeout_ms=CALL_TIMEOUT_MS)
         return {made.name: made.topic_id}

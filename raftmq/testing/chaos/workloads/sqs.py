@@ -1,8 +1,8 @@
-"""Programs that were written for Amazon SQS, through boto3: senders of batches, and workers that change the visibility
-of single messages. Each stays with one node until a request fails, and then goes on to the next.
+"""The SQS workload: boto3 clients that send batches, and workers that change the visibility of single messages.
 
-They write the same kinds of lines into the history as raftmq's own clients. A program makes nothing of a receipt
-handle; for the history, the offset and the lease are read from it.
+Each client stays with one node until a request fails, and then moves to the next. The clients record the same history
+as raftmq's own clients. They treat receipt handles as opaque, except that the offset and the lease are decoded for the
+history.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ BATCH_MAX = 10
 CONNECT_S, ANSWER_S = 2, 8
 WAIT_S = 1
 WORDS = {"delete": 85, "longer": 3, "shorter": 3, "at once": 7, "desert": 2}
-"""What a worker does with a message, and how often of a hundred times."""
+"""The actions that a worker takes on a message, with their weights in percent."""
 REPEATED = 0.15
 """The share of batches that are sent to a FIFO queue once more, with other bodies."""
 _TOKEN_BYTES = len(pack_token(0, 0, 0, b""))
 
 
 def why_unavailable(*, tls: bool) -> str:
-    """Why this workload cannot run here; empty: it can."""
+    """Return why this workload cannot run here, or an empty string if it can."""
     if tls:
         return "it speaks plain text only"
     return "" if find_spec("boto3") else "it needs the package boto3: pip install 'raftmq[chaos]'"
@@ -49,7 +49,7 @@ def prepare(endpoints: Sequence[str]) -> None:
 
 @cache
 def _client(endpoint: str) -> Any:
-    """It repeats nothing by itself, and asks nobody for credentials or defaults."""
+    """Return a client that does not retry and does not look up credentials or defaults."""
     import boto3
     from botocore.config import Config
 
@@ -57,7 +57,7 @@ def _client(endpoint: str) -> Any:
         connect_timeout=CONNECT_S, read_timeout=ANSWER_S, retries={"total_max_attempts": 1}, proxies={},
         defaults_mode="legacy", max_pool_connections=128,
     )  # fmt: skip
-    keys = dict.fromkeys(("aws_access_key_id", "aws_secret_access_key"), "chaos")  # an open cluster ignores them
+    keys = dict.fromkeys(("aws_access_key_id", "aws_secret_access_key"), "chaos")  # an unsecured cluster ignores them
     return boto3.client("sqs", "us-east-1", endpoint_url=endpoint, config=config, **keys)
 
 
@@ -70,7 +70,7 @@ def start(plan: SqsClients, load: Load, number: int, seed: int) -> None:
 
 
 async def _work(plan: SqsClients, queue: WatchedQueue, is_made: asyncio.Event, number: int, seed: int) -> None:
-    # As CreateQueue makes it of a topic that is there. SQS tells of no failures, so none are counted.
+    # Create the queue as CreateQueue does for an existing topic. SQS does not report failures, so none are counted.
     settings = first_settings(is_fifo=plan.fifo, is_own=False)
     await queue.make(replace(settings, lease_ms=1000 * plan.visibility_s, expiry_is_failure=False), key_runs=plan.fifo)
     is_made.set()
@@ -81,7 +81,7 @@ async def _work(plan: SqsClients, queue: WatchedQueue, is_made: asyncio.Event, n
 
 
 class _Failed(Exception):
-    """A request; it may have been carried out all the same."""
+    """A request failed, although it may have been applied."""
 
 
 @dataclass
@@ -90,12 +90,12 @@ class _Program:
     load: Load
     name: str
     turn: int
-    """Counts the nodes that it has talked to, from its own first one."""
+    """The index of the node to use, which starts at this client's first node and grows with each failure."""
     rng: random.Random
     thread: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(1))
 
     async def _ask(self, operation: str, **parameters: object) -> Any:
-        """Raises _Failed."""
+        """Send a request and return its response. Raises _Failed if it fails."""
         from botocore.exceptions import BotoCoreError, ClientError
 
         endpoint = self.load.sqs_endpoints[self.turn % len(self.load.sqs_endpoints)]
@@ -108,7 +108,7 @@ class _Program:
 
 
 class _Sender(_Program):
-    """For a FIFO queue it repeats a batch under the same deduplication ids until that is answered."""
+    """A sender. For a FIFO queue, it retries a batch with the same deduplication ids until it gets a response."""
 
     async def run(self, is_made: asyncio.Event) -> None:
         await is_made.wait()
@@ -152,15 +152,17 @@ class _Sender(_Program):
 class _Message:
     handle: str
     about: dict[str, object]
-    """What the history knows its delivery by."""
+    """The fields that identify the delivery in the history."""
     told: dict[str, object]
     until: int
-    """It is surely hidden until then, in the recorder's microseconds."""
+    """The time until which the message is certainly invisible, in the recorder's microseconds."""
 
 
 class _Worker(_Program):
-    """Works on the messages of an answer one after the other. In a FIFO queue it gives up the rest behind one that it
-    could not delete. Once the load has ended it deletes all."""
+    """A worker that processes the messages of a response in order.
+
+    In a FIFO queue, it abandons those after one that it could not delete. After the load ends, it deletes all messages.
+    """
 
     async def run(self) -> None:
         while True:
@@ -190,7 +192,7 @@ class _Worker(_Program):
         return messages
 
     async def _work(self, messages: Sequence[_Message]) -> None:
-        """Messages that take no time are deleted together."""
+        """Process the messages. Those that finish immediately are deleted in one batch."""
         done: list[tuple[_Message, int]] = []
         words, weights = list(WORDS), list(WORDS.values())
         for position, message in enumerate(messages):
@@ -209,7 +211,7 @@ class _Worker(_Program):
         await self._delete(done)
 
     def _take(self, message: _Message) -> bool:
-        """False: it may be visible again."""
+        """Process a message. Returns False if it may have become visible again."""
         recorder = self.load.recorder
         now = recorder.now_us
         if now < message.until:
@@ -246,7 +248,11 @@ class _Worker(_Program):
         return message, self.load.recorder.invoke("verdict", **message.about, verdict="ack")
 
     async def _delete(self, done: list[tuple[_Message, int]]) -> bool:
-        """Empties `done`. Whether all are surely deleted: a standard queue does not say when a handle is too old."""
+        """Delete the messages in `done` and clear it.
+
+        Returns whether all are certainly deleted, which needs a check because a standard queue does not report a stale
+        handle.
+        """
         taken, done[:] = done[:], []
         entries = [{"Id": str(op), "ReceiptHandle": message.handle} for message, op in taken]
         deleted: set[int] = set()

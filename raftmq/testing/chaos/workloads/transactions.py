@@ -1,4 +1,4 @@
-"""Programs that send records in transactions, now and then give one up, and go on under their ids after they died."""
+"""The transaction workload: producers that commit, sometimes abort, and resume under the same id after a failure."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from raftmq.testing.chaos.experiment import Transactions
 from raftmq.testing.chaos.workloads.base import Load, encode, outcome_of, reason_of
 
 TIMEOUT_MS = 10_000
-"""After which the cluster aborts what nobody ends."""
+"""The transaction timeout, after which the cluster aborts an open transaction."""
 
 
 class GivenUp(Exception):
-    """By the program itself."""
+    """The producer aborts its transaction on purpose."""
 
 
 @dataclass(slots=True)
 class Sent:
-    """A record of a transaction, which is a send of its own in the history."""
+    """A record of a transaction, which appears in the history as a separate send."""
 
     op: int
     value: int
@@ -37,7 +37,7 @@ class TransactionLoop:
     plan: Transactions
     load: Load
     name: str
-    """The transactional id, too."""
+    """The producer's name, which is also its transactional id."""
     rng: random.Random
     number: int = 0
 
@@ -53,7 +53,7 @@ class TransactionLoop:
                 await self.load.client_died(name, error)
 
     async def _work(self, client: Client, name: str) -> None:
-        """One transaction. Raises what ends its user."""
+        """Run one transaction. Raises the errors that are fatal to the producer."""
         self.number += 1
         sent: list[Sent] = []
         is_given_up = self.rng.random() < self.plan.given_up
@@ -82,7 +82,7 @@ class TransactionLoop:
         sent[-1].receipt = await transaction.send(load.topic, encode(value, self.plan.value_bytes), partition=partition)
 
     def _settle(self, sent: list[Sent], outcome: str, reason: str) -> None:
-        """Write what became of the transaction, and so of its records."""
+        """Record the outcome of the transaction, which is also that of its records."""
         recorder, load = self.load.recorder, self.load
         for one in sent:
             if outcome == "ok":

@@ -1,7 +1,7 @@
-"""Workers of a queue group: most do their work, some fail, some sleep past their lease and then acknowledge, some take
-messages and are never heard of again.
+"""The queue workload.
 
-When the load ends all of them work honestly until nothing is left but what is parked.
+Most workers process their messages normally. Some fail, some sleep past their lease and then acknowledge, and some
+never settle their messages. When the load ends, all of them work normally until only parked messages are left.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ UNAVAILABLE_TIMEOUT_MS = 20_000
 READ_TIMEOUT_MS = 30_000
 BACKOFF_FIRST_MS, BACKOFF_MAX_MS = 200, 1_500
 HANDS = 6
-"""Messages that an ordinary worker works on at a time."""
+"""The number of messages that an ordinary worker processes concurrently."""
 WORDS = (("ack", 78), ("retry", 8), ("release", 5), ("park", 1), ("extend", 4), ("contradict", 4))
-"""What an ordinary worker does with a message, and how often of a hundred times."""
+"""The actions that an ordinary worker takes on a message, with their weights in percent."""
 OWN_WORDS = (*WORDS, ("longer", 4), ("shorter", 8), ("at once", 8))
 """The same, with leases of single messages."""
 SHORT_MS = 200
 LATE_S = 0.7
 REST_S = 1.0
 RESULT = ("result", b"")
-"""The header of records that came of a message: nothing comes of them."""
+"""The header that marks a result. Results produce no further results."""
 STATES = ("ready", "leased", "delayed", "parked")
 
 
@@ -43,14 +43,14 @@ def start(plan: WorkQueue, load: Load, number: int, seed: int) -> None:
 
 
 def worker(plan: WorkQueue, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
-    """What the worker at a place in the workload does, without end."""
+    """Return the endless coroutine of the worker at `position` in the workload."""
     kind = _kinds(plan)[position]
     rng = random.Random(f"{seed}/{number}/{position}")
     return _Worker(plan, load, _group_name(number), names(plan, number)[position], kind, rng).run()
 
 
 def names(plan: WorkQueue, number: int) -> list[str]:
-    """Of all workers, by their places."""
+    """Return the names of all workers, in order of position."""
     return [f"{kind}-{number + 1}.{position + 1}" for position, kind in enumerate(_kinds(plan))]
 
 
@@ -78,7 +78,7 @@ async def _work(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) ->
 
 
 class WatchedQueue:
-    """A queue group of the load's topic. The run waits until it is drained, and reads what is left of it."""
+    """A queue group on the workload topic. The run waits until it is drained, and then records what is left in it."""
 
     def __init__(self, load: Load, name: str) -> None:
         self.load = load
@@ -87,7 +87,10 @@ class WatchedQueue:
         load.last_readings.append(self.read_out)
 
     async def make(self, settings: QueueSettings, *, by_value: bool = False, key_runs: bool = False) -> None:
-        """`by_value`: its workers are told no offsets. `key_runs`: they lease several messages of a key at once."""
+        """Create the group.
+
+        With `by_value`, its workers do not see offsets. With `key_runs`, they lease several messages of a key at once.
+        """
         load = self.load
         load.recorder.write(
             "queue", queue=self.name, attempts_max=settings.attempts_max, ordered=settings.ordered_by_key,
@@ -108,7 +111,7 @@ class WatchedQueue:
         return all(partition.backlog == partition.parked for partition in counts)
 
     async def read_out(self, client: Client) -> None:
-        """Write what is left, and what the group says of itself. Raises RaftmqError."""
+        """Record the remaining messages and the group's counts. Raises RaftmqError if a request fails."""
         load = self.load
         _, counts = await client.queues.describe_group(load.topic, self.name, timeout_ms=READ_TIMEOUT_MS)
         for bounds in counts:
@@ -137,7 +140,7 @@ class WatchedQueue:
 
 @dataclass
 class _Worker:
-    """One worker, with a client of its own. Once the load has ended every kind of them is an ordinary one."""
+    """One worker with its own client. After the load ends, every kind of worker behaves like an ordinary one."""
 
     plan: WorkQueue
     load: Load
@@ -193,7 +196,7 @@ class _Worker:
                 await self.load.pause(self.rng.uniform(0, 2 * SHORT_MS) / 1000)
                 await self._say(message, "ack")
             case "contradict":
-                # Two settlements on one delivery, the first of them twice: the second word must not count.
+                # Send two different settlements for one delivery, and the first one twice. The second must not count.
                 first, second = self.rng.sample(("ack", "release", "retry"), 2)
                 await self._say(message, first)
                 await self._say(message, first)
@@ -204,7 +207,8 @@ class _Worker:
     def _note(self, message: QueueMessage) -> None:
         recorder = self.load.recorder
         recorder.counts["deliver ok"] += 1
-        # The time first: a process that is stopped before it reads what is left must not seem to have it for longer.
+        # Read the clock first, so that a process that is paused before it reads the remaining time does not
+        # overestimate its lease.
         now = recorder.now_us
         recorder.write(
             "deliver", t=now, **self._about(message), attempt=message.attempt, failures=message.failures,
@@ -221,10 +225,10 @@ class _Worker:
         }
 
     async def _say(self, message: QueueMessage, settlement: str, alone_ms: int | None = None) -> None:
-        """`alone_ms`: of an extension that is for this message only."""
+        """Settle the message. `alone_ms` is the length of an extension for this message only."""
         recorder = self.load.recorder
         publishes = settlement == "ack" and self.plan.ack_and_publish and RESULT not in message.headers
-        # Said again it is another one: only one of them may be published.
+        # A repeated acknowledgement has a new result, and only one of the two may be published.
         results = [recorder.new_value()] if publishes else []
         alone = {} if alone_ms is None else {"alone": 1000 * alone_ms}
         said = self.load.operation("verdict", **self._about(message), verdict=settlement, results=results, **alone)
@@ -244,8 +248,10 @@ class _Worker:
                 answer |= {"t": recorder.now_us, "left": message.lease_left_ms * 1000}
 
     async def _hand_over(self, message: QueueMessage, results: list[int]) -> None:
-        """Acknowledge and publish in one step. To the checks each message has a producer of its own, because nobody
-        promises an order between them. Raises RaftmqError.
+        """Acknowledge and publish atomically.
+
+        Each message counts as a separate producer in the history, because there is no order between results. Raises
+        RaftmqError if the call fails.
         """
         partition = self.load.partition_name(message.partition)
         client = f"{self.name} of {partition} offset {message.offset}"
@@ -254,7 +260,7 @@ class _Worker:
             try:
                 receipt = await message.ack_and_publish(records)
             finally:
-                message.settled()  # else it would take up room until it comes again
+                message.settled()  # or it would use up credit until it is redelivered
             assert receipt is not None, "no key was sent by which the work could be known"
             offset = -1 if receipt.base_offset is None else receipt.base_offset
             answer |= {"offset": offset, "epoch": receipt.leader_epoch, "duplicate": receipt.duplicate}

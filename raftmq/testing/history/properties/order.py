@@ -57,7 +57,7 @@ def producer_order(history: History) -> Findings:
             if before is not None and sends.offset[before] >= sends.offset[row]:
                 found.add(
                     f"{history.name(key[1])}: {history.value(sends.value[row])} of {history.clients.names[key[0]]} was "
-                    f"acknowledged at offset {sends.offset[row]}, {history.value(sends.value[before])}, handed in "
+                    f"acknowledged at offset {sends.offset[row]}, {history.value(sends.value[before])}, sent "
                     f"before it, at {sends.offset[before]}"
                 )
             last[key] = row
@@ -75,7 +75,7 @@ def producer_order(history: History) -> Findings:
             if row < highest:
                 found.add(
                     f"{history.name(sends.partition[row])} offset {offset}: {history.value(value)} of "
-                    f"{history.clients.names[client]} lies behind {history.value(sends.value[highest])}, handed in "
+                    f"{history.clients.names[client]} lies behind {history.value(sends.value[highest])}, sent "
                     "later"
                 )
             newest[client] = max(highest, row)

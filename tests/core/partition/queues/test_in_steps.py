@@ -1,4 +1,4 @@
-"""What is due together: an entry does a bounded part of it, and nobody is told that it is otherwise."""
+"""One entry processes a bounded part of the work that is due at once, and no response claims otherwise."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_groups_share_what_an_entry_does() -> None:
 
 
 def test_lanes_of_what_nobody_had_take_no_room() -> None:
-    """They stayed until their turn came: for ever, where a group has no workers."""
+    """They must not wait for their turn, which never comes in a group without workers."""
     partition = Partition(QueueSettings(is_fair=True))
     partition.publish(1_000)
     partition.introduce(0, 1_000, lanes=range(1, 1_001))

@@ -1,4 +1,4 @@
-"""What is kept: parked records, processed keys, held records, what a trim may take; and beginning anew."""
+"""The state that queues keep (parked records, processed keys, held records), what a trim may remove, and resets."""
 
 from __future__ import annotations
 
