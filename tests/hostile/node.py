@@ -92,8 +92,7 @@ class Node:
         self.peers: Any = grpc.insecure_channel(f"127.0.0.1:{entry.peer_port}", options=CHANNEL_OPTIONS)
         self.broker = broker_pb2_grpc.BrokerStub(self.clients)
         self.operators = cluster_pb2_grpc.ClusterStub(self.clients)
-        # Once a client has an id, the node has already requested its block of ids, and requests no more in the
-        # background.
+        # Once a client has got an id, the node's own background request for ids is either done or no longer needed.
         self.broker.InitProducer(broker_pb2.InitProducerRequest(), timeout=TIMEOUT_S)
         admin = admin_pb2_grpc.AdminStub(self.clients)
         for topic in (TOPIC, CANARY):

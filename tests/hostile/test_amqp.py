@@ -1,5 +1,4 @@
-"""A real node answers invalid AMQP and greedy clients with an error or a closed connection, and serves the next client.
-"""
+"""A real node answers invalid AMQP and greedy clients with an error or a disconnect, and serves the next client."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ WAIT_S = 1.0
 STREAM_S = 0.1
 """A stream stays open as long as its client likes: so long here."""
 TRIES = 3
-"""Background activity changes the state only occasionally, and not on every request."""
+"""The number of attempts. Background activity changes the state only occasionally, and not in every attempt."""
 OF_NODES = (REGISTER_NODE, ALLOCATE_PRODUCER_IDS)
 FORWARD, SEND = "/raftmq.internal.v1.Peer/Forward", "/raftmq.internal.v1.Peer/Send"
 

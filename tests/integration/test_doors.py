@@ -1,5 +1,4 @@
-"""Tries every request on every listener of a secured node, as an unauthenticated, an unauthorized and an authorized
-client.
+"""Tries every request on every listener of a secured node, without a login, without permissions and with them.
 
 Nothing is listed by hand. Listeners come from the configuration, methods from the descriptors, routes from the pages,
 and Kafka, AMQP, SQS and SNS requests from their tables. A new listener must get its own walk.

@@ -162,7 +162,7 @@ async def fail_over_the_second(client: Client, group: str, mode: CommitMode) -> 
 
 
 async def a_member_commits_what_it_says(client: Client) -> None:
-    """Any user may read the metadata and the time, whatever its ACL."""
+    """A member can commit any offset, whatever it has received. Readers of the commit get its metadata and time."""
     await topic_of(client, "ledger", 2, records=3)
     first, second = ("ledger", 0), ("ledger", 1)
     async with client.consumer("ledger", group="ledger", commit="manual") as consumer:

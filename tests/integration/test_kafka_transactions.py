@@ -39,7 +39,7 @@ class Biller:
 
 
 def bill_all(cluster: LocalCluster) -> KafkaException:
-    """The errors of the first worker, which was presumed dead."""
+    """Return the error that the first worker gets after it was presumed dead."""
     first = Biller(cluster)
     first.bill(10)
     first.producer.commit_transaction(WAIT_S)

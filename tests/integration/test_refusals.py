@@ -70,7 +70,7 @@ async def call(client: Client, method: str, request: Any) -> Any:
 
 
 def produce(size: int, topic: str = TOPIC) -> broker_pb2.ProduceRequest:
-    """Send a record of that size, with a timeout of one minute."""
+    """Return a request with a record of that size and a timeout of one minute."""
     request = broker_pb2.ProduceRequest(topic=topic, partition=0, records=[types_pb2.Record(value=bytes(size))])
     request.timeout.FromMilliseconds(TIMEOUT_MS)
     return request

@@ -67,7 +67,7 @@ async def _rejection(bootstrap: str, tls: Path | raftmq.Tls | None) -> str:
 
 
 class _Load:
-    """Send records one at a time over constantly reopened connections, until stopped."""
+    """Sends records one at a time over constantly reopened connections, until it is stopped."""
 
     def __init__(self, cluster: LocalCluster, tls: Path) -> None:
         self._cluster = cluster

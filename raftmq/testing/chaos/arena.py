@@ -24,8 +24,8 @@ TOPIC = "records"
 
 @dataclass(frozen=True)
 class Capabilities:
-    """The reason for each capability that this machine lacks, or an empty string. It is known before any node starts.
-    """
+    """The reason for each capability that this machine lacks, or an empty string. It is known before any node
+    starts."""
 
     why_no_proxies: str = ""
     why_no_shims: str = ""

@@ -29,8 +29,8 @@ def mount_small(directory: Path) -> str:
 
 
 def mount_image(directory: Path) -> str:
-    """Mount an ext4 image, stored next to `directory`, at `directory`. Returns the reason if that is impossible, or "".
-    """
+    """Mount an ext4 image, stored next to `directory`, at `directory`. Returns the reason if that is impossible, or
+    ""."""
     if reason := _needs_root():
         return reason
     image = _image(directory)

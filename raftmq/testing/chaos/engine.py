@@ -144,8 +144,8 @@ def _mount_disks(experiment: Experiment, built: Topology, stack: AsyncExitStack)
 async def _come_up(
     experiment: Experiment, settings: Settings, means: Capabilities, view: View, stack: AsyncExitStack
 ) -> RunContext:
-    """Start the cluster. If a node exits immediately, retry on other ports, because another process may have taken one.
-    """
+    """Start the cluster. If a node exits immediately, retry on other ports, because another process may have taken
+    one."""
     gives_up = asyncio.get_running_loop().time() + RESTART_SECONDS
     apart, proxied = workloads.process_names(experiment.workloads), not means.why_no_proxies
     kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)

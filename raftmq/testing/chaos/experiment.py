@@ -291,8 +291,7 @@ class BoundsPlan(Model):
     unavailable_s_min: Annotated[float, Field(gt=0)] | None = None
     """The minimum of that time, for faults during which no node may acknowledge."""
     elections_max: Annotated[int, Field(ge=0)] | None = None
-    """The maximum number of elections from the first fault until the last is healed. It also applies to the controller.
-    """
+    """The maximum number of elections from the first fault until the last is healed, also for the controller."""
 
 
 DEFAULT_CHECKS = (

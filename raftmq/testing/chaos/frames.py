@@ -104,8 +104,8 @@ class Frames(SharedCounters):
 
     @property
     def environment(self) -> tuple[str, ...]:
-        """Return shell lines that start the node through the wrapper, keeping the trailing arguments that identify it.
-        """
+        """Return shell lines that start the node through the wrapper, keeping the trailing arguments that identify
+        it."""
         return (f'export {VARIABLE}="{self.path}"', 'set -- -m raftmq.testing.chaos.wrapped "$@"')
 
     def mark(self, order: Order, nodes: Iterable[int], marked: bool) -> None:

@@ -89,8 +89,8 @@ class Observer:
             await asyncio.sleep(ASK_EVERY_S)
 
     async def write_metadata(self, node: NodeId, *, is_last: bool = False) -> int:
-        """Record a node's cluster metadata and return its version, or 0 if the node does not respond or has restarted.
-        """
+        """Record a node's cluster metadata and return its version, or 0 if the node does not respond or has
+        restarted."""
         pid, timeout = self.pid(node), CALL_TIMEOUT_MS / 1000
         options = [("grpc.enable_http_proxy", 0)]
         async with open_channel(f"{HOST}:{self.ports[node]}", self.tls, options) as channel:

@@ -114,8 +114,7 @@ class Disturb(Timed):
     toxic: Literal["latency", "bandwidth", "slicer", "reset_peer", "limit_data", "slow_close"]
     attributes: dict[str, Annotated[int, Field(ge=0)]] = Field(default_factory=dict)
     links: Literal["peers", "clients", "target"] = "peers"
-    """The links to degrade: all between nodes (peers), all from clients (clients), or one node's peer links (target).
-    """
+    """The links to degrade: between nodes (peers), from clients (clients), or one node's peer links (target)."""
     target: One = "leader"
 
     def fewest_nodes(self, replicas: int) -> int:
@@ -237,8 +236,8 @@ class ClockJump(Timed):
 
 
 class ClockRate(Timed):
-    """Runs all clocks of a process, including the monotonic one, too fast or too slow. The drift remains after healing.
-    """
+    """Runs all clocks of a process, including the monotonic one, too fast or too slow. The drift remains after
+    healing."""
 
     fault: Literal["clock-rate"]
     target: Some = "leader"

@@ -61,8 +61,7 @@ class Worker:
         self._may_live.set()
         self._process: asyncio.subprocess.Process | None = None
         self._killed: asyncio.subprocess.Process | None = None
-        """The last process that a fault killed. The worker may already be revived when that process's exit is noticed.
-        """
+        """The last process that a fault killed. The worker may be revived before that exit is noticed."""
 
     @property
     def pid(self) -> int | None:
@@ -158,8 +157,8 @@ class WorkerProcesses:
         await worker.run(task.model_copy(update=own), stopping)
 
     async def wait_begun(self, names: Sequence[str]) -> None:
-        """Wait until these workers have started, which takes seconds on a busy machine. Raises TimeoutError otherwise.
-        """
+        """Wait until these workers have started, which takes seconds on a busy machine. Raises TimeoutError
+        otherwise."""
         async with asyncio.timeout(BEGIN_SECONDS):
             first = [beside(self.history, f"{name}.1") for name in names]
             while not all(history.exists() for history in first):  # noqa: ASYNC110  there is no event for it

@@ -1,5 +1,6 @@
 """Injects faults inside a node. ``python -m raftmq.testing.chaos.wrapped -m raftmq serve ...`` does what
-``python -m raftmq serve ...`` does, with one layer around incoming peer traffic and one around writes. The experiment controls the layers through the file that ``frames.py`` describes.
+``python -m raftmq serve ...`` does, with one layer around incoming peer traffic and one around writes. The experiment
+controls the layers through the file that ``frames.py`` describes.
 
 The write layer kills the process at a chosen kind of write, at one of three points:
 
@@ -205,8 +206,8 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
 
 
 def group_of(write: Write, ops: Iterable[WriteOp], before: Iterable[ReplicaRow]) -> GroupId | None:
-    """Return the first group for which `ops` contain such a write, or None. `before` holds the previous replica rows.
-    """
+    """Return the first group for which `ops` contain such a write, or None. `before` holds the previous replica
+    rows."""
     rows = {row.group: row for row in before}
     groups = {row.generation: row.group for row in rows.values()}
     for op in ops:

@@ -69,10 +69,10 @@ class ResultPublisher:
         self._now = now
         self._number = 0
         self._made: dict[bytes, _Attempt] = {}
-        """The newest attempt with a single message, by its token."""
+        """The latest single-message attempt for each token."""
 
     def wants(self, message: QueueMessage) -> bool:
-        """Whether the acknowledgement that is due is to be one with a result."""
+        """Decide whether the acknowledgement of this message publishes a result."""
         return not is_result(message.value) and self._task.rng.random() < self._plan.share
 
     def key(self, message: QueueMessage) -> bytes:
@@ -124,10 +124,10 @@ class ResultPublisher:
             values.append(RESULT + f"{task.name}:{self._number}".encode())
         sends = [task.oracle.sending(value, partition, acks) for value in values]
         for send in sends:
-            send.answer = Answer.UNKNOWN  # a worker that dies says nothing more
+            send.answer = Answer.UNKNOWN  # this stays the outcome if the worker dies
         keys = [self.key(message) for message in messages] if self._plan.works else []
         if len(set(keys)) < len(keys):
-            keys = []  # the same work twice in one call is refused
+            keys = []  # a call with a duplicate key is rejected
         claims = tuple([(unpack_token(message.token).lease, message.offset) for message in messages])
         task.oracle.results.append(PublishedResults(self._history.name, partition, claims, tuple(keys), tuple(values)))
         records = [NewRecord(value, messages[0].key) for value in values]
@@ -176,7 +176,7 @@ class ResultPublisher:
         oracle, surely_not = self._task.oracle, error.outcome is Applied.NOT_APPLIED
         oracle.counts[f"publication {error.reason}" + ("" if surely_not else " or not")] += 1
         oracle.counts["publications with other records refused"] += error.field == "records"
-        if not (surely_not and attempt.in_doubt):  # else a call before may have counted, whatever this one was answered
+        if not (surely_not and attempt.in_doubt):  # otherwise an earlier call may have been applied
             for send in attempt.sends:
                 if send.answer is not Answer.OK:
                     oracle.unsent(send, error)
@@ -184,8 +184,8 @@ class ResultPublisher:
         return not surely_not
 
     def _done_before(self, attempt: _Attempt, settlements: Sequence[Settlement], known: Sequence[int]) -> bool:
-        """Handle a call that published nothing, because some of its keys were already processed under other messages.
-        """
+        """Handle a call that published nothing, because some of its keys were already processed under other
+        messages."""
         self._task.oracle.counts["publications of work done before"] += 1
         for send in attempt.sends:
             assert send.answer is not Answer.OK, f"{send}, and now the answer is that others did the work"

@@ -101,7 +101,7 @@ class Summary:
     faults: Counter[str] = field(default_factory=Counter)
     states: Counter[str] = field(default_factory=Counter)
     failures: dict[int, str] = field(default_factory=dict)
-    """What was wrong, by seed."""
+    """The error of each failed seed."""
 
     def add(self, result: Result, seconds: float) -> None:
         """Add the result of a seed that took `seconds` of CPU time, unless the seed is already counted."""
@@ -186,17 +186,21 @@ def run_batch(seeds: Sequence[int], jobs: int) -> Iterator[tuple[Result, float]]
 
 
 def _be_worker() -> None:
-    """Ctrl-C reaches every process of a terminal; only the first one answers it.
+    """Prepare a worker process.
 
-    What is there by now, with everything imported, stays: it must not be looked through again after each seed. (That
-    this function is in this module is what has the modules imported before it runs.)
+    Ctrl-C reaches every process of a terminal, and only the parent handles it. The objects that exist now are frozen,
+    so that the garbage collector does not scan them after each seed. This function lives in this module so that all
+    modules are imported before it runs.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()
 
 
 def _timed(seed: int) -> tuple[Result, float]:
-    """Garbage is collected between two seeds, not in the middle of one, where most of what is looked at still lives."""
+    """Run a seed and measure its CPU time.
+
+    Garbage is collected between seeds, because most objects are live during one.
+    """
     began = time.process_time()
     gc.disable()
     try:
@@ -228,7 +232,7 @@ class Results:
         return Summary(self._source)
 
     def add(self, result: Result, seconds: float) -> None:
-        """A seed is done. It is in the file some seconds later, or with the next ``write``."""
+        """Add the result of a seed. It reaches the file within a few seconds, or with the next ``write``."""
         self._new.append((result, seconds))
         if time.monotonic() - self._written >= WRITE_EVERY_S:
             self.write()
@@ -265,11 +269,11 @@ def _spans(seeds: Iterable[int]) -> list[list[int]]:
 
 
 Fault = Step | WorkerFault | Life | NetworkConditions
-"""A member of a consumer group may come, go and oversleep; the network may lose, repeat and delay messages."""
+"""Anything that shrinking can remove: a fault step, a worker fault, a group member's lifetime or network errors."""
 
 
 def faults_of(plan: Plan) -> list[Fault]:
-    """All that may go wrong in a run of `plan`."""
+    """Return all faults of `plan`."""
     lives = () if plan.group is None else plan.group.lives
     return [*plan.steps, *plan.worker_faults, *lives, *([plan.conditions] if plan.conditions.goes_wrong else [])]
 

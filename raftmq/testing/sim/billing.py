@@ -87,7 +87,10 @@ class Biller(User):
             return None
 
     async def _commit(self, unit: Unit, transaction: types_pb2.Transaction) -> None:
-        """Each id has a group of its own, and no two transactions have the same offset."""
+        """Commit an offset in the transaction.
+
+        Each id has its own consumer group, and each transaction a unique offset.
+        """
         group = self.life.id
         if self.life.keeps_epoch:
             enlist = transactions_pb2.EnlistRequest(transaction=transaction, groups=[group])

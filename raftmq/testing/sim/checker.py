@@ -32,7 +32,7 @@ class Checker:
 
     def __init__(self, nodes: dict[int, SimNode], clock: Callable[[], int]) -> None:
         self.states: Counter[str] = Counter()
-        """How often the run came through states that are worth reaching."""
+        """How often the run reached each state of interest."""
         self.oracle = Oracle(self.ended, clock)
         self._nodes = nodes
         self.histories = Histories()
@@ -54,7 +54,7 @@ class Checker:
     # -- moments -----------------------------------------------------------------------------------------------------
 
     def booted(self, process: NodeProcess) -> None:
-        """A process has read its disk: from here on its replicas are those of this process."""
+        """Start observing the replicas of a process that has just read its disk."""
         for key in [key for key in self._sights if key[0] == process.number]:
             del self._sights[key]
         if process.node.is_put_back:
@@ -95,7 +95,7 @@ class Checker:
             invariant.ended(operation)
 
     def full(self) -> None:
-        """Look at every replica of every process, touched or not."""
+        """Check every replica of every process, whether it changed or not."""
         for node in self._nodes.values():
             process = node.process
             if process is None or process.node_core is None or node.is_put_back:
@@ -116,7 +116,7 @@ class Checker:
             self.require_running(process, replica)
             return
         if replica.is_out_of_service:
-            return  # between two generations: neither is what it is
+            return  # the replica is between two generations
         key = process.number, replica.id
         before = self._sights.get(key)
         shown = _shown(process, replica)
@@ -162,7 +162,7 @@ class Checker:
         raise AssertionError(f"{process.name}: group {replica.id} halted: {replica.halted}")
 
     def _first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
-        """All of the log: what the disk had when the replica was opened, and what came since."""
+        """Observe the whole log: the entries on disk when the replica was opened, and those appended since."""
         stored = list(process.node.store.scan_headers(replica.generation, replica.row.raft_start))
         start, last = replica.row.raft_start, replica.node.last_index
         entries = [replica.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
@@ -172,7 +172,7 @@ class Checker:
         return ReplicaObservation(process, replica, None, chains, terms, entries=tuple(entries))
 
     def _installed(self, process: NodeProcess, replica: Replica, before: ReplicaObservation) -> ReplicaObservation:
-        """A snapshot took the place of the log."""
+        """Observe a replica whose log was replaced by a snapshot."""
         sight = self._first(process, replica)
         kept = min(before.last, sight.last)
         while sight.chains[kept] != before.chains[kept]:
@@ -227,8 +227,10 @@ class Checker:
 
 
 def _shown(process: NodeProcess, replica: Replica) -> tuple[object, ...]:
-    """All that can be seen of a replica: what is equal here has not changed. The row is replaced when anything in it
-    changes, and the state machine's state goes by the index that it has applied."""
+    """Return a summary of a replica that changes whenever the replica does.
+
+    The row is replaced on every change, and the applied index determines the state machine's state.
+    """
     node, machine = replica.node, replica.machine
     return (
         node.role,

@@ -21,7 +21,7 @@ class ReadMode:
 
     any_replica: bool = False
     plain: bool = False
-    """Records, not batches."""
+    """Whether to request plain records instead of batches."""
     with_aborted: bool = False
     """Whether the reader filters out aborted records itself, as Kafka clients do."""
     max_bytes: int = 0
@@ -46,9 +46,9 @@ class Answer(NamedTuple):
     records: list[Found]
     next_offset: int
     is_end: bool
-    """There was nothing more that is committed."""
+    """Whether the fetch reached the last stable offset."""
     is_all: bool
-    """No transaction was open."""
+    """Whether no transaction was open."""
     start: int
 
 
@@ -75,8 +75,9 @@ async def fetch(channel: SimChannel, partition: Partition, offset: int, way: Rea
 
 
 def _unpacked(answer: Any) -> Iterator[Found]:
-    """As Kafka's clients do it: a transaction that was aborted begins with its first offset, and ends with the next end
-    of its producer."""
+    """Yield the committed records as Kafka clients do: an aborted transaction spans from its first offset to its
+    producer's next marker.
+    """
     coming = sorted((one.first_offset, one.producer_id) for one in answer.aborted)
     aborted: set[int] = set()
     for batch in answer.batches:
@@ -92,7 +93,7 @@ def _unpacked(answer: Any) -> Iterator[Found]:
 
 
 async def follow(task: Task, channels: Sequence[SimChannel], partition: Partition, pause_ms: float) -> None:
-    """Read from the start on, each time from another node and in another way, until the run is over."""
+    """Read from the start until the run is over, changing the node and the mode with each fetch."""
     rng, at, expected = task.rng, 0, 0
     while not task.stopping():
         channel, way = rng.choice(channels), rng.choice(WAYS)
@@ -117,7 +118,7 @@ async def follow(task: Task, channels: Sequence[SimChannel], partition: Partitio
 
 
 async def read_whole(channel: SimChannel, partition: Partition, way: ReadMode) -> list[Found]:
-    """From the start to the end. No transaction is open any more. Raises RaftmqError."""
+    """Read a whole partition that has no open transaction. Raises RaftmqError if a fetch fails."""
     at, found = 0, list[Found]()
     while True:
         try:

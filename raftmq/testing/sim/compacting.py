@@ -94,7 +94,7 @@ class CompactionWorkload:
     # -- writing -----------------------------------------------------------------------------------------------------
 
     async def write(self, task: Task) -> None:
-        """Until the run is over."""
+        """Write updates and tombstones until the run is over."""
         while not task.stopping():
             with suppress(RaftmqError, _GivenUp):
                 await (self._transact(task) if self._plan.in_transactions else self._send(task))
@@ -198,4 +198,4 @@ class CompactionWorkload:
 
 
 class _GivenUp(Exception):
-    """A program's own error, which aborts its transaction."""
+    """An application error that aborts its transaction."""

@@ -31,7 +31,7 @@ Happens = Callable[[Simulation, SimNode], None]
 
 
 def small_plan(seed: int) -> Plan:
-    """Three nodes, one partition, one producer, no faults but those of the scope."""
+    """Return a plan with three nodes, one partition, one producer and no faults."""
     producer = ProducerPlan(
         topic="t0", partitions=1, acks=Acks.ALL, idempotent=True, in_flight=3, pause_ms=20.0, burst=3,
         delivery_ms=2_000, request_ms=400,
@@ -43,7 +43,7 @@ def small_plan(seed: int) -> Plan:
 
 
 def link_graphs(seed: int = 0, how: Cut = Cut.DROP, every: int = 1) -> Iterator[tuple[str, Result]]:
-    """All 64 sets of links cut (or each `every`-th), each for the whole safety phase."""
+    """Run each of the 64 sets of cut links (or each `every`-th), with the cut lasting for the whole safety phase."""
     for cuts in islice(product((False, True), repeat=len(PAIRS)), 0, None, every):
         pairs = [pair for pair, is_cut in zip(PAIRS, cuts, strict=True) if is_cut]
         simulation = Simulation(small_plan(seed))
@@ -75,7 +75,7 @@ def install_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Ite
 
 
 def _is_returning(simulation: Simulation) -> bool:
-    """Node 3 is reached again, and lacks what the others no longer have."""
+    """Return whether node 3 is reachable again and lacks entries that the others have trimmed."""
     cluster = simulation.cluster
     groups = [
         group
@@ -112,7 +112,7 @@ def _move(simulation: Simulation) -> None:
 
 
 def die(simulation: Simulation, node: SimNode) -> None:
-    """Power is cut; it is back a moment later."""
+    """Cut the node's power, and restart it a moment later."""
     if node.process is not None:
         node.kill()
         node.store.crash()
@@ -120,7 +120,7 @@ def die(simulation: Simulation, node: SimNode) -> None:
 
 
 def kill(simulation: Simulation, node: SimNode) -> None:
-    """The process is killed; it is back a moment later."""
+    """Kill the node's process, and restart it a moment later."""
     if node.process is not None:
         node.kill()
         node.store.kill()
@@ -183,7 +183,7 @@ class _Point:
         self._counts = counts
 
     def arm(self, begin: Callable[[Simulation], None]) -> None:
-        """From now on turns count, until the safety phase is over."""
+        """Count the node's turns from now until the end of the safety phase."""
         simulation, checker = self.simulation, self.simulation.cluster.checker
         turned = checker.turned
         begin(simulation)
@@ -195,7 +195,7 @@ class _Point:
             self._left -= self._counts(simulation)
             if self._left < 0:
                 self.has_happened = True
-                # Not in the middle of the turn that is being looked at: right after it.
+                # Inject the event right after the current turn, and not in the middle of it.
                 simulation.cluster.agenda.after(0, self._happens, simulation, self._node)
 
         checker.turned = counting  # type: ignore[method-assign]

@@ -99,7 +99,7 @@ class Faults:
         return self._nodes[pick % len(self._nodes)]
 
     def _victim(self, step: Step) -> SimNode:
-        """A node, or by preference the leader of some group."""
+        """Choose a node, preferring the leader of a Raft group."""
         if step.picks[1] % 3:
             leader = self._leader(step.picks[0])
             if leader is not None:
@@ -107,7 +107,7 @@ class Faults:
         return self._some_node(step.picks[0])
 
     def _leader(self, pick: int) -> SimNode | None:
-        """The leader of some group; every fourth time of the controller's."""
+        """Choose the leader of a Raft group. One time in four, this is the controller's leader."""
         led = [
             (group, node)
             for node in self._nodes
@@ -174,13 +174,13 @@ class Faults:
         return True
 
     def storage_failed(self, node: SimNode) -> None:
-        """A write or sync has failed, and the process has ended: what was not synced may be there or not."""
+        """Crash a node whose write or sync failed, and schedule its restart. Unsynced data may or may not survive."""
         node.kill()
         node.store.crash(self._rng)
         self._agenda.after(self._rng.randint(50_000, 500_000), self._cluster.start_again, node)
 
     def _lost_tail(self, step: Step) -> bool:
-        """Power is cut, and the disk has lied about some of its last syncs."""
+        """Cut the power of a disk that then loses some of its last synced batches."""
         node = self._some_node(step.picks[0])
         if not self._may_lose(node):
             return False
@@ -189,7 +189,7 @@ class Faults:
             return False
         self._later(step.length, self._cluster.start_again, node)
         if step.picks[2] & 8 and leader is not None and leader is not node:
-            # Those who are left decide together with the one that has forgotten something.
+            # The remaining nodes now need the node that lost data for a majority.
             self._stop(leader, Step(0, "kill", 4 * step.length, step.picks), power=False)
         return True
 
@@ -229,8 +229,10 @@ class Faults:
         return node.process is not None and not self._anybody_suspect() and self._cluster.plan.replication_factor >= 3
 
     def _torn_write(self, step: Step) -> bool:
-        """Power is cut in the middle of a write: of what was not synced, whole batches are there up to the torn one,
-        which is cut off at the next start with everything behind it."""
+        """Cut the power during a write.
+
+        Unsynced batches survive up to the torn one, which the next start truncates along with everything after it.
+        """
         node = self._victim(step)
         if node.process is None or not node.store.unsynced:
             return False
@@ -240,8 +242,10 @@ class Faults:
         return True
 
     def _corrupt_log(self, step: Step) -> bool:
-        """Power is cut, and a bit of what was synced is another one: recovery ends there without a word, however much
-        lies behind it. The tail marker shows it."""
+        """Cut the power and flip a bit in synced data.
+
+        Recovery silently stops there, and the tail marker reveals the loss.
+        """
         node = self._some_node(step.picks[0])
         if not self._may_lose(node) or not node.lose_tail(1 + step.picks[1] % 64):
             return False
@@ -249,8 +253,10 @@ class Faults:
         return True
 
     def _rotten_log(self, step: Step) -> bool:
-        """An entry that was synced can never be read again, as the next start finds: the replica begins with nothing,
-        beside what is left of it."""
+        """Make a synced entry permanently unreadable.
+
+        At the next start, the replica starts empty next to the damaged log.
+        """
         node = self._some_node(step.picks[0])
         if node.process is None or self._anybody_suspect() or not node.rot(step.picks[1], step.picks[2]):
             return False
@@ -258,7 +264,9 @@ class Faults:
         return True
 
     def _old_copy(self, step: Step) -> bool:
-        """A machine is set back to a snapshot from before its last start, and then others go for a while."""
+        """Restore a machine from a disk snapshot taken before its last start, and then take other nodes down for a
+        while.
+        """
         node = self._some_node(step.picks[0])
         if not self._may_lose(node):
             return False
@@ -270,12 +278,12 @@ class Faults:
     def _put_back(self, node: SimNode, copy: Disk, step: Step) -> None:
         others = [other for other in self._nodes if other is not node]
         if node.process is None or self._anybody_suspect() or not all(_knows_better(o, node, copy) for o in others):
-            return  # it could not be noticed
+            return  # the rollback would be undetectable
         node.put_back(copy)
         self._cluster.checker.states["disks put back"] += 1
         self._later(step.picks[1] * 4, self._cluster.start_again, node)
         if step.picks[2] & 8:
-            # Those who are left decide together with the one that has forgotten something.
+            # The remaining nodes now need the node that lost data for a majority.
             down = others[step.picks[2] % len(others)]
             self._stop(down, Step(0, "kill", 4 * step.length, step.picks), power=False)
 
@@ -305,7 +313,7 @@ class Faults:
         return self._stop(self._victim(step), step, power=True)
 
     def _kill_many(self, step: Step, *, power: bool = False) -> bool:
-        """A majority, or all."""
+        """Kill a majority of the nodes, or all of them."""
         count = len(self._nodes) if step.picks[1] & 1 else len(self._nodes) // 2 + 1
         start = step.picks[0] % len(self._nodes)
         nodes = [self._nodes[(start + offset) % len(self._nodes)] for offset in range(count)]
@@ -315,7 +323,7 @@ class Faults:
         return self._kill_many(step, power=True)
 
     def _crash_loop(self, step: Step) -> bool:
-        """Again and again, also while it recovers."""
+        """Kill a node repeatedly, even while it recovers."""
         node = self._some_node(step.picks[0])
         gap = step.length // 8 + 5_000
 
@@ -387,15 +395,20 @@ class Faults:
         return self._cut([pair for a in sorted(numbers) for b in others for pair in ((a, b), (b, a))], step)
 
     def _isolate(self, step: Step) -> bool:
-        """Its clock may be slow, too: then it goes on leading while the others have elected another leader."""
+        """Isolate a node.
+
+        Its clock may also be slowed, so that it keeps leading after the others have elected a new leader.
+        """
         victim = self._victim(step)
         if step.picks[0] & 3 == 3:
             self._run_clock(victim, 500, step.length)
         return self._split([victim], step)
 
     def _deposed(self, step: Step) -> bool:
-        """A leader that is cut off from its peers, not from clients, and whose clock hardly moves: it goes on
-        believing that it leads while the others have long elected another leader."""
+        """Cut a leader off from its peers but not from clients, and almost stop its clock.
+
+        It believes that it leads long after the others have elected a new leader.
+        """
         leader = self._leader(step.picks[0] | 1)
         if leader is None:
             return False
@@ -408,7 +421,7 @@ class Faults:
         return self._split(self._minority(step.picks[0]), step)
 
     def _one_way(self, step: Step) -> bool:
-        """The other nodes do not hear the victim, or it does not hear them."""
+        """Cut a node's links in one direction only."""
         victim = self._victim(step).number
         others = [node.number for node in self._nodes]
         if step.picks[0] & 8:
@@ -420,7 +433,7 @@ class Faults:
         return self._cut([(a, b)] if step.picks[0] & 16 else [(a, b), (b, a)], step)
 
     def _bridge(self, step: Step) -> bool:
-        """Two sides that see each other only through one node."""
+        """Split the cluster into two sides that are connected through only one node."""
         nodes = self._nodes
         bridge = step.picks[0] % len(nodes)
         rest = [node.number for position, node in enumerate(nodes) if position != bridge]
@@ -428,12 +441,12 @@ class Faults:
         return self._cut([pair for a in left for b in right for pair in ((a, b), (b, a))], step)
 
     def _ring(self, step: Step) -> bool:
-        """Each node misses another one: every node sees a different majority."""
+        """Cut each node off from one other node, so that every node sees a different majority."""
         numbers = [node.number for node in self._nodes]
         return self._cut([(a, numbers[(i + 1) % len(numbers)]) for i, a in enumerate(numbers)], step)
 
     def _flapping(self, step: Step) -> bool:
-        """A link that goes and comes in the rhythm of elections."""
+        """Cut and restore a link at about the period of an election."""
         a, b = self._some_node(step.picks[0]).number, self._some_node(step.picks[0] + 1).number
         period = max(20_000, self._cluster.plan.election_ms * (200 + step.picks[1] % 1200))
 
@@ -446,7 +459,7 @@ class Faults:
         return a != b
 
     def _cut_client(self, step: Step) -> bool:
-        """A client does not reach a node, which it may take for the leader."""
+        """Cut a client off from a node, which may be the leader that it knows."""
         clients = sorted(self._cluster.clients)
         if not clients:
             return False
@@ -481,7 +494,7 @@ class Faults:
         self._later(length, run_at, node.clock_rate)
 
     def _clock_jump(self, step: Step) -> bool:
-        """The monotonic clock leaps forward, as after a suspended machine: everything is due at once."""
+        """Advance the monotonic clock as after a suspend, so that all timers are due at once."""
         node = self._victim(step)
         node.clock.jump(self._cluster.plan.election_ms * (100 + step.picks[1] % 3_000))
         if node.process is not None:
@@ -494,8 +507,8 @@ class Faults:
         return True
 
     def _orphaned_install(self, step: Step) -> bool:
-        """Remove the leader soon after the next snapshot is requested, by a transfer, a crash or a network partition.
-        """
+        """Remove the leader soon after the next snapshot is requested, by a transfer, a crash or a network
+        partition."""
         assemblies = self._cluster.assemblies
 
         def ordered(order: SnapshotFetch) -> None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 SHARE = 0.2
 """The share of all seeds that have a consumer group."""
 WRONG_CLOCKS = ("clock_rate", "clock_jump", "deposed")
-"""Faults with which some node may be wrong about how much time has passed; some of those that isolate, too."""
+"""Faults that can make a node misjudge elapsed time. Some isolation faults do so too."""
 
 
 @frozen
@@ -56,7 +56,7 @@ class GroupPlan:
     session_ms: int
     rebalance_ms: int
     process_ms: float
-    """What a record takes, on average."""
+    """The average processing time of a record."""
     max_bytes: int
     partitions: int
     """The number of partitions of the internal groups topic."""

@@ -51,15 +51,15 @@ class GroupHistory:
     new_time: Callable[[], int]
     counts: Counter[str]
     note: Callable[[str, str], None]
-    """For the trace."""
+    """Adds an event to the trace."""
     begins_at_most: Callable[[Partition], int]
     """The highest offset at which a group that begins now may begin."""
     is_timely: bool
     """Clocks are right in this run, so that sessions end when both sides think that they do."""
     alive: dict[str, set[str]] = field(default_factory=dict)
-    """By instance id: the processes that live under it."""
+    """The live processes of each instance id."""
     rivals: set[str] = field(default_factory=set)
-    """Processes that share an instance id with another one, or did: each takes the other's place with every join."""
+    """Processes that share or shared an instance id. Each of their joins replaces the other process."""
 
     def came(self, process: str, instance: str) -> None:
         self.counts["members started"] += 1
@@ -71,18 +71,18 @@ class GroupHistory:
             self.rivals |= alive
 
     def went(self, process: str, instance: str) -> None:
-        """It is no member any more, and will not be one again."""
+        """Record that a process has left the group permanently."""
         if instance:
             self.alive[instance].discard(process)
 
     def owns(self, member: str, epoch: int, partition: Partition) -> None:
-        """From now on a member reads a partition, as its coordinator has answered under `epoch`."""
+        """Record that the coordinator assigned a partition to a member in `epoch`."""
         self.counts["partitions taken up"] += 1
         self.note(member, f"owns {named(partition)} epoch {epoch}")
         self.told.owned.append(Ownership(self.new_time(), member, epoch, named(partition)))
 
     def given(self, member: str, partition: Partition, offset: int) -> None:
-        """The iteration returned a record to the program."""
+        """Record that the consumer returned a record to the application."""
         is_timely = self.is_timely and member.rpartition(".")[0] not in self.rivals
         time = self.new_time()
         self.told.given.append(Given(time, member, named(partition), offset, offset + 1, is_timely))
@@ -96,7 +96,10 @@ class GroupHistory:
     def committing(
         self, member: str, epoch: int, offsets: Mapping[Partition, int], starts: Collection[Partition] = ()
     ) -> list[Commit]:
-        """A member commits. `starts`: partitions in which it says where the group begins, before it reads them."""
+        """Record a commit request.
+
+        `starts` are the partitions for which it sets the group's starting offset before reading.
+        """
         commits = []
         for partition, offset in sorted(offsets.items()):
             begins = partition in starts
@@ -204,7 +207,7 @@ class Member:
         self._work = self._group.cluster.spawn(self.process, self._live())
 
     def leave(self) -> None:
-        """On its loop: finish the record in hand, and leave the group."""
+        """Finish the current record and leave the group. Must be called on the member's loop."""
         self.is_leaving = True
         if self._reading is not None and not self._is_working:
             self._reading.cancel()
@@ -252,7 +255,7 @@ class Member:
         self._history.went(self.name, self.life.instance)
 
     async def _belong(self) -> None:
-        """Until it is to leave, or fenced."""
+        """Stay in the group until the member has to leave or is fenced."""
         await until_done(self._client.__aenter__)
         while not self.is_leaving:
             self.consumer = self._join()
@@ -313,7 +316,7 @@ class Member:
         self._is_working = False
 
     async def _oversleep(self, consumer: GroupConsumer) -> None:
-        """As a program that is stuck: no heartbeat, and it finds out only after it has acted."""
+        """Imitate a stuck application, which sends no heartbeats and notices its expired session only after acting."""
         length, self._oversleeps = self._oversleeps, 0
         self._history.counts["members overslept"] += 1
         membership = consumer._membership
@@ -348,11 +351,15 @@ class Memberships:
         self.partitions = cluster.plan.partitions
         self.members: list[Member] = []
         self._asked_to_leave: set[str] = set()
-        """Members that are to leave; one that is stopped does not know yet."""
+        """Members that were asked to leave. A paused member has not noticed yet."""
         self._asking: tuple[Process, Task, asyncio.Task[None]] | None = None
 
     def _begins_at_most(self, partition: Partition) -> int:
-        """0; but queue groups remove what everybody is done with, and do not wait for a group that comes later."""
+        """Return the highest allowed starting offset.
+
+        It is 0 unless queue groups have removed completed records, which they do without waiting for consumer groups
+        that start later.
+        """
         histories = self.cluster.checker.histories
         log = histories.of_partition(*partition)
         return 0 if log is None or not histories.metadata().queue_groups else log.end
@@ -360,7 +367,7 @@ class Memberships:
     # -- the run -----------------------------------------------------------------------------------------------------
 
     def prime(self, limit: int) -> None:
-        """A member joins and leaves, so that the group has a coordinator; unless that is to happen under faults."""
+        """Join and leave once so that the group has a coordinator, unless the plan leaves that to the fault phase."""
         if not self.plan.is_primed:
             return
         first = Member(self, Life(0, 0, "leave"), "g-first")
@@ -406,7 +413,10 @@ class Memberships:
             member.process.post(member.leave)
 
     def heal(self) -> None:
-        """Faults are over: members that live stay. Those that share an instance id may all be gone in the end."""
+        """End the faults of members, so that live members stay.
+
+        All members that share an instance id may be gone by then.
+        """
         self.is_over = True
         for member in self.members:
             member.process.resume()
@@ -421,7 +431,7 @@ class Memberships:
             last.start()
 
     def end(self, limit: int) -> None:
-        """Wait until the group is well, and let everybody leave; either within `limit` microseconds."""
+        """Wait for the group to recover, then let all members leave. Each step may take `limit` microseconds."""
         self.cluster.expect_well(limit, self.unwell, "the group is not well")
         for member in self.members:
             if member.is_alive:
@@ -445,7 +455,7 @@ class Memberships:
             try:
                 found = await task.client.groups.committed(self.plan.name, timeout_ms=3_000)
             except UnknownGroup:
-                # Not judged: a node that is cut off, and has not heard of the topic of groups, says so.
+                # A node that is cut off may not know the groups topic yet, so this error is counted but allowed.
                 self.history.counts["groups denied"] += 1
                 continue
             except RaftmqError as error:

@@ -32,11 +32,11 @@ from raftmq.core.partition.queues.settings import QueueSettings
 class _HeldLease:
     lease: int
     deadline: int
-    """Log tick."""
+    """The end of the lease, in log ticks."""
     is_single: bool
-    """Its lease was granted for it alone, so that it never leaves it."""
+    """Whether the lease was granted for this message alone, in which case the message never leaves it."""
     is_own: bool = False
-    """Its end is no longer that of the others."""
+    """Whether the message has its own deadline, separate from the rest of its lease."""
 
 
 class HeldLeases:
@@ -44,14 +44,14 @@ class HeldLeases:
 
     def __init__(self) -> None:
         self.wrong: list[str] = []
-        """Answers that cannot be."""
+        """The answers that contradict the model."""
         self.counts: Counter[str] = Counter()
         self._held: dict[int, _HeldLease] = {}
         self._first_ms: dict[int, int] = {}
         self._acked: set[int] = set()
 
     def note(self, op: QueueOp, answer: QueueAnswer, tick: int, settings: QueueSettings) -> None:
-        """An entry of this log tick has answered `op`."""
+        """Apply `op` at log tick `tick`, and check its answer."""
         match op, answer:
             case Grant() as grant, Granted() as granted:
                 self._granted(granted, tick, grant.lease_ms or settings.lease_ms)

@@ -40,11 +40,11 @@ class Members:
         self._cluster = cluster
         self._rng = rng
         self._lost: SimNode | None = None
-        """Its disk was replaced, and not every group has the new one yet."""
+        """The node whose disk was replaced, until every group has the new disk."""
         self._newcomer: SimNode | None = None
-        """It has started, and is to belong to the cluster in the end."""
+        """The node that has started and is still to join the cluster."""
         self._going: SimNode | None = None
-        """It is drained, and then removed for good."""
+        """The node that is being drained and then removed."""
         self._healing = False
         self._does: dict[str, Callable[[Step], bool]] = {kind: getattr(self, f"_{kind}") for kind in MEMBER_KINDS}
 
@@ -53,7 +53,7 @@ class Members:
             self._cluster.agenda.after(step.at, self._begin, step)
 
     def heal(self) -> None:
-        """Faults are over: what was drained is taken back, what was lost is repaired."""
+        """Start the recovery after the faults: undrain the drained nodes and repair the lost disk."""
         self._healing = True
         self._look_after()
 
@@ -106,7 +106,7 @@ class Members:
         return True
 
     def _leave(self, step: Step) -> bool:
-        """A node is drained, and removed as soon as it holds nothing."""
+        """Drain a node, and remove it once it has no replicas."""
         image = self._image()
         if image is None or self._going is not None or self._lost is not None:
             return False
@@ -156,15 +156,16 @@ class Members:
     # -- looking after it --------------------------------------------------------------------------------------------
 
     def _look_after(self) -> None:
-        """Try again until there is nothing to do: let in the new, remove the going, repair the lost, take back the
-        drained."""
+        """Retry until new nodes have joined, leaving ones are removed, lost disks are repaired and drained nodes are
+        back.
+        """
         image = self._image()
         again = True
         if image is not None and not image.running():
             going = None if self._going is None else NodeId(self._going.number)
             leaving = sorted(node for node, known in image.nodes.items() if known.leaving and node != going)
             newcomer = None if self._newcomer is None else NodeId(self._newcomer.number)
-            # One that is in neither has left the cluster for good.
+            # A node that is in neither has left the cluster permanently.
             if newcomer is not None and newcomer != going and newcomer in self._cluster.nodes.keys() - image.nodes:
                 address = ("127.0.0.1", PEER_PORT + newcomer)
                 self._operate(lambda operations: operations.add_node(newcomer, *address, TIMEOUT_MS))
@@ -201,7 +202,7 @@ class Members:
             self._operate(lambda operations: operations.drain_node(node, TIMEOUT_MS))
 
     def _is_whole(self, image: MetadataImage) -> bool:
-        """The members of every group are the replicas on disks that run."""
+        """Return whether the members of every group are replicas on the current disks."""
         disks = {node.number: node.store.identity.store_id for node in self._cluster.nodes.values()}
         if any(disks[known.id.node] != known.id.store for known in image.nodes.values()):
             return False
@@ -216,7 +217,7 @@ class Members:
         return next(iter(self._cluster.serving(CONTROLLER_GROUP)), None)
 
     def _image(self) -> MetadataImage | None:
-        """As the controller's leader sees it."""
+        """Return the metadata of the controller's leader, or None if there is no leader."""
         leader = self._controller()
         return None if leader is None else leader.core.controller.image
 

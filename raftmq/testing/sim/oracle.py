@@ -46,7 +46,7 @@ class Send:
     partition: Partition
     acks: Acks
     client: str
-    """Who sent it. Records of one client are to keep their order."""
+    """The sender. Records of one client must keep their order."""
     invoked: int
     returned: int = NEVER
     answer: Answer = Answer.PENDING
@@ -56,11 +56,11 @@ class Send:
     replicas: tuple[int, ...] = ()
     reason: str = ""
     is_surely_stored: bool = False
-    """It failed, and the error says that it is committed all the same."""
+    """Whether the send failed with an error that says that it was committed anyway."""
 
     @property
     def is_promised(self) -> bool:
-        """It was acknowledged at a level that survives the loss of a node."""
+        """Whether the record was acknowledged at a level that survives the loss of a node."""
         return self.answer is Answer.OK and self.acks in (Acks.ALL, Acks.QUORUM)
 
 
@@ -81,9 +81,9 @@ class TopicChange:
     action: Literal["create", "delete"]
     name: str
     told: TopicOperation
-    """In the history."""
+    """The corresponding operation in the history."""
     topic_id: int = 0
-    """Of one that was created."""
+    """The id of the created topic."""
     answer: Answer = Answer.PENDING
 
 
@@ -96,7 +96,7 @@ class PublishedResults:
     claims: tuple[tuple[int, int], ...]
     """Lease and offset of each message."""
     keys: tuple[bytes, ...]
-    """What the work of each is known by; or empty."""
+    """The deduplication key of each message, or empty if there are no keys."""
     values: tuple[bytes, ...]
     """The values of the results, which are unique to each attempt."""
 
@@ -107,14 +107,14 @@ class Unit:
 
     name: str
     producer: tuple[int, int]
-    """Its id and epoch."""
+    """The producer id and epoch."""
     outcome: Sure = Sure.FAIL
     sends: list[tuple[Send, RecordReceipt | None]] = field(default_factory=list)
-    """Each with its receipt, if it was acknowledged."""
+    """The sends of the transaction, each with its receipt if it was acknowledged."""
     acknowledged: dict[tuple[Partition, int], bool] = field(default_factory=dict)
-    """Messages of a queue that it has tried to acknowledge, each with whether it was told that it has."""
+    """The queue messages that the transaction tried to acknowledge, each with whether that was confirmed."""
     offsets: dict[int, bool] = field(default_factory=dict)
-    """The same, for offsets of a consumer group."""
+    """The consumer group offsets that it tried to commit, each with whether that was confirmed."""
 
 
 class Keyed(NamedTuple):
@@ -155,9 +155,9 @@ class Oracle:
         self.ends: dict[Partition, int] = {}
         """One more than the highest offset acknowledged, by partition."""
         self.queues: dict[str, Queue] = {}
-        """What workers of queue groups were given, and said; by topic and group."""
+        """The deliveries and settlements of each queue group, by topic and group."""
         self.left_at: dict[str, int] = {}
-        """When each of them began to close, by the name under which it had its leases."""
+        """When each worker began to close, by the name under which it held its leases."""
         self.results: list[PublishedResults] = []
         self.transactions: list[Unit] = []
         self.keyed: list[Keyed] = []
@@ -169,18 +169,21 @@ class Oracle:
         self._positions: dict[tuple[str, Partition], tuple[int, int]] = {}
         """By consumer: its session, and the offset that comes next in it."""
         self._polled = blake2b(digest_size=8)
-        """Over every record that a consumer was given, in that order."""
+        """A hash over every record that consumers received, in order."""
         self._heard = heard
 
     def new_time(self) -> int:
-        """The present time in microseconds. No two events have the same, so that their order is exact."""
+        """Return the current time in microseconds. Each call returns a new value, so events are totally ordered."""
         self._last = max(self._clock(), self._last + 1)
         return self._last
 
     # -- records -----------------------------------------------------------------------------------------------------
 
     def sending(self, value: bytes, partition: Partition, acks: Acks, client: str = "") -> Send:
-        """A producer takes a record. `client`: whose records are to keep their order; else it has none to keep."""
+        """Record the start of a send.
+
+        Records with the same `client` must keep their order; without one, there is no order.
+        """
         assert value not in self.sends, "values are unique"
         client = client or f"client of {value.decode()}"
         send = self.sends[value] = Send(value, partition, acks, client, self.new_time())
@@ -210,7 +213,7 @@ class Oracle:
         self._heard(send)
 
     def polled(self, client: str, partition: Partition, expected: int, record: ConsumedRecord) -> None:
-        """A consumer was given a record; it expected the offset `expected`."""
+        """Record that a consumer, which expected the offset `expected`, received a record."""
         self.counts["records consumed"] += 1
         self._polled.update(b"%b %d %b\n" % (client.encode(), record.offset, record.value or b""))
         session, following = self._positions.get((client, partition), (0, -1))
@@ -222,7 +225,7 @@ class Oracle:
         self._positions[client, partition] = session, record.offset + 1
 
     def _number(self, value: bytes) -> int:
-        """What stands for a value in the history."""
+        """Return the number that stands for a value in the history."""
         number = self._values.get(value)
         if number is None:
             number = self._values[value] = len(self._values)
@@ -230,7 +233,10 @@ class Oracle:
         return number
 
     def out_of_range(self, partition: Partition, offset: int, error: OffsetOutOfRange) -> int:
-        """A read at `offset` was refused. Where it may go on. Raises the error where `offset` is not too low."""
+        """Record a rejected read and return the offset to continue from.
+
+        Re-raises the error unless `offset` is too low.
+        """
         bounds = error.metadata
         answer = OutOfRange(partition, offset, int(bounds["log_start_offset"]), int(bounds["high_watermark"]))
         if answer.start <= offset:
@@ -240,7 +246,7 @@ class Oracle:
         return answer.start
 
     def outcomes(self) -> Iterator[bytes]:
-        """All that clients were answered, for a digest."""
+        """Yield the outcomes of all client operations, for the digest."""
         for send in self.sends.values():
             answer = send.answer.value, send.offset, send.epoch, send.log_index, send.replicas, send.reason
             yield send.value + repr(answer).encode()
@@ -288,7 +294,7 @@ class Oracle:
     # -- all of it ---------------------------------------------------------------------------------------------------
 
     def history(self) -> History:
-        """What clients did and were answered, for the properties. Nothing is sent any more once this was asked for."""
+        """Return the history for the property checks. Nothing may be sent after this call."""
         history = self.record
         if len(history.sends):
             return history
@@ -308,12 +314,12 @@ class Oracle:
         return history
 
     def read(self, partition: Partition, records: Sequence[tuple[int, bytes, int]]) -> None:
-        """The last reading of a partition: offset, value and leader epoch of each record."""
+        """Record the final read of a partition: the offset, value and leader epoch of each record."""
         for offset, value, epoch in records:
             self.record.stored(named(partition), offset, self._number(value or b""), epoch)
 
     def replica(self, node: int, partition: Partition, entries: Sequence[LogEntry]) -> None:
-        """What a node holds of a partition when all is quiet."""
+        """Record a node's copy of a partition once the cluster is idle."""
         rows = [(offset, self._number(value or b""), term) for offset, value, term in records(entries)]
         chain = blake2b(repr([entry.row for entry in entries]).encode(), digest_size=8).hexdigest()
         end = entries[-1].next_offset if entries else 0

@@ -40,7 +40,7 @@ KINDS = (
 """Every kind of fault; see ``faults``."""
 
 DRAWN_APART = ("rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends")
-"""Kinds that a seed has or has not, whatever else it draws."""
+"""The kinds of faults that are drawn independently of the rest of the plan."""
 
 LONG_SHARE = 1 / 16
 """The share of all seeds that are long."""
@@ -78,22 +78,22 @@ class Plan:
     heartbeat_ms: int
     election_ms: int
     topics: dict[str, int] = field(default_factory=dict)
-    """Partitions by name, of the topics that live through the run."""
+    """The partition count of each topic that exists for the whole run."""
     tail_bytes: int = 1 << 20
     safety: int = 0
-    """How long clients and faults are at work, from when the topics exist."""
+    """The duration of the safety phase, in which clients and faults are active. It starts once the topics exist."""
     conditions: NetworkConditions = field(default_factory=NetworkConditions)
     sync: tuple[int, int] = (300, 3_000)
     through_codec: bool = False
-    """Frames are written to bytes and read again, as on a wire."""
+    """Whether frames are encoded and decoded, as on a real connection."""
     producers: list[ProducerPlan] = field(default_factory=list)
     thin: list[StubClientPlan] = field(default_factory=list)
     named: list[StubClientPlan] = field(default_factory=list)
-    """Thin clients that send under message ids."""
+    """Stub clients that send with message ids."""
     published: list[StubClientPlan] = field(default_factory=list)
     """Clients that send to an exchange."""
     queues: list[QueuePlan] = field(default_factory=list)
-    """Queue groups, and those who work for them."""
+    """The queue groups and their workers."""
     worker_faults: list[WorkerFault] = field(default_factory=list)
     """The faults of queue workers."""
     consumers: int = 2
@@ -103,7 +103,7 @@ class Plan:
     clock_rates: tuple[int, ...] = ()
     """How fast each node's clock runs, in thousandths; no two quartz crystals are the same."""
     reader_pause_ms: float = 0.0
-    """How long consumers take for a record, on average."""
+    """The average time that consumers spend on a record."""
     steps: list[Step] = field(default_factory=list)
     retention: RetentionPlan = field(default_factory=RetentionPlan)
     group: GroupPlan | None = None
@@ -214,8 +214,7 @@ def _truncate_metadata(rng: Random, plan: Plan) -> None:
 
 
 def _add_senders(plan: Plan, election: int, most: int) -> None:
-    """Who names its batches, and who publishes to exchanges. Each draws for itself, so that the rest of the plan stays
-    as it was."""
+    """Add clients with message ids and exchange publishers, each from a separate random stream."""
     rng = Random(f"ids {plan.seed}")
     if rng.random() < 0.25:
         plan.named = [_thin(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
@@ -239,7 +238,7 @@ def _add_transactions_and_keys(plan: Plan) -> None:
 
 
 def _add_rare_faults(plan: Plan, election: int) -> None:
-    """Each drawn for itself, so that the rest of the plan stays as it was."""
+    """Add rare faults, each from a separate random stream so that the rest of the plan is unchanged."""
     _lose_one_disk(Random(f"rot {plan.seed}"), plan, "rotten_log", (plan.safety, election * 1000))
     _lose_one_disk(Random(f"old copy {plan.seed}"), plan, "old_copy", (plan.safety // 2, 2 * election * 1000))
     rng = Random(f"starved {plan.seed}")
@@ -248,7 +247,7 @@ def _add_rare_faults(plan: Plan, election: int) -> None:
 
 
 def _overload(rng: Random, plan: Plan) -> None:
-    """Nothing else happens to the nodes, so that whoever leads can be expected to go on."""
+    """Make overload the only fault, so that leaders can be expected to keep their leadership."""
     plan.min_in_sync, plan.safety = 0, 40 * plan.election_ms * 1000
     plan.steps = [Step(plan.election_ms * 1000, "overloaded", plan.safety, _picks(rng))]
     plan.conditions = NetworkConditions(latency=plan.conditions.latency)
@@ -260,13 +259,13 @@ def _overload(rng: Random, plan: Plan) -> None:
 
 
 def _lose_one_disk(rng: Random, plan: Plan, kind: str, latest: tuple[int, int]) -> None:
-    """In some seeds where nothing else takes a disk: `kind`, at the `latest` moment and for the longest time."""
+    """Add a fault of `kind` to some seeds that lose no other disk. `latest` bounds its start and its duration."""
     if plan.replication_factor >= 3 and rng.random() < 0.07 and all(step.kind != "wipe" for step in plan.steps):
         plan.steps.append(Step(rng.randrange(latest[0]), kind, rng.randrange(latest[1]), _picks(rng)))
 
 
 def _work_on_queues(rng: Random, plan: Plan) -> None:
-    """Workers take the place of most of the other clients, so that the seed is no longer than others are."""
+    """Add queue workers in place of most other clients, so that the seed takes no longer than others."""
     plan.queues = queueing.draw_queues(rng, sorted(plan.topics), plan.election_ms)
     topic = plan.queues[0].topic
     plan.producers = [
@@ -278,13 +277,14 @@ def _work_on_queues(rng: Random, plan: Plan) -> None:
     lease = max(queue.settings.lease_ms for queue in plan.queues)
     plan.safety = max(plan.safety, min(6 * lease, 2_000) * 1000)
     if any(step.kind == "wall_jump" for step in plan.steps):
-        plan.queues = [replace(queue, special=0.0) for queue in plan.queues]  # a time that never comes ends nothing
+        # Records that are never due would keep the run from ending.
+        plan.queues = [replace(queue, special=0.0) for queue in plan.queues]
     if any(queue.settings.retention != "log" for queue in plan.queues):
         plan.retention = replace(plan.retention, size_bytes=0, age_ms=0, trim_ms=plan.election_ms // 5)
 
 
 def _share_topic(rng: Random, plan: Plan) -> None:
-    """Workers beside the members of the group, on a topic that forgets what both are done with, and nothing else."""
+    """Add workers next to the consumer group, on a topic that removes only the records that both have finished."""
     queue = queueing.draw_queues(rng, sorted(plan.topics), plan.election_ms)[0]
     plan.queues = [replace(queue, settings=replace(queue.settings, retention="all_groups"), special=0.0)]
     plan.worker_faults = draw_worker_faults(rng, plan.queues, plan.safety)
@@ -302,12 +302,12 @@ def _show_faces(rng: Random, plan: Plan) -> None:
             replace(queue, results=replace(queue.results, share=min(0.5, queue.results.share))) for queue in plan.queues
         ]
     if any(queue.results.share for queue in plan.queues):
-        # What comes of messages is as much again.
+        # Results double the number of records.
         plan.producers = [replace(producer, pause_ms=2 * producer.pause_ms) for producer in plan.producers]
 
 
 def _limit_queues(seed: int, plan: Plan) -> None:
-    """What groups may have before them, and what they lose; each drawn by a generator of its own."""
+    """Draw the depth limits and message expiry of queue groups, each from a separate random stream."""
     limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
     plan.queues[0] = replace(plan.queues[0], settings=limited)
     losses = Random(f"losses {seed}")
@@ -370,7 +370,7 @@ def _absences(rng: Random, plan: Plan) -> list[Step]:
 
 
 def _troubled_ends(rng: Random, plan: Plan) -> list[Step]:
-    """Coordinators that are lost just when they have decided, and ends that come again."""
+    """Draw coordinator failures right after a decision, and repeated transaction ends."""
     lengths = [int(plan.election_ms * 1000 * rng.uniform(0, 1)) for _ in range(rng.choice((0, 2, 4)))]
     steps = [Step(rng.randrange(plan.safety), "orphaned_end", length, _picks(rng)) for length in lengths]
     if rng.random() < 0.7:
@@ -418,7 +418,7 @@ def _thin(rng: Random, topics: dict[str, int], election_ms: int) -> StubClientPl
 
 
 def _with_operators(rng: Random, plan: Plan, counts: tuple[int, ...], grows: bool) -> list[Step]:
-    """The plan's steps, and those of operators. A disk that is lost is as much as a group can bear."""
+    """Return the plan's steps with operator steps added. A group tolerates at most one lost disk."""
     kinds = [kind for kind in MEMBER_KINDS if kind not in ("join", "balance") and rng.random() < 0.6] or ["move"]
     too_much = ("lost_tail", "corrupt_log") if "wipe" in kinds else ()
     steps = [step for step in plan.steps if step.kind not in too_much]
@@ -428,7 +428,7 @@ def _with_operators(rng: Random, plan: Plan, counts: tuple[int, ...], grows: boo
         length = int(plan.election_ms * 1000 * rng.uniform(0.1, 3.0))
         picks = _picks(rng)
         steps.append(Step(rng.randrange(plan.safety), rng.choice(kinds), length, picks))
-    rng = Random(f"balances {plan.seed}")  # of its own, so that what was drawn above stays as it was
+    rng = Random(f"balances {plan.seed}")  # a separate stream leaves earlier draws unchanged
     return [
         *steps,
         *(Step(rng.randrange(plan.safety), "balance", 0, _picks(rng)) for _ in range(rng.choice((0, 1, 3)))),

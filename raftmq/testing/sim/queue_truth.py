@@ -61,7 +61,7 @@ class LetterOf(NamedTuple):
     queue: str
     """Topic and group."""
     partition: str
-    """As histories of queues name it."""
+    """The partition's name in queue histories."""
     offset: int
 
 
@@ -105,22 +105,22 @@ class Life(NamedTuple):
 @dataclass(slots=True)
 class Group:
     state: QueueGroup
-    """In the end."""
+    """The final state of the group."""
     attempts: dict[tuple[int, int], int] = field(default_factory=dict)
     """The attempt number of each grant, counted from the log, by lease and offset."""
     granted_in: dict[int, Term] = field(default_factory=dict)
-    """By lease."""
+    """The term in which each lease was granted."""
     accepted: dict[tuple[int, int], set[str]] = field(default_factory=dict)
-    """By lease and offset: kinds of settlements."""
+    """The kinds of accepted settlements, by lease and offset."""
     seeks: int = 0
     drives: Counter[int] = field(default_factory=Counter)
-    """How often each message was driven again in this era."""
+    """How often each message was redriven since the last reset of the group."""
     ended: dict[tuple[int, Life], str] = field(default_factory=dict)
     """Messages that were parked, or ended without an acknowledgement, and how."""
     lives: dict[tuple[int, int], Life] = field(default_factory=dict)
-    """By lease and offset."""
+    """The life of the message in each delivery, by lease and offset."""
     acked: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
-    """By offset and era: under which lease, and by what key the work is known, if by any."""
+    """The lease and the optional deduplication key of each acknowledgement, by offset and era."""
     parkings: Counter[int] = field(default_factory=Counter)
     """How often each message was parked, over all eras."""
     routed: Counter[int] = field(default_factory=Counter)
@@ -133,23 +133,23 @@ class Group:
     """Messages that the group dropped because its backlog exceeded the limit."""
     purged: set[int] = field(default_factory=set)
     aged: dict[int, int] = field(default_factory=dict)
-    """When records were declared too old, by the youngest of each time: wall stamps."""
+    """The wall time of each expiry by age, keyed by the offset of the youngest expired record."""
     kept: set[int] = field(default_factory=set)
-    """How many messages were to stay where there were too many."""
+    """The numbers of messages that were to remain after each overflow."""
     beside: dict[int, set[str]] = field(default_factory=dict)
     """By lease: the other workers that had messages before the entry that granted it, and after it."""
     cancelled: set[int] = field(default_factory=set)
     transacted: set[int] = field(default_factory=set)
     """Messages that were acknowledged by the end of a transaction."""
     lost: dict[int, str] = field(default_factory=dict)
-    """Messages that went though they may not, and how."""
+    """Messages that were removed although that was not allowed, and how."""
     parked_in: dict[int, Term] = field(default_factory=dict)
-    """By offset: when it was parked last."""
+    """The term in which each message was last parked."""
     holdings: HeldLeases = field(default_factory=HeldLeases)
     acked_late: set[int] = field(default_factory=set)
     """Messages that were acknowledged by a token of an earlier life."""
     overtaken: dict[int, int] = field(default_factory=dict)
-    """Messages that were to come again when a later one of their key was acknowledged, and which."""
+    """Messages that awaited redelivery when a later one with their key was acknowledged, and the offset of that one."""
     _grants: Counter[int] = field(default_factory=Counter)
 
     def life(self, offset: int) -> Life:
@@ -177,20 +177,22 @@ class Group:
 class QueueLog:
     groups: dict[QueueId, Group] = field(default_factory=dict)
     expires: dict[int, int] = field(default_factory=dict)
-    """Records that are not wanted after some time, by offset: wall milliseconds."""
+    """The expiry time of each record that has one, in wall milliseconds, by offset."""
     scheduled: dict[int, int] = field(default_factory=dict)
-    """Records that are not wanted before some time, by offset: wall milliseconds."""
+    """The scheduled delivery time of each record that has one, in wall milliseconds, by offset."""
     keys: dict[int, bytes] = field(default_factory=dict)
     """The keys of the records that have one, by offset."""
     appended: dict[int, int] = field(default_factory=dict)
-    """Wall stamps, by offset."""
+    """The append time of each record, in wall milliseconds, by offset."""
     together: dict[int, tuple[int, Sequence[Settle]]] = field(default_factory=dict)
-    """Batches that are one entry with settlements, by first offset: the offset behind them, and the settlements."""
+    """Batches that share an entry with settlements, by first offset: their end offset and the settlements."""
     counts: Counter[str] = field(default_factory=Counter)
     """Event counts over all groups."""
     gone_below: int = 0
-    """Records before this one were to go by the topic's rules. Some may be in the log still, because a group needs one
-    before them."""
+    """The offset below which the topic's retention asked to remove records.
+
+    Some may still be in the log, because a group needs an earlier one.
+    """
 
 
 def replay(entries: Iterable[LogEntry]) -> QueueLog:
@@ -254,7 +256,8 @@ def _note_record(truth: QueueLog, offset: int, record: types_pb2.Record) -> None
 
 
 def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
-    """`acked`: by the entry that was just applied. What was redriven has lost its place."""
+    """Record the messages that `acked`, from the entry just applied, overtook. A redriven message has lost its
+    place."""
     state = group.state
     for offset in sorted(acked & truth.keys.keys()) if state.is_ordered else ():
         for at in takewhile(offset.__gt__, state.open):
@@ -263,7 +266,7 @@ def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
 
 
 def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: QueueLog) -> Sequence[QueueOp]:
-    """What an entry asks of queue groups; `command`: None where it is a batch."""
+    """Return the queue operations of an entry. `command` is None for a batch."""
     if entry.kind is EntryKind.DATA:
         settles = read_settles(entry.inline) if entry.version == VERDICTS_VERSION else ()
         truth.together[entry.base_offset] = entry.next_offset, settles
@@ -274,7 +277,7 @@ def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: Queu
 
 
 def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answer: Swept, before: set[int]) -> None:
-    """`before`: the offsets that it is about, and that were not final before its entry."""
+    """Record a sweep. `before` holds the affected offsets that were not final before its entry."""
     truth.counts[f"messages swept as {op.cause.name}"] += answer.records
     if op.cause is Cause.OVERFLOWED:
         group.dropped |= before - set(group.state.open)
@@ -286,7 +289,7 @@ def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answe
 
 
 def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[int], frontier: int | None) -> None:
-    """What waits for its time outlives the log, whether its group had heard of it or not."""
+    """Record a trim. A scheduled message must outlive the log, whether its group had seen it or not."""
     state = group.state
     gone = before - set(state.open) | set(range(state.frontier if frontier is None else frontier, state.frontier))
     for offset in gone - truth.expires.keys():
@@ -300,7 +303,7 @@ def _places(group: QueueGroup) -> tuple[set[int], set[int]]:
 
 
 def _reserved(group: QueueGroup) -> set[int]:
-    """Offsets whose fate is that of a transaction."""
+    """Return the offsets whose outcome depends on an open transaction."""
     return {offset for _, lease in group.leases if lease.producer_id for offset in lease.offsets}
 
 
@@ -344,7 +347,7 @@ def _note(
 
 
 def _note_letter(truth: QueueLog, group: Group, state: QueueGroup, term: Term, offset: int, op: Routed) -> None:
-    """Unless it was passed over, because it is not parked any more, or has been parked again, or was said before."""
+    """Record a dead-letter copy, unless the message is no longer parked, was parked again, or was already recorded."""
     if op.remove:
         is_taken = offset not in state.open and group.ended.get((offset, group.life(offset))) == "parked"
     else:
@@ -388,7 +391,7 @@ def _note_settlements(
 
 
 def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]], acked: set[int], term: Term) -> None:
-    """What came to its end in one entry, but by an acknowledgement."""
+    """Record the messages that one entry ended other than by an acknowledgement."""
     now = _places(group.state)
     for offset in sorted(now[1] - before[1]):
         group.ended[offset, group.life(offset)] = "parked"
@@ -455,17 +458,20 @@ class QueueOutcome:
     plan: QueuePlan
     history: Queue
     groups: dict[str, Group]
-    """By partition, as histories name it."""
+    """The replayed group, by the partition's name in histories."""
     truths: dict[str, QueueLog]
     can_skip: bool
-    """Records may be removed before the group is done with them: for the topic's rules, or for another group's."""
+    """Whether the retention of the topic or of another group may remove records before this group completes them."""
 
 
 def judged(
     plans: Sequence[QueuePlan], histories: Mapping[str, Queue], logs: Mapping[Partition, Sequence[Sequence[LogEntry]]],
     ids: Mapping[str, QueueId], forgets: bool,
 ) -> list[QueueOutcome]:  # fmt: skip
-    """What became of the groups of a run. ``logs``: by partition, those of all replicas; ``ids``: by name of group."""
+    """Return the outcome of each group.
+
+    ``logs`` has all replicas' logs by partition, and ``ids`` is keyed by group name.
+    """
     topics = {plan.topic for plan in plans}
     truths = {partition: replay(found[0]) for partition, found in logs.items() if partition.topic in topics}
     deletes = any(plan.settings.retention != "log" for plan in plans)
@@ -480,7 +486,7 @@ def judged(
 
 
 def acknowledged(queue: Queue, partition: str, group: Group) -> set[int]:
-    """Offsets of the newest era of which some worker may have said that they are done."""
+    """Return the offsets of the latest era that a worker may have acknowledged."""
     return {
         settlement.offset
         for settlement in queue.settlements

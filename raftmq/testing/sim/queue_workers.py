@@ -45,7 +45,7 @@ class QueueWorkers:
     # -- the safety phase --------------------------------------------------------------------------------------------
 
     def dress(self, topic: str, rng: Random) -> dict[str, Any]:
-        """What a record of `topic` has besides its value."""
+        """Draw the optional fields of a record for `topic`."""
         wall_ms = WALL_START_MS + self._cluster.agenda.now // 1000
         plan = next((plan for plan in self._plans if plan.topic == topic), None)
         return {} if plan is None else queueing.dressing(plan, rng, wall_ms)
@@ -110,7 +110,7 @@ class QueueWorkers:
             self._hire(plan)
 
     def _oversleeps(self, process: Process, plan: QueuePlan, since: int) -> None:
-        """It wakes up. Did it have a message whose lease has run out meanwhile?"""
+        """When a worker resumes, check whether it held a message whose lease has expired meanwhile."""
         now, history = self._cluster.agenda.now, self._cluster.checker.oracle.queues[plan.name]
         spoken = {settlement.token for settlement in history.settlements}
         mine = [
@@ -125,7 +125,7 @@ class QueueWorkers:
     # -- the liveness phase ------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """Faults of workers are over, workers make no mistakes, and every group has some."""
+        """End the faults and mistakes of workers, and make sure that every group has some."""
         self._is_over = True
         for process, task, _, _ in self._workers:
             process.resume()
@@ -135,7 +135,7 @@ class QueueWorkers:
                 self._hire(plan)
 
     def unfinished(self) -> str:
-        """What is still to be done; empty: nothing, but for what is parked, or waits for its time by the wall clock."""
+        """Describe the remaining work. It is empty if all open messages are parked or scheduled for later."""
         for plan in self._plans:
             image = self._image()
             topic = image.topics[plan.topic]
@@ -170,7 +170,7 @@ class QueueWorkers:
         )
 
     def rest(self) -> None:
-        """Leaders are to trim no more for queues that are done with their records; what is due next may still come."""
+        """Stop leaders from trimming records that queues have completed. The trim that is due next may still happen."""
         trim_ms = self._cluster.plan.retention.trim_ms
         if self._plans and trim_ms < FOREVER:
             for node in self._cluster.nodes.values():
@@ -233,7 +233,7 @@ class QueueWorkers:
         return self._cluster.assemblies[0].controller.image
 
     def _leading(self, group_id: GroupId) -> tuple[PartitionMachine, int] | None:
-        """The state of the partition's leader, and its wall stamp of now."""
+        """Return the state machine of the partition's leader, and its current wall time."""
         for node in self._cluster.serving(group_id):
             replica = node.core.replicas.groups[group_id]
             if isinstance(replica.machine, PartitionMachine):
@@ -242,8 +242,9 @@ class QueueWorkers:
 
 
 def unfinished(group: QueueGroup, wall_ms: int) -> Sequence[int]:
-    """Offsets that are not done, not parked, and do not wait for a wall time that has not come: for that of the record
-    itself, or of one before it with the same key."""
+    """Return the offsets that are neither done, parked, nor waiting for a future wall time (their own, or that of an
+    earlier record with the same key).
+    """
     due = group.records.due
     held_back = {at for at in group.delayed if not due[at] & 1 and due[at] >> 1 > wall_ms}
     keys = {group.records.keys[at] for at in held_back} if group.is_ordered else set()

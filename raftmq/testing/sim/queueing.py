@@ -37,20 +37,20 @@ WORDS = (
 )  # fmt: skip
 """The actions that a worker takes on a message, with their weights in percent."""
 OWN_WORDS = (*WORDS, ("longer", 9), ("shorter", 22))
-"""The same, in groups that are about leases of single messages."""
+"""The same actions for groups that use per-message leases."""
 TENDING = ("redrive", "redrive", "pause", "seek", "resume", "cancel", "peek")
-"""What operators do."""
+"""The actions of operators."""
 TIMEOUT_MS = 4_000
 LETTERS = "letters"
 """The dead-letter topic, in seeds that have one."""
 DEAD = "dead"
-"""The exchange that leads there, in some of them."""
+"""The dead-letter exchange, which some of those seeds use."""
 HONEST_HANDS = 32
 """A worker's concurrency at the end of the run, which is high so that the backlog drains in few steps."""
 OWN_AT_LAST = 12
-"""Messages to which a worker still gives leases of their own then: most runs are over before it has had many."""
+"""The messages that still get their own leases at the end of the run, because most runs end before many have."""
 TOGETHER_AT_LAST = 8
-"""Messages that are acknowledged at once then."""
+"""The number of messages that are acknowledged together at the end of the run."""
 
 
 @frozen
@@ -63,19 +63,19 @@ class QueuePlan:
     workers: int
     prefetch: int
     hands: int
-    """Messages that a worker works on at a time."""
+    """The number of messages that a worker processes concurrently."""
     work_ms: float
-    """What a message takes, on average."""
+    """The average processing time of a message."""
     session_ms: int
     """How long a worker's session lasts before it restarts."""
     timeout_ms: int
-    """How long a settlement is tried."""
+    """The timeout of a settlement."""
     tending: tuple[str, ...]
     """What operators do to this group."""
     keys: int
-    """Different keys of the topic's records; 0: they have none."""
+    """The number of distinct record keys. 0 means that records have no keys."""
     special: float
-    """How many of the topic's records have a priority, a time before which or after which they are not wanted."""
+    """The share of records that have a priority, a scheduled time or an expiry time."""
     results: ResultPlan = field(default_factory=ResultPlan)
     idle_ms: int = 0
     """How long the group has no workers at first."""
@@ -93,7 +93,7 @@ class QueuePlan:
 
 
 def draw_queues(rng: Random, topics: Sequence[str], election_ms: int) -> list[QueuePlan]:
-    """One group or two of one topic."""
+    """Draw one or two queue groups on one topic."""
     topic = rng.choice(topics)
     keys, special = rng.choice((0, 2, 6)), rng.choice((0.0, 0.0, 0.3))
     return [_draw(rng, topic, f"q{number}", election_ms, keys, special) for number in range(rng.choice((1, 1, 2)))]
@@ -149,8 +149,8 @@ def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
 
 
 def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
-    """Give half of the groups settings that drop messages or change the order of turns, from a separate random stream.
-    """
+    """Give half of the groups settings that drop messages or change the order of turns, from a separate random
+    stream."""
     if rng.random() < 0.5:
         return plan
     settings = replace(
@@ -171,7 +171,7 @@ def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
 
 
 def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
-    """In half of the groups leases differ by message, come late, or hold several of a key; drawn apart, too."""
+    """Give half of the groups per-message leases, late acknowledgements or key runs, from a separate random stream."""
     if rng.random() < 0.5:
         return plan
     key_run_max = rng.choice((1, 3, 8)) if plan.settings.ordered_by_key else 1
@@ -187,7 +187,7 @@ def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
 
 
 def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, schedules: bool) -> list[QueuePlan]:
-    """Groups without workers until a part of the run is over, while records come that are for later."""
+    """Leave the groups without workers for the first part of the run, while scheduled records arrive."""
     idle_ms = int(length_ms * rng.uniform(0.3, 0.8))
     special = max(plans[0].special, 0.3) if schedules else 0.0
     return [replace(plan, idle_ms=idle_ms, ahead_ms=2 * length_ms, special=special) for plan in plans]
@@ -204,7 +204,7 @@ def _with_letters(rng: Random, settings: QueueSettings) -> QueueSettings:
 
 
 def dressing(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
-    """What a record of the topic has besides its value: arguments of ``Producer.enqueue``."""
+    """Draw the optional fields of a record, as arguments of ``Producer.enqueue``."""
     dress: dict[str, Any] = {}
     if plan.keys and rng.random() < 0.9:
         dress["key"] = f"key {rng.randrange(plan.keys)}".encode()
@@ -222,7 +222,7 @@ def dressing(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
 
 
 async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
-    """Make the groups of the run, however long it takes."""
+    """Create the queue groups of the run, retrying until that succeeds."""
     for plan in plans:
 
         async def attempt(plan: QueuePlan = plan) -> None:
@@ -257,7 +257,7 @@ class Worker:
         self._own_left = OWN_AT_LAST if plan.own_leases else 0
 
     async def work(self) -> None:
-        """Session after session, until cancelled. Once the run is over it does its work honestly."""
+        """Run consecutive sessions until cancelled. Once the run is over, the worker makes no more mistakes."""
         task, plan = self._task, self._plan
         for session in count():
             hands, name = HONEST_HANDS if task.stopping() else plan.hands, f"{task.name}/{session}"
@@ -293,7 +293,7 @@ class Worker:
             await self._take(message)
 
     async def _give(self, message: QueueMessage) -> None:
-        """The function of ``run``. Nobody hears how the acknowledgements end that are left to that."""
+        """Handle a message for ``run``. The outcome of the acknowledgements that ``run`` sends is not reported."""
         if await self._take(message):
             self._history.settlements.append(settlement(message, "ack", self._now()))
             self._task.oracle.counts["messages left to run to acknowledge"] += 1
@@ -301,7 +301,7 @@ class Worker:
             message.settled()
 
     async def _take(self, message: QueueMessage) -> bool:
-        """True: the message is done, and ``run`` is to acknowledge it."""
+        """Process a message. Returns True if it is done and ``run`` should acknowledge it."""
         self._note(message)
         try:
             if self._plan.runs and not self._plan.results.share and self._task.rng.random() < 0.6:
@@ -363,8 +363,10 @@ class Worker:
                 await self._say(message, word)
 
     async def _with_others(self, message: QueueMessage, most: int) -> None:
-        """Hand over several messages at once, as far as there are others; those that cannot come along go by
-        themselves."""
+        """Acknowledge and publish several messages together if there are any.
+
+        Those that cannot join are handled separately.
+        """
         assert self._worker is not None
         together: list[QueueMessage] = [message]
         apart: list[QueueMessage] = []
@@ -473,7 +475,7 @@ async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_m
             partition = Partition(plan.topic, rng.randrange(partitions))
             offset = rng.randrange(task.oracle.ends.get(partition, 0) + 1)
             failed = [said for said in task.oracle.queues[plan.name].settlements[-16:] if said.kind == "retry"]
-            if failed and rng.random() < 0.5:  # it waits as well, but not for its time
+            if failed and rng.random() < 0.5:  # it is delayed too, but not scheduled
                 partition = Partition(plan.topic, int(failed[-1].partition.rpartition("/")[2]))
                 offset = failed[-1].offset
             await queues.cancel_scheduled(*partition, offset, group=plan.group, timeout_ms=TIMEOUT_MS)
@@ -482,7 +484,7 @@ async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_m
 
 
 async def _pause(task: Task, plan: QueuePlan, *, paused: bool) -> None:
-    """However often it takes: to ask for the same twice changes nothing."""
+    """Pause or resume the group, with retries. The request is idempotent."""
     while True:
         try:
             settings = replace(plan.settings, paused=paused)
@@ -502,7 +504,7 @@ KINDS = ("kill", "pause", "pause", "cut")
 
 @frozen
 class WorkerFault:
-    """Some worker of a group is killed, stopped, or cut off from every node. Times in microseconds."""
+    """A fault that kills, pauses or cuts off one worker of a group. Times are in microseconds."""
 
     at: int
     queue: str

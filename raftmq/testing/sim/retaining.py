@@ -41,9 +41,9 @@ class RetentionPlan:
     """The size limit of the run's topics. 0 means that they keep everything."""
     age_ms: int = 0
     trim_ms: int = FOREVER
-    """How often leaders ask what may go."""
+    """The interval at which leaders check for records to remove."""
     waited_for_ms: int = 0
-    """How long a silent replica holds entries back, and how much of them."""
+    """How long, and up to how many bytes, entries are kept for an unresponsive replica."""
     held_bytes: int = 0
     part_bytes: int = 1 << 18
     bytes_per_s: int = 1 << 26
@@ -62,7 +62,7 @@ class RetentionPlan:
 
 
 def draw_retention(rng: Random, election_ms: int) -> RetentionPlan:
-    """Four seeds of ten forget, most of them by size, some by age."""
+    """Draw the retention plan. Four seeds in ten remove records, most by size and some by age."""
     if rng.random() >= 0.4:
         return RetentionPlan()
     by_age = rng.random() < 0.25
@@ -87,7 +87,7 @@ class History:
         self._entries: list[LogEntry] = []
 
     def note(self, commit: LogIndex, entry: Callable[[LogIndex], LogEntry]) -> None:
-        """Everything up to `commit` is committed; `entry` has those that are not known here."""
+        """Record the entries up to `commit`. `entry` fetches those that are not recorded yet."""
         for index in range(len(self.chains), commit + 1):
             found = entry(LogIndex(index))
             self._entries.append(found)
@@ -95,8 +95,10 @@ class History:
             self.terms.append(found.term)
 
     def before(self, replica: Replica) -> tuple[list[bytes], list[Term]]:
-        """Chains and terms of what the log of `replica` has lost. Raises AssertionError where that is not what was
-        committed."""
+        """Return the chain hashes and terms of the entries that `replica` has trimmed.
+
+        Raises AssertionError if they differ from the committed ones.
+        """
         start = replica.row.raft_start
         assert start <= len(self.chains), f"group {replica.id} begins at {start}, {len(self.chains) - 1} were committed"
         chains, terms = self.chains[:start], self.terms[:start]
@@ -108,7 +110,7 @@ class History:
 
     @property
     def end(self) -> Offset:
-        """Behind the last record that was committed."""
+        """The offset after the last committed record."""
         return self._entries[-1].next_offset if self._entries else Offset(0)
 
     def entry(self, index: LogIndex) -> LogEntry:
@@ -124,7 +126,7 @@ class Histories:
         self._histories: dict[GroupId, History] = {}
         self._image = MetadataImage()
         self.deleted_below: dict[GroupId, Offset] = {}
-        """Up to where deletions were asked for."""
+        """The offset up to which operators asked to delete records, by group."""
 
     def of(self, group: GroupId) -> History:
         return self._histories.setdefault(group, History())
@@ -135,12 +137,15 @@ class Histories:
         return None if found is None else self.of(found.partitions[number].group)
 
     def ends(self) -> Iterator[bytes]:
-        """What each group has committed, in a hash."""
+        """Yield a hash of each group's committed entries."""
         for group, history in sorted(self._histories.items()):
             yield b"%d %d " % (group, len(history.chains)) + history.chains[-1]
 
     def metadata(self) -> MetadataImage:
-        """As of the last entry that the controller committed: the nodes may all be replaying what came before."""
+        """Return the metadata as of the controller's last committed entry.
+
+        All nodes may still be replaying earlier ones.
+        """
         for image in self.images(self._image):
             self._image = image
         return self._image
@@ -158,8 +163,8 @@ class Histories:
 
 
 def left_out(entries: Iterable[LogEntry]) -> set[LogIndex]:
-    """The entries of a whole log that hold nothing for readers: ends of transactions, and what belongs to one that was
-    aborted, or has not ended."""
+    """Return the entries of a whole log that readers do not see: transaction markers, and aborted or open
+    transactions."""
     found: set[LogIndex] = set()
     open_: dict[int, list[LogIndex]] = {}
     for entry in entries:
@@ -186,7 +191,7 @@ def stored(entries: Sequence[LogEntry]) -> Iterator[tuple[int, types_pb2.Record,
 
 
 def records(entries: Sequence[LogEntry]) -> list[tuple[int, bytes, int]]:
-    """(offset, value, leader epoch) of the same."""
+    """Return the (offset, value, leader epoch) of each record that readers see."""
     return [(offset, record.value, term) for offset, record, term in stored(entries)]
 
 
@@ -194,9 +199,9 @@ def records(entries: Sequence[LogEntry]) -> list[tuple[int, bytes, int]]:
 
 
 IN_FLIGHT = 64
-"""Entries, at most, between what a leader had applied when it took a batch, and that batch."""
+"""The maximum number of entries between a leader's applied index and a batch that it accepts."""
 SAMPLED_UP_TO = 2
-"""Where batches are sampled, the limit times this is what is never exceeded."""
+"""With sampling, the depth never exceeds the limit times this factor."""
 POLICIES: tuple[OverflowPolicy, ...] = ("reject", "block", "drop_oldest", "sample", "drop_lowest_priority")
 
 
@@ -211,7 +216,7 @@ class DepthPlan:
     sample_one_in: int = 2
 
     def settings(self, topic: str) -> dict[str, Any]:
-        """Its arguments of ``Admin.create_topic``."""
+        """Return the arguments of ``Admin.create_topic`` that apply these limits to `topic`."""
         if topic != self.topic:
             return {}
         return {
@@ -223,7 +228,7 @@ class DepthPlan:
 
 
 def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
-    """A limit in two seeds of five."""
+    """Draw a depth limit, in two seeds of five."""
     if rng.random() >= 0.4:
         return None
     overflow, by_bytes = rng.choice(POLICIES), rng.random() < 0.3
@@ -250,8 +255,11 @@ def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
 
 
 def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
-    """Where a log became deeper than it may; empty: nowhere. A leader goes by what it had applied when it took a batch,
-    and positions of groups fall with a seek and a redrive: so the latest position of the entries just before counts."""
+    """Describe where a log exceeded its depth limit, or return an empty string.
+
+    A leader uses the state that it had applied when it accepted a batch, and a seek or a redrive can lower a group's
+    position. The check therefore uses the most advanced position among the entries just before the batch.
+    """
     machine, lows = PartitionMachine(), deque([0], IN_FLIGHT)
     behind: deque[LogEntry] = deque()
     factor = SAMPLED_UP_TO if plan.overflow == "sample" else 1
@@ -273,7 +281,8 @@ def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
 
 
 def _lowest(machine: PartitionMachine) -> int:
-    """The first record that some group has yet to be done with, parked ones aside; 0: there is no group."""
+    """Return the first offset that some group has not completed, ignoring parked messages, or 0 if there is no
+    group."""
     groups = machine.queues.groups.values()
     return min(
         (next((at for at in group.open if at not in group.parked.offsets), group.frontier) for group in groups),

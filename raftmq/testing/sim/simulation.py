@@ -97,7 +97,7 @@ def run_plan(plan: Plan, *, keep_trace: bool = False) -> Result:
 
 @contextmanager
 def _quiet_clients() -> Iterator[None]:
-    """Clients log no warnings here: what they warn of are the faults that the plan makes."""
+    """Silence the warnings of clients, which would only report the planned faults."""
     logger = logging.getLogger("raftmq")
     before = logger.level
     logger.setLevel(logging.CRITICAL)
@@ -143,7 +143,7 @@ def _describe(found: BaseException, simulation: Simulation) -> tuple[str, str]:
     cause = found.__cause__ if isinstance(found, Failure) and found.__cause__ is not None else found
     text = str(cause) or type(cause).__name__
     if isinstance(cause, AssertionError) and not isinstance(cause, Violated):
-        # Whatever ended the run, a property that is violated by then says more.
+        # A property violation is more informative than the error that ended the run.
         violation = first_violation(simulation.cluster.checker.oracle.history())
         if violation:
             return violation, f"{simulation.phase}\n{text}\n{simulation.cluster.describe()}"
@@ -161,7 +161,7 @@ class Simulation:
         self.phase = "forming"
         self.keeps_trace = keep_trace
         self.began: Callable[[], object] = lambda: None
-        """Called when the safety phase begins: for faults that are not in the plan."""
+        """Called when the safety phase begins, to inject faults that are not in the plan."""
         self.cluster = SimCluster(plan, keep_trace=keep_trace)
         self.faults = Faults(self.cluster, Random(f"faults {plan.seed}"))
         self.members = Members(self.cluster, Random(f"members {plan.seed}"))
@@ -348,7 +348,7 @@ class Simulation:
         # A write that was to fail may have been one of the last.
         cluster.expect_well(60_000_000, self._unwell, "not well after the last clients")
         for node_core in cluster.assemblies:
-            node_core.keep_everything()  # what is read now is judged as a whole
+            node_core.keep_everything()  # the final read is checked as a whole
         self.workforce.rest()
         cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be in progress
         cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read does not end")
@@ -368,7 +368,7 @@ class Simulation:
             invariant.final(final)
 
     def _read_logs(self, final: Final) -> None:
-        """What is on the disks, and before it what was removed from them: properties are about all of it."""
+        """Read each replica's log, preceded by its trimmed entries, because the properties cover the whole log."""
         for node in final.nodes:
             topics = node.core.controller.image.topics
             for key in self.plan.partitions:
@@ -382,7 +382,8 @@ class Simulation:
                     final.starts[key] = replica.machine.log_start_offset
         for key, start_offset in final.starts.items():
             read = final.read[key]
-            before = min([start_offset, *(offset for offset, _, _ in read[:1])])  # read, then removed: it was read
+            # A record may be removed after it was read.
+            before = min([start_offset, *(offset for offset, _, _ in read[:1])])
             final.read[key] = [record for record in records(final.logs[key][0]) if record[0] < before] + read
 
     # -- clients -----------------------------------------------------------------------------------------------------

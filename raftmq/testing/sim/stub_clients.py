@@ -34,7 +34,7 @@ class StubClientPlan:
 
 
 async def call_anybody(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
-    """Send, ask and read, until the run is over. Questions go on while a record waits for its answer."""
+    """Send, request end offsets and read until the run is over. Requests continue while a send is in flight."""
     client = _ThinClient(task, plan)
     await asyncio.gather(
         _again_and_again(task, plan, channels, (client.send,)),
@@ -43,7 +43,7 @@ async def call_anybody(task: Task, plan: StubClientPlan, channels: Sequence[SimC
 
 
 async def call_under_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
-    """Send one record after the other, each again and again until it is acknowledged, and some even then."""
+    """Send records one at a time with a message id, retrying each until it is acknowledged and sometimes after that."""
     number = 0
     while not task.stopping():
         number += 1
@@ -87,9 +87,12 @@ async def _send_under_id(
 
 
 async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
-    """Calls with an id for each record, to any nodes, two at a time. Each has some of the records that are not
-    acknowledged yet, in any order and perhaps twice; and other records under ids that are taken, which nobody may ever
-    read. So a record that is stored twice, or that did not come first, is found by the checks of the history."""
+    """Send calls with an id per record to random nodes, two at a time.
+
+    Each call holds some unacknowledged records, in any order and possibly twice. It also holds new records under used
+    ids, which must never be readable. The history checks then detect a record that is stored twice or was not the first
+    under its id.
+    """
     sender = _NamedSender(task, plan, Partition(plan.topic, task.rng.randrange(plan.partitions)))
     await asyncio.gather(sender.run(channels), sender.run(channels))
     for send, error in sender.open.values():
@@ -100,7 +103,7 @@ async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Seque
 class _NamedSender:
     def __init__(self, task: Task, plan: StubClientPlan, partition: Partition) -> None:
         self.open: dict[bytes, tuple[Send, RaftmqError | None]] = {}
-        """Records that are not acknowledged, with the error that tells most of them. Their value is their id."""
+        """The unacknowledged records, each with its most informative error. Their value is also their id."""
         self._task = task
         self._plan = plan
         self._partition = partition
@@ -165,7 +168,7 @@ async def _again_and_again(
         try:
             await task.rng.choice(works)(channel, partition)
         except RaftmqError as error:
-            # All topics are older than any process but the first, which may still hear of them.
+            # All topics were created before any restart, so only a node's first process may not know them yet.
             if boot > 1 and isinstance(error, UnknownTopic):
                 raise AssertionError(f"a node that has started {boot} times denies {partition}: {error}") from error
             task.oracle.counts[f"thin {error.reason}"] += 1
@@ -182,7 +185,7 @@ class _ThinClient:
         """Where the last record went."""
 
     async def send(self, channel: SimChannel, partition: Partition) -> None:
-        """One record or several, in calls of their own at the same moment, without a producer id."""
+        """Send one or more records in separate concurrent calls, without a producer id."""
         calls = self._task.rng.choice((1, 1, 2, 5))
         ended = await asyncio.gather(
             *(self._send_one(channel, partition) for _ in range(calls)), return_exceptions=True
@@ -219,8 +222,11 @@ class _ThinClient:
         self._oracle.bounds(since, partition.topic, [convert.offsets(answer.partitions[0])])
 
     async def fetch(self, channel: SimChannel, partition: Partition) -> None:
-        """Read a little below the end, every other time only from a node that knows of that end; and from a replica
-        that follows, where the number of the offset says so."""
+        """Read just below the end offset.
+
+        Every other read requires a node that knows that end, and the offset determines whether a follower may serve the
+        read.
+        """
         end = self._oracle.ends.get(partition, 0)
         offset = self._task.rng.randint(max(0, end - 20), end)
         least = end if self._task.rng.random() < 0.5 else 0
@@ -254,7 +260,7 @@ class _ThinClient:
 
 
 ENTRY, INNER = "entry", "inner"
-"""Two exchanges: every record takes two turns."""
+"""Two chained exchanges, so that every record is routed twice."""
 NOISE = ("noise-0", "noise-1", "noise-2")
 NOISE_KEY = "noise"
 

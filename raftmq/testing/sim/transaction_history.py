@@ -22,7 +22,7 @@ class Claim:
     invoked: int
     returned: int = NEVER
     may_come_again: bool = False
-    """A call of it had no answer, and would count once more."""
+    """Whether a call of this claim got no response and could still be applied again."""
 
 
 class TransactionHistory:
@@ -31,31 +31,31 @@ class TransactionHistory:
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
         self._users: dict[tuple[int, int], str] = {}
-        """Who was told to go on under which producer and epoch."""
+        """The client that received each producer id and epoch."""
         self._taken_over: dict[int, tuple[int, int]] = {}
-        """By producer: in which epoch it was taken over last, and when that was answered."""
+        """The epoch of each producer's last takeover, and the time of its response."""
         self._claims: dict[str, list[Claim]] = {}
         self._offset = 0
         self.counts = oracle.counts
 
     def new_offset(self) -> int:
-        """One to commit, higher than all before."""
+        """Return an offset to commit that is higher than all earlier ones."""
         self._offset += 1
         return self._offset
 
     def told(self, user: str, name: str, producer_id: int, epoch: int) -> None:
-        """`user` is to go on under this producer and epoch. No other process may be."""
+        """Record that `user` received this producer id and epoch, which no other process may receive."""
         first = self._users.setdefault((producer_id, epoch), user)
         assert first == user, f"T2 one user: {name}: {user} is to be producer {producer_id}/{epoch}, as {first} is"
 
     def taking_over(self, name: str) -> Claim:
-        """A process begins with the id `name`."""
+        """Record that a process starts to take over the id `name`."""
         claim = Claim(name, self._oracle.new_time())
         self._claims.setdefault(name, []).append(claim)
         return claim
 
     def took_over(self, claim: Claim, user: str, producer_id: int, epoch: int) -> None:
-        """`user` has begun: whoever used the id before is fenced from now on."""
+        """Record that `user` took over the id, which fences all its earlier users."""
         claim.returned = self._oracle.new_time()
         self.told(user, claim.id, producer_id, epoch)
         self.counts["ids taken over"] += 1
@@ -77,13 +77,13 @@ class TransactionHistory:
         return unit
 
     def sending(self, unit: Unit, send: Send) -> int:
-        """A record is about to be sent. Returns its place in the transaction."""
+        """Record the start of a send, and return its index in the transaction."""
         send.answer, send.reason = Answer.FAILED, "not committed"
         unit.sends.append((send, None))
         return len(unit.sends) - 1
 
     def stored(self, unit: Unit, place: int, receipt: RecordReceipt) -> None:
-        """It was acknowledged."""
+        """Record that a send was acknowledged."""
         send, before = unit.sends[place]
         assert before is None or before.offset == receipt.offset, f"{send}: {before}, then {receipt}"
         producer_id, epoch = unit.producer
@@ -94,7 +94,7 @@ class TransactionHistory:
         unit.sends[place] = send, receipt
 
     def committing(self, unit: Unit) -> None:
-        """Whatever is answered from now on, or if nothing is, the transaction may be committed."""
+        """Record a commit request. From now on, the transaction may be committed whatever the response is."""
         unit.outcome = Outcome.INFO
         for send, _ in unit.sends:
             send.answer, send.reason = Answer.UNKNOWN, "the end is in doubt"
@@ -107,7 +107,7 @@ class TransactionHistory:
                 self._oracle.sent(send, receipt)
 
     def aborted(self, unit: Unit) -> None:
-        """It is known for sure that nothing of it counts."""
+        """Record that the transaction is certainly aborted."""
         unit.outcome = Outcome.FAIL
         self.counts["transactions aborted"] += 1
         for send, _ in unit.sends:

@@ -24,7 +24,7 @@ CALM = 0.5
 ORDERS = "orders"
 """The topic."""
 BILLING = "billing"
-"""Its queue group, where users bill."""
+"""The queue group of the topic, in seeds with billing."""
 
 
 @frozen
@@ -80,7 +80,7 @@ class TransactionPlan:
 
 
 def draw_transactions(rng: Random, plan: Plan) -> TransactionPlan | None:
-    """The users of this seed, if it has some; `plan` then has less of everything else, and more time."""
+    """Draw the transaction plan of this seed, if it has one. `plan` then gets fewer other clients and more time."""
     if rng.random() >= SHARE:
         return None
     _make_room(rng, plan)
@@ -100,7 +100,7 @@ def draw_transactions(rng: Random, plan: Plan) -> TransactionPlan | None:
 
 
 def _make_room(rng: Random, plan: Plan) -> None:
-    """One topic, with records of transactions, and others beside them."""
+    """Reduce the plan to one topic, which holds both transactional and other records."""
     partitions = rng.choice((2, 2, 3))
     plan.topics = {ORDERS: partitions}
     plan.producers = [replace(plan.producers[0], topic=ORDERS, partitions=partitions, pause_ms=300.0, burst=2)]

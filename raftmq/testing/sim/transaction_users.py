@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from raftmq.testing.sim.world.cluster import SimCluster
 
 TIMEOUT_S = 3.0
-"""For one call, however often it is made; at the end of the run there is no limit."""
+"""The timeout of one call including its retries. There is no timeout at the end of the run."""
 
 
 class CallTimedOut(Exception):
@@ -63,17 +63,17 @@ class User:
         self._partitions = run.cluster.plan.topics[ORDERS]
         self._number = 0
         self._sequences: dict[int, int] = {}
-        """Of the next batch, by partition, in the present epoch."""
+        """The next sequence number of each partition in the current epoch."""
         self._enlisted: set[int] = set()
         self._is_sure = True
-        """Whatever was called in the present epoch has its answer, but for writes."""
+        """Whether every call of the current epoch, other than writes, got a response."""
         self._shunned: set[int] = set()
-        """Partitions to which a write of this epoch may come late. It must not meet another transaction there."""
+        """Partitions at which a write of this epoch may still arrive, so that no other transaction may use them."""
         self._past: list[tuple[Callable[[Any], Any], Any]] = []
-        """Calls that may come again at any time."""
+        """Earlier calls, which may be replayed at any time."""
         self._claim: Claim | None = None
         self._opened = 0
-        """When its last transaction began, in microseconds of the time that is true for all."""
+        """When the last transaction began, in microseconds of global virtual time."""
         self._work: asyncio.Task[None] | None = None
 
     @property
@@ -84,7 +84,7 @@ class User:
         self._work = self._cluster.spawn(self.process, self._live())
 
     def leave(self) -> None:
-        """On its loop: come to an end."""
+        """Ask the process to finish. Must be called on its loop."""
         self.is_leaving = True
 
     # -- life --------------------------------------------------------------------------------------------------------
@@ -131,7 +131,7 @@ class User:
         self._past.clear()
         for _ in range(self._rng.choice((0, 1, 2))):
             unit = self._unit(transaction, ", fenced")
-            with suppress(CallTimedOut, RaftmqError):  # some partitions may have yet to hear of it
+            with suppress(CallTimedOut, RaftmqError):  # some partitions may not have been notified yet
                 await self._write(unit, transaction, self._rng.randrange(self._partitions))
                 self._history.counts["writes after a fence"] += 1
             with suppress(CallTimedOut, RaftmqError):
@@ -147,7 +147,7 @@ class User:
                 self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
 
     async def _begin(self, before: types_pb2.Transaction | None) -> types_pb2.Transaction:
-        """Take the id over; `before`: only from itself."""
+        """Take over the id. With `before`, take it over only from this process's own earlier transaction."""
         request = transactions_pb2.BeginTransactionRequest(id=self.life.id)
         request.timeout.FromMilliseconds(self._plan.limit_ms)
         if before is not None and self._rng.random() < 0.7:
@@ -157,19 +157,19 @@ class User:
             claim.invoked = self._claim.invoked  # it goes on with what it has
         self._claim = claim
         answer = await self._ask(lambda node: node.transactions.BeginTransaction, request)
-        # By its producer it would be known that the call came before.
+        # With a producer id, the coordinator would recognize a repeated call.
         self._claim.may_come_again = not self._is_sure and not request.producer_id
         self._history.took_over(self._claim, self.name, answer.producer_id, answer.producer_epoch)
         return self._next(answer)
 
     def _expect_reason(self, error: FencedProducer) -> None:
-        """Whoever is fenced has taken too long, or somebody else is there now."""
+        """Check that a fenced client either timed out or was replaced by another one."""
         took_ms = (self._cluster.agenda.now - self._opened) / 1000
         if self._claim is not None and took_ms < self._plan.limit_ms / 2 and self._run.is_timely:
             self._history.fenced(self._claim, self.name, error)
 
     def _next(self, answer: Any) -> types_pb2.Transaction:
-        """The transaction that follows, as an answer has it."""
+        """Return the next transaction from a response."""
         self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
         self._sequences, self._enlisted, self._is_sure, self._shunned = {}, set(), True, set()
         return types_pb2.Transaction(
@@ -202,7 +202,7 @@ class User:
         except (CallTimedOut, RaftmqError) as error:
             if rng.random() < 0.3 or (self.life.keeps_epoch and not self._enlisted):
                 raise  # what is open is aborted when the id is taken over
-            # Some do not care: what was not acknowledged may be there, or not.
+            # Some clients ignore the failure, so their unacknowledged records may or may not be stored.
             return await self._end(unit, transaction, commit=isinstance(error, CallTimedOut) and rng.random() < 0.3)
         if self.life.keeps_epoch and not self._enlisted:
             if not within:
@@ -211,10 +211,10 @@ class User:
         return await self._end(unit, transaction, commit=rng.random() < plan.commits)
 
     async def _work_besides(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
-        """What belongs to the transaction beside its records, in these partitions: nothing."""
+        """Add work other than records to the transaction. Subclasses override this."""
 
     async def _write(self, unit: Unit, transaction: types_pb2.Transaction, partition: int) -> None:
-        """One batch with a sequence, or records without one, with an id or without."""
+        """Write one batch with a sequence number, or plain records with or without an id."""
         rng, count = self._rng, self._rng.choice((1, 1, 2))
         place = Partition(ORDERS, partition)
         values = [self._value() for _ in range(count)]
@@ -295,7 +295,7 @@ class User:
         if not keeps:
             return self._next(answer)
         if not commit and answer.producer_epoch != transaction.producer_epoch:
-            # It would hear so with its next transaction, which is not the one whose time has to explain it.
+            # Otherwise the next transaction would get this error, although it did not time out itself.
             raise FencedProducer("the coordinator had aborted it before")
         if not self._is_sure:
             raise NotReady("a call without an answer may come late: the epoch has to be another")
@@ -323,7 +323,7 @@ class User:
     # -- calls -------------------------------------------------------------------------------------------------------
 
     def _doubt(self, partition: int | None) -> None:
-        """A call had no answer, and may count later: a write to `partition`, or another one."""
+        """Record that a call got no response and may be applied later. `partition` is set if the call was a write."""
         if partition is None:
             self._is_sure = False
         else:

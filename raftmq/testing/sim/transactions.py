@@ -26,7 +26,7 @@ FAST_CLOCKS = ("clock_rate", "clock_jump")
 
 
 class TransactionWorkload:
-    """All users of transactional ids of one run, and their readers."""
+    """Runs all transactional clients of one run, and their readers."""
 
     def __init__(self, cluster: SimCluster, plan: TransactionPlan) -> None:
         self.plan = plan
@@ -36,7 +36,7 @@ class TransactionWorkload:
         self.is_over = False
         """Whether the faults are over."""
         self.is_timely = all(step.kind not in FAST_CLOCKS for step in cluster.plan.steps)
-        """No node takes a transaction for older than it is, by much."""
+        """Whether no node can significantly overestimate the age of a transaction."""
         self._users: list[User] = []
         self._reading: list[tuple[Process, Task, asyncio.Task[None]]] = []
         self._partitions = [Partition(ORDERS, number) for number in range(cluster.plan.topics[ORDERS])]
@@ -45,7 +45,7 @@ class TransactionWorkload:
     # -- the run -----------------------------------------------------------------------------------------------------
 
     def prime(self, limit: int) -> None:
-        """Somebody uses the first id, so that it has a coordinator; unless that is to happen under faults."""
+        """Use the first id once so that it has a coordinator, unless the plan leaves that to the fault phase."""
         if self.plan.lease_ms:
             process, client = self.cluster.client("u-queue")
             created = self.cluster.spawn(process, create_queue(client, self.plan.lease_ms))
@@ -99,7 +99,7 @@ class TransactionWorkload:
             user.process.post(user.leave)
 
     def heal(self) -> None:
-        """Faults are over: everybody comes to an end."""
+        """End the faults, and ask all clients to finish."""
         self.is_over = True
         for user in self._users:
             user.process.resume()
@@ -147,7 +147,7 @@ class TransactionWorkload:
         return ""
 
     def read(self, limit: int) -> dict[Partition, list[tuple[int, bytes, int]]]:
-        """Everything that is committed, by every way and from every node: all of them have to agree."""
+        """Read all committed records in every mode from every node, and check that the results agree."""
         process = self.cluster.client_process("u-reads")
         found: dict[Partition, list[Found]] = {}
 

@@ -51,7 +51,7 @@ class Task:
             del self._resting[woken]
 
     def end(self) -> None:
-        """On the client's loop: the run is over."""
+        """Signal the end of the run. Must be called on the client's loop."""
         self._is_over = True
         for woken in self._resting:
             _wake(woken)
@@ -78,7 +78,7 @@ class ProducerPlan:
 
 
 Dress = Callable[[Random], dict[str, Any]]
-"""What a record has besides its value: arguments of ``Producer.enqueue``."""
+"""Draws the optional fields of a record, as arguments of ``Producer.enqueue``."""
 
 
 async def produce(task: Task, plan: ProducerPlan, dress: Dress = lambda rng: {}) -> None:
@@ -132,7 +132,7 @@ def _ended(oracle: Oracle, send: Send, future: asyncio.Future[RecordReceipt]) ->
 
 
 async def consume(task: Task, topic: str, partition: int, max_bytes: int, pause_ms: float = 0.0) -> None:
-    """Read from the start, on and on, keeping count of the offset. `pause_ms`: what a record takes, on average."""
+    """Consume a partition from its start, tracking the offset. `pause_ms` is the average time spent on a record."""
     expected = 0
     key = Partition(topic, partition)
     while not task.stopping():
@@ -174,7 +174,7 @@ async def ask_bounds(task: Task, topic: str) -> None:
 
 
 async def churn_topics(task: Task, pause_ms: float) -> None:
-    """Create and delete topics whose names come again and again."""
+    """Repeatedly create and delete topics with a few names."""
     while not task.stopping():
         name = f"churn-{task.rng.randrange(3)}"
         change = task.oracle.changing("create" if task.rng.random() < 0.6 else "delete", name)
@@ -191,7 +191,7 @@ async def churn_topics(task: Task, pause_ms: float) -> None:
 
 
 async def alter_topics(task: Task, topics: Sequence[str], pause_ms: float) -> None:
-    """Alter how long topics remember message ids, to and fro, always by the version that was looked at.
+    """Repeatedly change the deduplication window of topics, each time conditional on the version that was read.
 
     The windows are wide enough for every record of a run, so that nothing that clients were promised changes.
     """
@@ -214,7 +214,7 @@ async def alter_topics(task: Task, topics: Sequence[str], pause_ms: float) -> No
 
 
 async def create(task: Task, plan: Plan) -> None:
-    """Create the topics of the run, however long it takes."""
+    """Create the topics of the run, retrying until that succeeds."""
     for name, partitions in sorted(plan.topics.items()):
 
         async def attempt(name: str = name, partitions: int = partitions) -> None:
@@ -251,7 +251,7 @@ async def until_done(attempt: Callable[[], Awaitable[object]]) -> None:
 
 
 async def read_whole(client: Client, topic: str, number: int) -> list[tuple[int, bytes, int]]:
-    """A partition from its start to its end: (offset, value, leader epoch) of each record."""
+    """Read a whole partition, and return the (offset, value, leader epoch) of each record."""
     while True:
         try:
             async with client.consumer(
@@ -259,4 +259,4 @@ async def read_whole(client: Client, topic: str, number: int) -> list[tuple[int,
             ) as consumer:
                 return [(r.offset, r.value or b"", r.leader_epoch) async for r in consumer]
         except OffsetOutOfRange:
-            continue  # removed between the question where it starts and the first read
+            continue  # records were removed between the offset lookup and the first read

@@ -30,7 +30,7 @@ def _serving(names: tuple[str, ...], days: float = 9) -> grpc.ServerCredentials:
 
 
 class _Console(asyncio.Protocol):
-    """Respond to any input as an HTTP server does."""
+    """Responds to any input as an HTTP server does."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -50,7 +50,7 @@ class _Kafka(_Console):
 
 
 class _Gone(_Console):
-    """Close every connection, as a proxy does when its node is down."""
+    """Closes the connection on any input, as a proxy does when its node is down."""
 
     def data_received(self, data: bytes) -> None:
         self._transport.close()

@@ -140,8 +140,7 @@ async def test_who_is_being_taken_for_dead_is_not_told_that_all_is_well(setting:
 
 
 async def test_who_does_not_give_up_keeps_what_it_was_told_for_as_long_as_it_may_believe_it(setting: Setting) -> None:
-    """Its partitions are not reassigned while it considers its session valid, and it gets no further updates meanwhile.
-    """
+    """Its partitions are not reassigned while it considers its session valid, and it gets no updates meanwhile."""
     await setting.beat(AT, "a")
     await setting.beat(AT, "b")
     half = SESSION_MS // 2

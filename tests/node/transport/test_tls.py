@@ -89,7 +89,7 @@ async def test_a_caller_without_a_certificate_gets_no_connection(nodes: tuple[No
 
 
 def _channel(node: Node, name: str, *names: str, authority: Authority = AUTHORITY) -> aio.Channel:
-    """The client is an unknown peer that has a certificate."""
+    """Return the channel of an unknown peer that has a certificate."""
     pems = authority.issue(name, names, Use.NODE)
     credentials = grpc.ssl_channel_credentials(AUTHORITY.certificate, pems.key, pems.certificate)
     return aio.secure_channel(f"127.0.0.1:{node.port}", credentials)

@@ -16,7 +16,7 @@ LEASE_MS = 60_000
 
 
 class Partition:
-    """Return one with the given number of messages, which accepts every settlement."""
+    """A fake partition with the given number of messages, which accepts every settlement."""
 
     def __init__(self, messages: int) -> None:
         self.policy = RetryPolicy(initial_ms=1, max_ms=1)

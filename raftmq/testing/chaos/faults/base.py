@@ -32,8 +32,8 @@ class Proof:
 
 
 class Fault(ABC, Generic[PlanT]):
-    """One occurrence of a fault. ``inject`` is called once, and then ``heal`` is always called once. Both may be slow.
-    """
+    """One occurrence of a fault. ``inject`` is called once, and then ``heal`` is always called once. Both may be
+    slow."""
 
     words: ClassVar[str]
     """The template of the title, with the fields `plan` and `where`."""

@@ -68,8 +68,8 @@ class Load:
         self.endless.append(asyncio.create_task(work, name=name))
 
     def start_working(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Start a task that is cancelled once `is_drained` holds. Consumers run longer, to receive what it publishes.
-        """
+        """Start a task that is cancelled once `is_drained` holds. Consumers run longer, to receive what it
+        publishes."""
         self.working.append(asyncio.create_task(work, name=name))
 
     async def work_apart(self, name: str, plan: WorkloadPlan, number: int, seed: int, position: int) -> None:

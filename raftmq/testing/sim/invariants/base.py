@@ -35,11 +35,11 @@ class ReplicaObservation:
     """Chain hash by log index; [0] is the hash before the first entry."""
     terms: list[Term]
     kept: LogIndex = LogIndex(0)
-    """Up to here the log is as it was the turn before."""
+    """The index up to which the log is unchanged since the previous turn."""
     entries: tuple[LogEntry, ...] = ()
-    """New since then: after ``kept``, up to ``last``."""
+    """The new entries, after ``kept`` and up to ``last``."""
     shown: tuple[object, ...] = ()
-    """All that was looked at, in a form that shows whether anything has changed."""
+    """A summary of the observed state, for detecting changes."""
     group_id: GroupId = field(init=False)
     role: Role = field(init=False)
     term: Term = field(init=False)
@@ -68,12 +68,12 @@ class ReplicaObservation:
 
     @property
     def has_applied(self) -> bool:
-        """Something, since the turn before."""
+        """Whether the replica has applied anything since the previous turn."""
         return self.before is None or self.before.applied != self.applied
 
     @property
     def was_leader(self) -> bool:
-        """It led the same term the turn before."""
+        """Whether the replica led the same term in the previous turn."""
         return self.before is not None and self.before.role is Role.LEADER and self.before.term == self.term
 
 
@@ -84,15 +84,15 @@ class Final:
     nodes: list[SimNode]
     oracle: Oracle
     read: dict[Partition, list[tuple[int, bytes, int]]] = field(default_factory=dict)
-    """(offset, value, leader epoch) of everything that a client could read, behind what was removed."""
+    """The (offset, value, leader epoch) of every readable record, preceded by the removed ones."""
     logs: dict[Partition, list[list[LogEntry]]] = field(default_factory=dict)
-    """Every replica's log, behind what was removed."""
+    """Every replica's log, preceded by its removed entries."""
     starts: dict[Partition, int] = field(default_factory=dict)
     """First offset that could still be read."""
     queues: list[QueueOutcome] = field(default_factory=list)
-    """What became of every queue group."""
+    """The outcome of every queue group."""
     lives: History = field(default_factory=History)
-    """Their histories, life by life: see ``queue_truth``."""
+    """The histories of the queue groups, split by message life (see ``queue_truth``)."""
     letters: dict[LetterOf, list[Letter]] = field(default_factory=dict)
     """The contents of the dead-letter topic."""
     depth: DepthPlan | None = None
@@ -105,7 +105,7 @@ class Final:
     dropped: int = 0
     """The number of records that all nodes together dropped under the topic's overflow policy."""
     forgets: bool = False
-    """Records may go for other reasons, too."""
+    """Whether records may also be removed for other reasons."""
     may_lease_end_early: bool = False
     """Some node's clock ran faster than that of the workers."""
 
@@ -120,26 +120,25 @@ class Invariant:
     name: ClassVar[str] = ""
 
     def saw(self, sight: ReplicaObservation) -> None:
-        """A replica has changed in what it shows of itself: its log, row and applied state, and whom it takes for its
-        leader (see ``checker``)."""
+        """Called when a replica's log, row, applied state or known leader has changed (see ``checker``)."""
 
     def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
-        """`entry` of a partition is committed, as the first replica to know it shows. Asked once for each, in order."""
+        """Called once for each committed entry of a partition, in order, when the first replica knows of the commit."""
 
     def surveyed(self, sight: ReplicaObservation) -> None:
         """Run expensive checks on a replica. This is called periodically and at the end, even if nothing changed."""
 
     def booted(self, process: NodeProcess) -> None:
-        """A process has started, and its replicas have been read from disk."""
+        """Called when a process has started and has read its replicas from disk."""
 
     def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
-        """A message leaves a node."""
+        """Called when a node sends a message."""
 
     def ended(self, operation: Operation) -> None:
-        """A client's operation has ended."""
+        """Called when a client operation has ended."""
 
     def final(self, final: Final) -> None:
-        """The run is over."""
+        """Called at the end of the run."""
 
     def require(self, condition: object, what: str) -> None:
         """Raise Violated unless `condition`."""

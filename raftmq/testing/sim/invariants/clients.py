@@ -21,7 +21,7 @@ from raftmq.testing.sim.world.node import NodeProcess
 NOT_HERE = {"delivered", "resources", "availability", "elections", "liveness"}
 """Properties that are skipped: simulated consumers stop before the end of the log, and the others need real time."""
 BOUNDS = Bounds(retention_bytes=1)
-"""What may be removed is compared with the log itself, by L13 of this package."""
+"""Allows any removal here, because L13 of this package checks removals against the log itself."""
 
 
 class ClientHistory(Invariant):

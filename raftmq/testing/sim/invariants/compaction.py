@@ -42,7 +42,7 @@ class NewestOfEachKey(Invariant):
         self.require(oracle.table == wanted, f"a table has {oracle.table}, the log {wanted}")
 
     def _check(self, read: KeyedRead, log: list[Keyed], history: History) -> int:
-        """Returns how many records it has missed."""
+        """Check one read against the full log, and return the number of records that it skipped."""
         within = [record for record in log if read.first <= record.offset < read.end]
         given = set(read.records)
         self.require(list(read.records) == [record for record in within if record in given], f"{read}, of {within}")

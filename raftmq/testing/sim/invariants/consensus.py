@@ -67,7 +67,7 @@ class LogMatching(Invariant):
                 )
 
     def surveyed(self, sight: ReplicaObservation) -> None:
-        """What was in memory of the log when it was looked at is the same still."""
+        """Check that the in-memory entries have not changed since they were observed."""
         for index in range(sight.group.row.raft_start, sight.last + 1):
             entry = sight.group.entry(LogIndex(index))
             if entry is not None and entry.chain != sight.chains[index]:
@@ -187,8 +187,8 @@ class Commit(Invariant):
             )
 
     def _lacking(self, sight: ReplicaObservation, membership: Membership) -> str:
-        """Describe the majority that lacks the committed entry, or return an empty string if every required one has it.
-        """
+        """Describe the majority that lacks the committed entry, or return an empty string if every required one has
+        it."""
         for voters in halves(membership):
             holders = [voter for voter in sorted(voters) if _holds(self._nodes.get(voter.node), sight, sight.commit)]
             if 2 * len(holders) <= len(voters):
@@ -361,7 +361,7 @@ class Configurations(Invariant):
 
 
 def _quorums(membership: Membership) -> list[frozenset[ReplicaId]]:
-    """The smallest sets that can decide."""
+    """Return the minimal quorums of a configuration."""
     incoming = _majorities(membership.voters)
     if not membership.outgoing:
         return incoming

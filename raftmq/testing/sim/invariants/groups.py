@@ -91,7 +91,7 @@ class EqualGroups(Invariant):
 
 
 def _state(machine: GroupsMachine) -> State:
-    """All that decides what becomes of the next entry."""
+    """Return all state that affects how the next entry is applied."""
     producers = [
         (known, producer, dict(machine.groups[known[0]].pending.of(known[1])) if known[0] in machine.groups else {})
         for known, producer in sorted(machine.producers.items(), key=lambda item: item[0])

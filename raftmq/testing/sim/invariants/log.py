@@ -133,7 +133,7 @@ class LogStart(Invariant):
         self._histories = histories
         self._newest: dict[GroupId, Offset] = {}
         self._trimmed: dict[GroupId, tuple[LogIndex, Offset]] = {}
-        """Up to which entry trims were judged, and the highest start that they ask for."""
+        """The index up to which trims were checked, and the highest log start that they request."""
 
     def saw(self, sight: ReplicaObservation) -> None:
         replica, machine = sight.group, sight.group.machine
@@ -166,7 +166,7 @@ class LogStart(Invariant):
             )
 
     def _judge(self, sight: ReplicaObservation, log_start: Offset) -> None:
-        """Look at the trims that have brought this start. Few steps come here."""
+        """Check the trims that led to this log start. Few steps need this."""
         history = self._histories.of(sight.group_id)
         judged, asked = self._trimmed.get(sight.group_id, (LogIndex(0), Offset(0)))
         applied = sight.group.machine.applied_index
@@ -182,7 +182,10 @@ class LogStart(Invariant):
         self.require(log_start <= asked, f"{sight}: begins at {log_start}, and the log says {asked}")
 
     def _expect_allowed(self, sight: ReplicaObservation, history: History, trim: LogEntry, start: Offset) -> None:
-        """Extents go one after the other, the oldest first: it is enough to look at the last record that goes."""
+        """Check that a trim is allowed.
+
+        Extents are removed oldest first, so checking the last removed record is enough.
+        """
         image = self._histories.metadata()
         found = image.partition(sight.group_id)
         if start <= self._histories.deleted_below.get(sight.group_id, 0) or found is None:
@@ -210,7 +213,7 @@ class LogStart(Invariant):
 
 
 def _is_bound(image: MetadataImage, topic: TopicRecord) -> bool:
-    """What the topic says of age and size is all that removes records."""
+    """Return whether only the topic's age and size limits remove records."""
     groups = [group for group in image.queue_groups.values() if group.topic_id == topic.topic_id]
     return topic.settings.overflow != "drop_oldest" and all(group.settings.retention == "log" for group in groups)
 
@@ -294,7 +297,7 @@ class WithinDepth(Invariant):
             self._check_dropped(plan, final)
 
     def _check_dropped(self, plan: DepthPlan, final: Final) -> None:
-        """Nothing else removes records: what a group never saw was dropped."""
+        """Check that the records which a group never saw were dropped, given that nothing else removes records."""
         for judged in final.queues:
             skipped = sum(group.state.counters[QueueCounter.SKIPPED] for group in judged.groups.values())
             self.require(

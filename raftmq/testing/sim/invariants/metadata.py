@@ -35,9 +35,9 @@ class Topics(Invariant):
         self._groups: dict[int, LogIndex] = {}
         self._there: dict[int, str] = {}
         self._happened: dict[tuple[str, str], list[LogIndex]] = defaultdict(list)
-        """Where the log says so, by what was done and the name."""
+        """The log indexes of each change, by action and topic name."""
         self._asked: dict[tuple[str, str], list[tuple[LogIndex, TopicChange]]] = defaultdict(list)
-        """With the last entry that was committed before."""
+        """The requests for each change, each with the last index that was committed before it."""
 
     def saw(self, sight: ReplicaObservation) -> None:
         if sight.group_id != CONTROLLER_GROUP:
@@ -165,7 +165,7 @@ class Incarnations(Invariant):
 
     def __init__(self) -> None:
         self._processes: dict[tuple[int, int], NodeProcess] = {}
-        """By disk and start."""
+        """The processes, by disk and boot count."""
 
     def booted(self, process: NodeProcess) -> None:
         info = process.info

@@ -49,7 +49,7 @@ class ExclusiveToken(Invariant):
                 if settlement.kind == "extend" or settlement.outcome is Outcome.INFO:
                     continue
                 if settlement.outcome is Outcome.FAIL and is_repeated:
-                    continue  # the lease was over when it was said again; the first time it may have counted
+                    continue  # the lease had expired by the retry, but the first attempt may have counted
                 group = judged.groups.get(settlement.partition)
                 accepted = set() if group is None else group.accepted.get((settlement.lease, settlement.offset), set())
                 self.require(
@@ -150,7 +150,7 @@ class LeasesApart(Invariant):
 
 
 WHOLE_EVERY = 4
-"""Log indexes between two looks at everything."""
+"""The number of log indexes between two full checks."""
 
 
 class OnePlace(Invariant):
@@ -221,7 +221,7 @@ class KeyOrder(Invariant):
 
 
 KEYS_ENOUGH = 10_000
-"""A group that keeps so many forgets none in a run."""
+"""A group that remembers this many keys forgets none during a run."""
 Offsets = Mapping[tuple[Partition, bytes], int]
 Message = tuple[str, int, int]
 """The partition, the offset, and the number of times that the group had been reset."""
@@ -271,7 +271,7 @@ class EffectivelyOnce(Invariant):
         return True
 
     def _check_entry(self, judged: QueueOutcome, results: PublishedResults, found: Offsets) -> None:
-        """It is one entry with settlements on its messages, and on no others."""
+        """Check that the results share one entry with the settlements of exactly their messages."""
         first = found[results.partition, results.values[0]]
         behind, settles = judged.truths[named(results.partition)].together.get(first, (0, ()))
         said = sorted((op.lease, offset) for op in settles for offset in op.offsets)
@@ -303,7 +303,7 @@ class EffectivelyOnce(Invariant):
             keys.add((where, era, key))
 
     def _check_closed(self, judged: QueueOutcome, published: Mapping[Message, int]) -> None:
-        """Whether a worker had an answer or not: what its result says is done is done in the end."""
+        """Check that a message with a published result is done in the end, whether its worker got a response or not."""
         for (where, offset, era), lease in published.items():
             group = judged.groups[where]
             self.require(
@@ -315,7 +315,7 @@ class EffectivelyOnce(Invariant):
     def _check_all(
         self, judged: QueueOutcome, published: Mapping[Message, int], keys: set[tuple[str, int, bytes]], final: Final
     ) -> None:
-        """Nothing is acknowledged without a result of it, or of the same work."""
+        """Check that every acknowledged message has a result, or shares its key with a message that has one."""
         works = {(where, key) for where, _, key in keys}
         for partition, records in final.read.items():
             where = named(partition)

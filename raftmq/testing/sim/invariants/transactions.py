@@ -27,10 +27,10 @@ from raftmq.v1 import types_pb2
 
 @dataclass(slots=True)
 class _Partition:
-    """Its transactions, by a plain look at its committed log."""
+    """The transactions of a partition, derived directly from its committed log."""
 
     ends: list[Offset] = field(default_factory=lambda: [Offset(0)])
-    """Where readers end once the log is applied up to an index."""
+    """The last stable offset after each log index."""
     open: dict[int, Offset] = field(default_factory=dict)
     """By producer: the first record of the transaction that it has open."""
 
@@ -82,13 +82,13 @@ class Decisions(Invariant):
     def __init__(self, histories: Histories) -> None:
         self._histories = histories
         self._machines: dict[GroupId, TransactionsMachine] = {}
-        """As their committed logs make them."""
+        """The coordinators' state machines, replayed from their committed logs."""
         self._decided: dict[tuple[int, int, int], bool] = {}
         """By producer, epoch and number: whether it was committed."""
         self._ends: set[tuple[int, int, int, bool]] = set()
         """The markers that partitions may receive: the producer, its next epoch, the number, and whether it commits."""
         self._found: dict[tuple[int, int, int, bool], str] = {}
-        """Ends in partitions, and where the first one stands."""
+        """The markers found in partitions, each with its first location."""
 
     def saw(self, sight: ReplicaObservation) -> None:
         if not isinstance(sight.group.machine, TransactionsMachine):
@@ -182,7 +182,7 @@ class OneFate(Invariant):
         self.require(not strange, f"offsets {sorted(strange)} have counted, and their transactions do not")
 
     def _check_messages(self, partition: Partition, log: list[LogEntry], counting: list[Unit]) -> int:
-        """Returns how many are done by transactions."""
+        """Check the messages that transactions acknowledged, and return their number."""
         truth = replay(log)
         done = {offset for group in truth.groups.values() for offset in group.transacted}
         tried, billed = set[int](), dict[int, Unit]()
@@ -199,7 +199,7 @@ class OneFate(Invariant):
         return len(done)
 
     def _counted_offsets(self) -> set[int]:
-        """All that any group has had at any time, by the logs of the coordinators."""
+        """Return every offset that any group ever had committed, according to the coordinators' logs."""
         topic, counted = self._histories.metadata().topics.get(GROUPS_TOPIC), set[int]()
         for partition in () if topic is None else topic.partitions:
             history, machine = self._histories.of(partition.group), GroupsMachine()
@@ -211,7 +211,10 @@ class OneFate(Invariant):
 
 
 def _counts(unit: Unit, there: set[bytes]) -> bool:
-    """Whether it is committed: as its user was told, or else by its records, of which one was acknowledged."""
+    """Return whether a transaction is committed.
+
+    If its client does not know, this is inferred from its records, of which one was acknowledged.
+    """
     if unit.outcome is not Outcome.INFO:
         return unit.outcome is Outcome.OK
     return any(send.value in there for send, _ in unit.sends)

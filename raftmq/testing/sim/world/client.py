@@ -38,7 +38,7 @@ class _Method(NamedTuple):
 
 
 class _Methods:
-    """In place of a gRPC channel: the methods of generated stubs that are made of it are of the class above."""
+    """Stands in for a gRPC channel, so that the methods of generated stubs become ``_Method`` objects."""
 
     def unary_unary(self, name: str, *, response_deserializer: Callable[[bytes], Any], **_: object) -> _Method:
         return _Method(name, response_deserializer)
@@ -74,7 +74,7 @@ class SimChannel(NodeChannel):
         return 0 if process is None else process.info.boot
 
     async def call(self, method: Any, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
-        """See ``NodeChannel.call``; nothing takes longer because it is large."""
+        """See ``NodeChannel.call``. Latency does not depend on the size of the request."""
         data = request.SerializeToString()
 
         async def serve(target: NodeProcess) -> bytes:
@@ -107,7 +107,7 @@ class SimChannel(NodeChannel):
             raise
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because there is no connection to close."""
 
 
 def sim_client(network: Network, process: Process, nodes: Iterable[int], rng: Random) -> Client:

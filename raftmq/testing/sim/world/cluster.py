@@ -53,14 +53,14 @@ class SimCluster:
         self.trace = Trace(keep_trace)
         self.storage_failed: Callable[[SimNode], None] = lambda node: node.kill()
         self.nodes: dict[int, SimNode] = {}
-        """By number, in that order."""
+        """The current nodes, in order of their numbers."""
         self.clients: dict[int, Process] = {}
         self.checker = Checker(self.nodes, lambda: self.agenda.now)
         self.network = Network(self)
         self._rng = Random(f"cluster {plan.seed}")
         self.config = _config(plan, plan.nodes)
         self.machines: list[SimNode] = []
-        """Those of ``nodes``, and those that have left."""
+        """The current nodes and those that have left."""
         for number in range(1, plan.nodes + 1):
             self._add(number, self.config)
 
@@ -74,13 +74,15 @@ class SimCluster:
         return node
 
     def add(self) -> SimNode:
-        """One more machine, with a disk that is empty; it is not started. Its file names all nodes, those of the
-        others are as they were."""
+        """Add a machine with an empty disk, without starting it.
+
+        Its configuration lists all nodes, and the others' are unchanged.
+        """
         number = len(self.machines) + 1
         return self._add(number, _config(self.plan, number))
 
     def retire(self, node: SimNode) -> None:
-        """This machine is gone for good."""
+        """Remove a machine permanently."""
         if node.process is not None:
             node.kill()
         del self.nodes[node.number]
@@ -131,7 +133,7 @@ class SimCluster:
         return process
 
     def client_in(self, process: Process, name: str) -> Client:
-        """A client in a process that may have others."""
+        """Return a new client in a process that may already have others."""
         rng = Random(f"retry {name} {process.number} {self.plan.seed}")
         return sim_client(self.network, process, self.nodes, rng)
 
@@ -148,14 +150,14 @@ class SimCluster:
         return task
 
     def finish(self, process: Process, work: Coroutine[Any, Any, T], limit_s: float = 60.0) -> T:
-        """Run until a coroutine in a process has ended; its result. For tests that drive a cluster step by step."""
+        """Run a coroutine in a process and return its result. This is for tests that drive a cluster step by step."""
         task = process.start_task(work)
         if not self.run(int(limit_s * 1_000_000), task.done):
             raise TimeoutError(f"not done within {limit_s} s of virtual time")
         return task.result()
 
     def close(self) -> None:
-        """The run is over: end every coroutine that is left, of the dead too."""
+        """End all remaining coroutines after the run, including those of dead processes."""
         self.checker.mute()
         with _quiet_logs():
             for process in [*self.processes, *self.clients.values()]:
@@ -164,12 +166,13 @@ class SimCluster:
 
     @property
     def events(self) -> int:
-        """Messages delivered, timers that fired, syncs and reads done."""
+        """The number of delivered messages, fired timers, syncs and reads."""
         timers = sum(process.loop.timers_run for process in [*self.processes, *self.clients.values()])
         return self.network.delivered + timers + sum(driver.syncs + driver.reads for driver in self.drivers)
 
     def digest(self) -> str:
-        """16 hexadecimal digits over a run that is over: events, what was committed, what clients were answered."""
+        """Return a hash, in 16 hexadecimal digits, of a finished run's events, committed entries and client
+        responses."""
         for contents in (*self.checker.histories.ends(), *self.checker.oracle.outcomes()):
             self.trace.fold(contents)
         return self.trace.digest
@@ -178,7 +181,7 @@ class SimCluster:
 
     @property
     def processes(self) -> list[NodeProcess]:
-        """All that ever ran on a node."""
+        """All processes that ever ran on a node."""
         return [process for node in self.machines for process in node.processes]
 
     @property
@@ -206,7 +209,7 @@ class SimCluster:
     # -- watching ----------------------------------------------------------------------------------------------------
 
     def turned(self, process: NodeProcess, groups: set[GroupId]) -> None:
-        self.check_loop(process)  # first: what raised has left something half done
+        self.check_loop(process)  # check this first, because an exception leaves inconsistent state
         self.checker.turned(process, groups)
 
     def failed(self, process: NodeProcess, error: BaseException) -> None:
@@ -240,7 +243,7 @@ class SimCluster:
             raise Failure(f"{process.name} raised") from process.loop.failures[0]
 
     def arrives(self, source: NodeProcess, target: NodeProcess, channel: Channel, frame: Frame) -> Frame:
-        """A frame reaches a node. What is to be delivered."""
+        """Trace a frame that reaches a node, and return the frame to deliver."""
         self.note(f"{source.name}>{target.number}", describe(channel, frame))
         if not self.plan.through_codec:
             return frame
@@ -337,7 +340,7 @@ def _config(plan: Plan, count: int) -> ClusterConfig:
 
 @contextmanager
 def _quiet_logs() -> Iterator[None]:
-    """Nodes log nothing here: thousands of them start and die."""
+    """Silence the logs of nodes, because thousands of them start and die."""
     before = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     try:

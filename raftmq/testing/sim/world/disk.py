@@ -2,7 +2,8 @@
 
     round ──> queue ──> write (all that waits, one batch) ──> sync, after a while ──> persisted, on the loop
 
-While a sync is in progress, the next rounds queue up: that is the group commit. A failed write or sync ends the process.
+While a sync is in progress, the next rounds queue up: that is the group commit. A failed write or sync ends the
+process.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
 STALL_PAUSE_MICROS = 5_000
 SETTLE_MICROS = 50_000
 HANDOVER_MICROS = (10, 60)
-"""Until the storage thread has taken what was queued for it."""
+"""The range of the delay until the storage thread picks up queued work."""
 
 
 @dataclass(slots=True)
@@ -66,7 +67,7 @@ class SimDriver:
         self._speed = process.node.speed
         self._rng = rng
         self.trap: Callable[[str], bool] = lambda moment: False
-        """Asked between two steps of the storage thread whether the process dies here: "written", "synced"."""
+        """Called between the storage thread's steps ("written", "synced") to decide whether the process dies there."""
         self._replicas: ReplicaManager
         self._round_due = False
         self._timer: Handle | None = None
@@ -74,7 +75,7 @@ class SimDriver:
         self._queue: list[Round] = []
         self._is_busy = False
         self._unsynced: list[WriteOp] = []
-        """Written, and durable with the next sync, whichever caller asks for that."""
+        """The writes that become durable with the next sync, whoever requests it."""
         self._unsettled = 0
         self._stopped = False
         self.syncs = 0
@@ -87,7 +88,7 @@ class SimDriver:
         self.wake()
 
     def wake(self) -> None:
-        """There is work: make a round at the end of this pass of the loop."""
+        """Schedule a round at the end of this iteration of the loop."""
         if not self._round_due and not self._stopped:
             self._round_due = True
             self._process.loop.call_soon(self._run_round)
@@ -163,7 +164,7 @@ class SimDriver:
             call(*args)
 
     def _fail(self, error: BaseException) -> None:
-        """Storage failed: never go on."""
+        """Stop permanently after a storage failure."""
         if not self._stopped:
             self._stopped = True
             self._process.storage_failed(error)
@@ -174,7 +175,7 @@ class SimDriver:
         self._process.agenda.after(delay, self._process.on_thread, call, *args)
 
     def _next(self) -> None:
-        """The storage thread takes whatever waits."""
+        """Pass the queued rounds to the storage thread if it is idle."""
         if not self._is_busy and self._queue:
             self._is_busy = True
             rounds, self._queue = self._queue, []
@@ -252,7 +253,7 @@ class DurableState:
         """Last durable log index, by replica generation."""
 
     def note(self, ops: list[WriteOp]) -> None:
-        """`ops` have become durable."""
+        """Record that `ops` have become durable."""
         for op in ops:
             match op:
                 case PutReplica(row):
@@ -263,7 +264,7 @@ class DurableState:
                     self.last[generation] = min(self.last.get(generation, LogIndex(0)), LogIndex(index - 1))
 
     def reread(self, store: MemoryStore) -> None:
-        """A process has opened the disk: what it found is what there is."""
+        """Reset the record to the contents that a process found when it opened the disk."""
         self.rows = {row.group: row for row in store.replicas()}
         self.last = {}
         for row in self.rows.values():

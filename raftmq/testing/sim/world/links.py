@@ -123,11 +123,11 @@ class Links:
             self.network.send(stream, frame)
 
     def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
-        """See ``interfaces.Transport.has_room``. Queues have no end here."""
+        """See ``interfaces.Transport.has_room``. Simulated queues are unbounded."""
         return True
 
     def is_connected(self, node: NodeId) -> bool:
-        """`node` has accepted a stream from here that still lives."""
+        """Return whether `node` has accepted a stream from this node that is still open."""
         return node in self._dialers and self._dialers[node][Channel.RAFT].stream is not None
 
     def set_peers(self, peers: Mapping[NodeId, tuple[str, int]]) -> None:
@@ -147,14 +147,14 @@ class Links:
             dialer.redial_now()
 
     def redial_all_now(self) -> None:
-        """Dial at once whatever waits to be dialled again: that wait shows nothing any more."""
+        """Redial all disconnected peers immediately, skipping their backoff."""
         for node in self._dialers:
             self.redial_now(node)
 
     async def forward(
         self, node: NodeId, request: peer_pb2.ForwardRequest, timeout_s: float
     ) -> peer_pb2.ForwardResponse:
-        """Have `node` answer a call. Raises RaftmqError."""
+        """Forward a call to `node`. Raises RaftmqError if it fails."""
         if node not in self._dialers:
             raise Unavailable(f"the address of node {node} is not known")
         port = self._dialers[node][Channel.RAFT].port
@@ -179,7 +179,7 @@ class Links:
 
 
 STREAM_TIMEOUT_S = 6.0
-"""When a source notices an end of which it had no message, by keepalive."""
+"""The time after which keepalive tells a source that a stream has ended silently."""
 SILENCE_S = 3.0
 
 
@@ -197,7 +197,7 @@ class Transfer:
         self._taken: asyncio.Future[None] | None = None
 
     async def parts(self) -> AsyncGenerator[SnapshotPart, None]:
-        """What arrives, on the target's loop. Raises RaftmqError where the stream breaks off."""
+        """Yield the parts on the target's loop. Raises RaftmqError if the stream breaks."""
         call = self._target.loop.create_task(
             self._network.call(self._target, self._source, self._serve, STREAM_TIMEOUT_S)
         )
@@ -222,7 +222,7 @@ class Transfer:
             raise Unavailable("the source is silent") from None
 
     async def _serve(self, source: NodeProcess) -> bytes:
-        """On the source's loop."""
+        """Send the parts. This runs on the source's loop."""
         self._serving = source
         async for part in source.started(self._target.number).snapshots.send(self._group, self._first):
             self._taken = source.loop.create_future()
@@ -246,6 +246,9 @@ class Transfer:
             self._taken.set_result(None)
 
     def _is_up(self) -> bool:
-        """What a cut link loses is lost for good: the connection breaks at last."""
+        """Return whether both directions are intact.
+
+        Data that a cut link drops is lost, so the connection eventually breaks.
+        """
         one, other = int(self._source), self._target.number
         return self._network.is_cut(one, other) is None and self._network.is_cut(other, one) is None

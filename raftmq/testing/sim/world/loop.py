@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 CALLBACKS_MAX = 100_000
-"""In one turn. A process that does more than this without waiting spins."""
+"""The limit for one turn. A process that runs more callbacks without waiting is in a busy loop."""
 
 
 class Handle:
@@ -48,8 +48,11 @@ class Handle:
 
 @contextmanager
 def own_loops() -> Iterator[None]:
-    """Simulated loops run here. Each puts itself in the place of the running one, which is back afterwards: once for
-    thousands of turns, because asyncio asks the kernel which process this is whenever the running loop changes."""
+    """Provide a context in which simulated loops can run.
+
+    Each loop installs itself as the running loop, and the original is restored on exit. This happens once for thousands
+    of turns, because asyncio asks the kernel for the process id whenever the running loop changes.
+    """
     before = _get_running_loop()
     try:
         yield
@@ -66,7 +69,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def __init__(self, name: str, micros: Callable[[], int], due: Callable[[], None]) -> None:
         self.name = name
         self.failures: list[BaseException] = []
-        """What callbacks raised. In production it would be a line in a log; here it is a bug."""
+        """The exceptions that callbacks raised. Production would log them, but the simulation treats them as bugs."""
         self._micros = micros
         self._due = due
         self._ready: deque[Handle] = deque()
@@ -109,7 +112,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                 self.failures.append(error)
 
     def close(self) -> None:
-        """End what is left, after the run: coroutines that are only dropped complain when they are collected."""
+        """End the remaining tasks after the run, because abandoned coroutines warn when they are collected."""
         with own_loops():
             _set_running_loop(self)
             for _ in range(10):
@@ -157,7 +160,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
         handle = Handle(callback, args, context, when)
-        # Never early: who waits until a moment must find that it has come.
+        # Round up, so that a timer never fires early.
         heappush(self._timers, (ceil(when * 1_000_000), next(self._numbers), handle))
         if not self._is_running:
             self._due()
@@ -172,7 +175,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return asyncio.Task(coro, loop=self, name=name or "task", context=context)
 
     def run_in_executor(self, executor: object, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
-        """Simulated threads have done their work in no time; the loop hears of it in its next turn."""
+        """Run `func` in zero virtual time. The loop gets the result in its next turn."""
         answer: asyncio.Future[T] = self.create_future()
 
         def work() -> None:

@@ -7,9 +7,9 @@ opened. A link can be *cut* in three ways:
     HOLD     nothing arrives, but nothing is lost: it comes late, in order, when the link is healed
     REFUSE   a proxy in between closes everything: dials are refused, which looks like the death of the other process
 
-Streams are TCP: in order, and a loss ends the stream. A seed may also enable *unruly* messages, which are lost without an end
-of the stream, duplicated, reordered, or delivered much later. TCP does none of that, but the core tolerates it. A
-call is one request and one answer, either of which may be lost.
+Streams are TCP: in order, and a loss ends the stream. A seed may also enable *unruly* messages, which are lost without
+an end of the stream, duplicated, reordered, or delivered much later. TCP does none of that, but the core tolerates it.
+A call is one request and one answer, either of which may be lost.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ class NetworkConditions:
 
     latency: tuple[int, int] = (100, 1_500)
     call_loss: float = 0.0
-    """Requests, and answers, that vanish."""
+    """The probability that a request or a response is lost."""
     lost: float = 0.0
     doubled: float = 0.0
     overtaken: float = 0.0
     stale: float = 0.0
-    """Delivered again, up to ``stale_micros`` later, whatever has happened to the stream since."""
+    """The probability that a frame is delivered again up to ``stale_micros`` later, even if its stream has ended."""
     stale_micros: int = 3_000_000
 
     @property
@@ -78,7 +78,7 @@ class NetworkConditions:
         )
 
     def calm(self) -> None:
-        """From now on nothing goes wrong."""
+        """Turn off all random message faults."""
         self.call_loss = self.lost = self.doubled = self.overtaken = self.stale = 0.0
 
 
@@ -110,14 +110,16 @@ class Network:
         self.rejections: Counter[str] = Counter()
         """How calls to nodes failed, by reason."""
         self.transfers: Counter[str] = Counter()
-        """What became of snapshots on their way."""
+        """The outcomes of snapshot transfers."""
         self._cluster = cluster
         self._agenda = cluster.agenda
         self._rng = Random(f"network {cluster.plan.seed}")
         self._cuts: dict[tuple[int, int], Cut] = {}
         self._streams: dict[tuple[int, int], list[Stream]] = {}
         self._limbo: dict[tuple[int, int], list[Stream]] = {}
-        """Streams that have ended while something is held on them: it arrives late, when it is not expected any more.
+        """Streams that ended while frames were held on them.
+
+        Those frames arrive late, when they are no longer expected.
         """
         self.unanswered: dict[Call, None] = {}
         """Calls whose request or answer was lost."""
@@ -173,7 +175,10 @@ class Network:
             self._end(stream)
 
     def died(self, process: NodeProcess, silently: bool) -> None:
-        """`process` is gone. Its peers notice by a reset, or (`silently`: the machine is gone too) by keepalive."""
+        """Report that `process` died.
+
+        Its peers notice by a reset or, if `silently` (the machine is gone too), by keepalive.
+        """
         for (source, target), streams in sorted(self._streams.items()):
             for stream in list(streams):
                 if target == process.number and (silently or (source, target) in self._cuts):
@@ -197,11 +202,11 @@ class Network:
     # -- streams -----------------------------------------------------------------------------------------------------
 
     def delay(self) -> int:
-        """One way, for one message."""
+        """Draw the one-way latency of a message."""
         return between(self._rng, self.conditions.latency)
 
     def later(self, call: Callable[..., None], *arguments: object) -> None:
-        """Something arrives after one way."""
+        """Schedule a call after a one-way latency."""
         self._agenda.after(self.delay(), call, *arguments)
 
     def dial(self, dialer: Dialer, attempt: int) -> None:
@@ -318,7 +323,7 @@ class Network:
         serve: Callable[[NodeProcess], Awaitable[bytes]],
         timeout_s: float,
     ) -> bytes:
-        """One request and its answer. Raises RaftmqError as gRPC's statuses would be read."""
+        """Send one request and return its response. Raises the RaftmqError that the gRPC status would map to."""
         return await Call(self, source, node, serve, timeout_s).run()
 
 
@@ -381,7 +386,7 @@ class Call:
             self._network.unanswered[self] = None
 
     def _end(self, result: bytes | RaftmqError) -> None:
-        """The caller is answered, one way or another; the first answer counts."""
+        """Complete the call with a response or an error. Only the first result counts."""
         if self._answer.done():
             return
         if isinstance(result, RaftmqError):
@@ -443,7 +448,7 @@ class Call:
             self.lost()
 
     def broken(self) -> None:
-        """The process that works on it has died."""
+        """Handle the death of the process that serves the call."""
         if self._network.is_cut(*self._link) is None:
             reset = grpc_status.decode("UNAVAILABLE", "the connection was reset", ())
             self._network.later(self._source.post, self._end, reset)

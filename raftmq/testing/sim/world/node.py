@@ -46,14 +46,13 @@ class ObservedCore(NodeCore):
         self.orders: dict[GroupId, Term] = {}
         """In which term each group's newest snapshot was begun; it may be resumed in later ones."""
         self.resumed = 0
-        """How often it went on with a snapshot that had broken off."""
+        """The number of interrupted snapshots that were resumed."""
         self.ordered: Callable[[SnapshotFetch], None] = lambda order: None
         """Called for every request to install a snapshot."""
         self.started_over = 0
         """The number of replicas that were reset because their log was unreadable."""
         self.decided: Callable[[GroupId], None] = lambda group: None
-        """Called with the coordinator's group whenever this node starts to send a transaction's end to its partitions.
-        """
+        """Called with the coordinator's group when this node starts to send a transaction's end to its partitions."""
         self.told: Callable[[transactions_pb2.TransactionEnd], None] = lambda end: None
         """Called for every transaction end that a partition on this node receives."""
         super().__init__(*parts)
@@ -71,7 +70,7 @@ class ObservedCore(NodeCore):
         self._ends._end = ending  # type: ignore[method-assign]
 
     def keep_everything(self) -> None:
-        """From now on nothing is trimmed or compacted by this node's decision, whatever topics say, now or later."""
+        """Stop this node from trimming or compacting, whatever the current or future topic settings are."""
         maintenance = self.replicas.maintenance
         maintenance.apply_settings({}, {})
         maintenance.apply_settings = lambda *settings: None  # type: ignore[method-assign]
@@ -110,17 +109,17 @@ class SimNode:
         self.durable = DurableState()
         self.process: NodeProcess | None = None
         self.disks = 1
-        """How many it has had so far."""
+        """The number of disks that the machine has had."""
         self.losses = 0
         """How often its disk has lost what it synced."""
         self.is_put_back = False
-        """Its disk is an older copy of itself, and has yet to be found out."""
+        """Whether the disk was rolled back to an older copy, and the node has not detected that yet."""
         self._has_started_since = True
-        """Since its disk last lost something."""
+        """Whether the node has started since its disk last lost data."""
         self._held: set[GroupId] = set()
-        """Whose replicas were on the disk when it did."""
+        """The groups that had replicas on the disk when it lost data."""
         self.processes: list[NodeProcess] = []
-        """All that ever ran here. Kept, so that the garbage collector ends no coroutine of theirs during the run."""
+        """All processes that ever ran here, kept so that the garbage collector ends none of their coroutines."""
         self._rng = rng
         self._cluster = cluster
 
@@ -162,14 +161,16 @@ class SimNode:
         return True
 
     def put_back(self, copy: Disk) -> None:
-        """The process is killed, and the disk is an older copy of itself."""
+        """Kill the process and replace the disk with an older copy."""
         self._lose(self.durable.rows)
         self.store.put_back(copy)
         self.is_put_back = True
 
     def rot(self, replica: int, entry: int) -> bool:
-        """The process is killed, and one entry of one replica, by numbers that are counted around, cannot be read any
-        more. False: there is no replica that the others could do without."""
+        """Kill the process and make one entry of one replica unreadable.
+
+        Both numbers wrap around. Returns False if there is no replica that its group can do without.
+        """
         me = ReplicaId(NodeId(self.number), self.store.identity.store_id)
         rows = [row for _, row in sorted(self.durable.rows.items()) if may_rebuild(row, me)]
         rows = [row for row in rows if self.durable.last.get(row.generation, 0) >= row.raft_start]
@@ -183,7 +184,7 @@ class SimNode:
         return True
 
     def _lose(self, groups: Iterable[GroupId], *, silently: bool = False) -> None:
-        """End the process: what the disk holds of `groups` will not be what it was."""
+        """Kill the process, and record that the disk loses data of `groups`."""
         self._held.update(groups)
         self.kill(silently=silently)
         self._has_started_since = False
@@ -201,27 +202,27 @@ class SimNode:
 
     @property
     def has_ever_lost(self) -> bool:
-        """Its disk has lost what it synced, or took the place of another one."""
+        """Whether the disk has ever lost synced data or been replaced."""
         return self.losses > 0 or self.disks > 1
 
     @property
     def is_missed(self) -> bool:
-        """Some replica is suspect, or not even there again, since the disk lost what it had synced."""
+        """Whether a replica is still suspect or missing since the disk lost synced data."""
         rows, node_core = self.durable.rows, self.node_core
         if not self._has_started_since or any(group not in rows or rows[group].suspect for group in self._held):
             return True
-        # One that has just found out has yet to write it down, and the disk may hang.
+        # A replica that has just become suspect may not have written that yet, and the disk may hang.
         running = {} if node_core is None else node_core.replicas.groups
         return any(group in running and running[group].row.suspect for group in self._held)
 
     @property
     def is_halted(self) -> bool:
-        """Some replica here takes no further part."""
+        """Whether a replica on this node has halted."""
         node_core = self.node_core
         return node_core is not None and any(group.halted for group in node_core.replicas.groups.values())
 
     def describe(self) -> str:
-        """For people: the process and its replicas."""
+        """Describe the process and its replicas."""
         process = self.process
         if process is None:
             return f"node {self.number}: down"
@@ -263,7 +264,7 @@ class NodeProcess(Process):
         self._network = cluster.network
         self._cluster = cluster
         self._me = ReplicaId(NodeId(node.number), identity.store_id)
-        # A disk that was put back counts its starts from there: the name alone may be that of an earlier process.
+        # A rolled-back disk reuses boot counts, so the name alone may be that of an earlier process.
         self._secrets = Random(f"secrets of {self.name}, process {len(node.processes)}")
         self._seed = known_formation(node.store, node.config.cluster.cluster)
 
@@ -278,7 +279,7 @@ class NodeProcess(Process):
 
     async def _guarded(self) -> None:
         try:
-            await self._main()  # made here: who is killed before its first step must leave no coroutine behind
+            await self._main()  # created here, so that an early kill leaves no coroutine behind
         except HistoryLost:
             self._cluster.on_restart(self)
         except StorageError as error:
@@ -327,7 +328,10 @@ class NodeProcess(Process):
     # -- what other nodes send ---------------------------------------------------------------------------------------
 
     def accept(self, stream: Stream) -> bool:
-        """A hello arrived. Of two streams of one (node, channel) the newer one counts; an old boot is over."""
+        """Accept or reject a new stream.
+
+        A newer stream of a (node, channel) replaces the older one, and old boots are rejected.
+        """
         peer = stream.dialer.source.info
         if self.core.has_removed(peer.node):
             return False
@@ -343,13 +347,15 @@ class NodeProcess(Process):
         return True
 
     def takes(self, stream: Stream) -> bool:
-        """Frames of this stream are still wanted."""
+        """Return whether frames of this stream are still accepted."""
         dialer = stream.dialer
         return self._streams.get((dialer.source.info.node, dialer.channel)) is stream
 
     def started(self, caller: int) -> ObservedCore:
-        """For the peer listener, whom node `caller` calls. Raises NotReady, and PreconditionFailed for one that was
-        removed."""
+        """Return the node core for a peer call from `caller`.
+
+        Raises NotReady during startup, and PreconditionFailed if the caller was removed.
+        """
         if self.node_core is None:
             raise NotReady("this node is still starting")
         if self.node_core.has_removed(NodeId(caller)):
@@ -407,7 +413,7 @@ class NodeProcess(Process):
 
 
 PEER_PORT = 20_000
-"""Node n is dialled at this port plus n ..."""
+"""Node n is dialled at this port plus n."""
 MOVED = 1_000
-"""... and so much more each time that it has moved."""
+"""The amount by which a node's port grows each time that it moves."""
 CLIENT_PORT = 10_000

@@ -24,11 +24,11 @@ T = TypeVar("T")
 
 WALL_START_MS = 1_700_000_000_000
 TURN_MICROS = (20, 250)
-"""From an input to the turn of the loop that takes it: what arrives meanwhile is taken in the same turn."""
+"""The delay from an input to the turn that handles it. Inputs that arrive meanwhile are handled in the same turn."""
 
 
 def between(rng: Random, bounds: tuple[int, int]) -> int:
-    """One of the numbers from the first to the last; much faster than ``randint``, and drawn for every message."""
+    """Draw an integer within the inclusive bounds. This runs for every message, and is much faster than ``randint``."""
     first, last = bounds
     return first + int(rng.random() * (last - first + 1))
 
@@ -46,7 +46,7 @@ class Agenda:
         heappush(self._heap, (self.now + delay, self._count, call, args))
 
     def run(self, end: int, until: Callable[[], bool]) -> bool:
-        """Let everything happen that is due by `end`, or stop as soon as `until` holds. Whether it held."""
+        """Run the events that are due by `end`, or stop when `until` returns true. Returns whether it did."""
         heap = self._heap
         with own_loops():
             while not until():
@@ -69,7 +69,7 @@ class SimClock:
         self._wall_ms = WALL_START_MS - offset_micros // 1000
 
     def micros(self) -> int:
-        """Monotonic."""
+        """Return the monotonic time in microseconds."""
         return self._base + (self._agenda.now - self._began) * self._rate // 1000
 
     def until(self, micros: int) -> int:
@@ -77,16 +77,16 @@ class SimClock:
         return max(0, -((self.micros() - micros) * 1000 // self._rate))
 
     def set_rate(self, per_mille: int) -> None:
-        """How fast this clock runs, in thousandths of the others."""
+        """Set the speed of this clock, in thousandths of the normal speed."""
         self._base, self._began = self.micros(), self._agenda.now
         self._rate = per_mille
 
     def jump(self, micros: int) -> None:
-        """Time has passed for this machine that did not pass for others."""
+        """Advance this machine's time without advancing that of the others."""
         self._base += micros
 
     def jump_wall(self, delta_ms: int) -> None:
-        """An operator, or a time server, sets the wall clock."""
+        """Change the wall clock, as an operator or a time server would."""
         self._wall_ms += delta_ms
 
     def tick(self) -> Tick:
@@ -100,7 +100,7 @@ class Process:
     """A simulated process with its own event loop. ``after_turn`` is called each time that the loop has run."""
 
     number = 0
-    """By which the network knows it."""
+    """The number that identifies the process on the network."""
 
     def __init__(self, agenda: Agenda, name: str, clock: SimClock, rng: Random) -> None:
         self.agenda = agenda
@@ -111,7 +111,7 @@ class Process:
         self.is_paused = False
         self.loop = SimLoop(name, clock.micros, self._due)  # type: ignore[abstract]  # it has no sockets
         self.turn_micros = TURN_MICROS
-        """How long it waits for the processor. On a busy machine timers run late as well."""
+        """The range of the wait for a CPU. On a busy machine, timers are late too."""
         self._turn_due = False
         self._timer_at: int | None = None
         self._armed_for: int | None = None
@@ -121,15 +121,15 @@ class Process:
     # -- life --------------------------------------------------------------------------------------------------------
 
     def kill(self) -> None:
-        """SIGKILL: nothing of it happens any more."""
+        """Kill the process as SIGKILL would."""
         self.is_alive = False
 
     def pause(self) -> None:
-        """SIGSTOP: what arrives waits, timers become late."""
+        """Pause the process as SIGSTOP would. Inputs wait, and timers become late."""
         self.is_paused = True
 
     def resume(self) -> None:
-        """SIGCONT. Means nothing to one that is not stopped."""
+        """Resume the process as SIGCONT would. This has no effect unless it is paused."""
         if not self.is_paused or not self.is_alive:
             return
         self.is_paused = False
@@ -140,7 +140,7 @@ class Process:
         self._due()
 
     def post(self, call: Callable[..., Any], *args: Any) -> None:
-        """Something reached this process from outside: from the network, or from a thread of its own."""
+        """Queue an input from the network or from one of the process's threads."""
         if self.is_alive:
             self.loop.call_soon(call, *args)
 
@@ -149,7 +149,7 @@ class Process:
         return self.loop.create_task(work)  # which schedules its first step, and so asks for a turn
 
     def on_thread(self, call: Callable[..., Any], *args: Any) -> None:
-        """Run `call` as one of its other threads would: not while it is stopped."""
+        """Run `call` as another thread of the process would, which is not while it is paused."""
         if not self.is_alive:
             return
         if self.is_paused:
@@ -188,11 +188,11 @@ class Process:
             self.rearm()
 
     def rearm(self) -> None:
-        """See to it that the loop runs when its next timer is due. Needed after a change of the clock's rate."""
+        """Schedule a turn for the loop's next timer. This is needed after the clock's rate changes."""
         due = self._armed_for = self.loop.next_timer()
         if due is None or not self.is_alive:
             return
-        # A turn takes time: who asks for a timer in less than a clock can measure must not get one in no time.
+        # A turn takes time, so a timer below the clock's resolution must not fire in zero time.
         delay = self.clock.until(due) or 1
         at = self.agenda.now + delay
         if self._timer_at is None or at < self._timer_at:
@@ -201,7 +201,7 @@ class Process:
 
 
 KEPT = 400
-"""Events kept in words. What led to a failure is near its end."""
+"""The number of latest events that are kept as text. The cause of a failure is usually among them."""
 
 
 class Trace:
@@ -212,7 +212,7 @@ class Trace:
         self._lines: deque[tuple[int, str, str]] = deque(maxlen=None if everything else KEPT)
 
     def note(self, micros: int, who: str, what: str) -> None:
-        """`who` did `what` at this virtual time, in microseconds."""
+        """Record that `who` did `what` at this virtual time, in microseconds."""
         self._hash.update(f"{micros} {who} {what}\n".encode())
         self._lines.append((micros, who, what))
 
@@ -226,5 +226,5 @@ class Trace:
         return self._hash.hexdigest()
 
     def lines(self) -> list[str]:
-        """The newest events that were kept, for people."""
+        """Format the latest events for display."""
         return [f"{micros / 1000:12.3f} ms  {who:<10} {what}" for micros, who, what in self._lines]
