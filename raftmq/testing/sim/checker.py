@@ -1,7 +1,8 @@
-"""Looks at what each step changed, and has the invariants judge it.
+"""Observes what each simulation step changed, and checks the invariants against it.
 
-A disk that was put back from an older copy shows a state of the past until the node has found that out: nothing is
-asked of it but that it says nothing which others would count."""
+A disk that was restored from an older copy shows stale state until the node detects the rollback. Until then, the only
+requirement is that the node sends nothing that other nodes would count.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +22,17 @@ from raftmq.testing.sim.retaining import Histories
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 FULL_EVERY = 256
-"""Turns between two looks at everything."""
+"""The number of turns between two checks of all replicas."""
 MOMENTS = ("saw", "committed", "surveyed", "booted", "sent", "ended")
 """See ``Invariant``."""
 
 
 class Checker:
-    """Keeps the last sight of every replica. Reads only what lives: a dead process is not looked at."""
+    """Keeps the last observation of every replica and runs the invariants. Dead processes are not observed."""
 
     def __init__(self, nodes: dict[int, SimNode], clock: Callable[[], int]) -> None:
         self.states: Counter[str] = Counter()
-        """How often the run came through states that are worth reaching."""
+        """How often the run reached each state of interest."""
         self.oracle = Oracle(self.ended, clock)
         self._nodes = nodes
         self.histories = Histories()
@@ -42,18 +43,18 @@ class Checker:
         self._asked = {moment: self._interested(moment) for moment in MOMENTS}
 
     def mute(self) -> None:
-        """The run is over: what happens while it is taken apart means nothing."""
+        """Stop checking, so that the teardown of a finished run reports nothing."""
         self._asked = {moment: [] for moment in MOMENTS}
 
     def _interested(self, moment: str) -> list[Invariant]:
-        """Those that have something to say then."""
+        """Return the invariants that implement the hook `moment`."""
         inherited = getattr(Invariant, moment)
         return [invariant for invariant in self.invariants if getattr(type(invariant), moment) is not inherited]
 
     # -- moments -----------------------------------------------------------------------------------------------------
 
     def booted(self, process: NodeProcess) -> None:
-        """A process has read its disk: from here on its replicas are those of this process."""
+        """Start observing the replicas of a process that has just read its disk."""
         for key in [key for key in self._sights if key[0] == process.number]:
             del self._sights[key]
         if process.node.is_put_back:
@@ -94,7 +95,7 @@ class Checker:
             invariant.ended(operation)
 
     def full(self) -> None:
-        """Look at every replica of every process, touched or not."""
+        """Check every replica of every process, whether it changed or not."""
         for node in self._nodes.values():
             process = node.process
             if process is None or process.node_core is None or node.is_put_back:
@@ -115,7 +116,7 @@ class Checker:
             self.require_running(process, replica)
             return
         if replica.is_out_of_service:
-            return  # between two generations: neither is what it is
+            return  # the replica is between two generations
         key = process.number, replica.id
         before = self._sights.get(key)
         shown = _shown(process, replica)
@@ -151,7 +152,7 @@ class Checker:
             invariant.surveyed(sight)
 
     def require_running(self, process: NodeProcess, replica: Replica) -> None:
-        """A replica that halts does so for damage: there must have been some. Or its disk was given up."""
+        """Check that a replica has halted only if its disk was damaged or abandoned."""
         if process.core.recovery.trouble:
             return
         if process.node.store.corrupted:
@@ -161,7 +162,7 @@ class Checker:
         raise AssertionError(f"{process.name}: group {replica.id} halted: {replica.halted}")
 
     def _first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
-        """All of the log: what the disk had when the replica was opened, and what came since."""
+        """Observe the whole log: the entries on disk when the replica was opened, and those appended since."""
         stored = list(process.node.store.scan_headers(replica.generation, replica.row.raft_start))
         start, last = replica.row.raft_start, replica.node.last_index
         entries = [replica.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
@@ -171,7 +172,7 @@ class Checker:
         return ReplicaObservation(process, replica, None, chains, terms, entries=tuple(entries))
 
     def _installed(self, process: NodeProcess, replica: Replica, before: ReplicaObservation) -> ReplicaObservation:
-        """A snapshot took the place of the log."""
+        """Observe a replica whose log was replaced by a snapshot."""
         sight = self._first(process, replica)
         kept = min(before.last, sight.last)
         while sight.chains[kept] != before.chains[kept]:
@@ -184,7 +185,7 @@ class Checker:
         return sight
 
     def _entry(self, sight: ReplicaObservation, index: LogIndex) -> LogEntry:
-        """Of the log that was seen, payload and all."""
+        """Return an entry of the observed log, including its payload."""
         replica = sight.group
         if index < replica.row.raft_start:
             return self.histories.of(replica.id).entry(index)
@@ -226,8 +227,10 @@ class Checker:
 
 
 def _shown(process: NodeProcess, replica: Replica) -> tuple[object, ...]:
-    """All that can be seen of a replica: what is equal here has not changed. The row is replaced when anything in it
-    changes, and the state machine's state goes by the index that it has applied."""
+    """Return a summary of a replica that changes whenever the replica does.
+
+    The row is replaced on every change, and the applied index determines the state machine's state.
+    """
     node, machine = replica.node, replica.machine
     return (
         node.role,

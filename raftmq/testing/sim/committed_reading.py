@@ -1,5 +1,4 @@
-"""Readers of a topic with transactions, through bare stubs: in each way that there is to be given what is committed,
-from any node."""
+"""Read-committed consumers of a transactional topic. They use raw stubs to read from any node in every fetch mode."""
 
 from __future__ import annotations
 
@@ -18,13 +17,13 @@ from raftmq.v1 import broker_pb2
 
 @frozen
 class ReadMode:
-    """How a reader asks."""
+    """The options of a reader's fetch requests."""
 
     any_replica: bool = False
     plain: bool = False
-    """Records, not batches."""
+    """Whether to request plain records instead of batches."""
     with_aborted: bool = False
-    """It leaves out by itself what was aborted, as Kafka's clients do."""
+    """Whether the reader filters out aborted records itself, as Kafka clients do."""
     max_bytes: int = 0
 
 
@@ -40,21 +39,21 @@ class Found(NamedTuple):
     offset: int
     value: bytes
     epoch: int
-    """Of the leader; 0 where records are plain."""
+    """The leader epoch, or 0 for plain records."""
 
 
 class Answer(NamedTuple):
     records: list[Found]
     next_offset: int
     is_end: bool
-    """There was nothing more that is committed."""
+    """Whether the fetch reached the last stable offset."""
     is_all: bool
-    """No transaction was open."""
+    """Whether no transaction was open."""
     start: int
 
 
 async def fetch(channel: SimChannel, partition: Partition, offset: int, way: ReadMode, wait_ms: int = 0) -> Answer:
-    """What is committed from `offset` on. Raises RaftmqError."""
+    """Fetch the committed records from `offset` on. Raises RaftmqError if the call fails."""
     request = broker_pb2.FetchRequest(
         topic=partition.topic, partition=partition.number, offset=offset, max_bytes=way.max_bytes,
         any_replica=way.any_replica, plain_records=way.plain, with_aborted=way.with_aborted,
@@ -76,8 +75,9 @@ async def fetch(channel: SimChannel, partition: Partition, offset: int, way: Rea
 
 
 def _unpacked(answer: Any) -> Iterator[Found]:
-    """As Kafka's clients do it: a transaction that was aborted begins with its first offset, and ends with the next end
-    of its producer."""
+    """Yield the committed records as Kafka clients do: an aborted transaction spans from its first offset to its
+    producer's next marker.
+    """
     coming = sorted((one.first_offset, one.producer_id) for one in answer.aborted)
     aborted: set[int] = set()
     for batch in answer.batches:
@@ -93,7 +93,7 @@ def _unpacked(answer: Any) -> Iterator[Found]:
 
 
 async def follow(task: Task, channels: Sequence[SimChannel], partition: Partition, pause_ms: float) -> None:
-    """Read from the start on, each time from another node and in another way, until the run is over."""
+    """Read from the start until the run is over, changing the node and the mode with each fetch."""
     rng, at, expected = task.rng, 0, 0
     while not task.stopping():
         channel, way = rng.choice(channels), rng.choice(WAYS)
@@ -118,7 +118,7 @@ async def follow(task: Task, channels: Sequence[SimChannel], partition: Partitio
 
 
 async def read_whole(channel: SimChannel, partition: Partition, way: ReadMode) -> list[Found]:
-    """From the start to the end. No transaction is open any more. Raises RaftmqError."""
+    """Read a whole partition that has no open transaction. Raises RaftmqError if a fetch fails."""
     at, found = 0, list[Found]()
     while True:
         try:

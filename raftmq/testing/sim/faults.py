@@ -1,8 +1,8 @@
-"""The faults of a run. Every fault begins at its step and mends itself when its time is over; ``heal`` ends all of
-them.
+"""Injects the faults of a run. Each fault starts at its step and heals when its duration is over; ``heal`` ends them
+all.
 
-The promise has limits, and faults stay within them: disks lose what they synced one at a time, only where the loss goes
-back behind the tail marker (a smaller loss cannot be noticed), and only while no replica is suspect already.
+Faults stay within the limits of raftmq's guarantees. Disks lose synced data one at a time, only while no replica is
+suspect, and only if the loss reaches back past the tail marker, because a smaller loss cannot be detected.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _CUTS = (Cut.DROP, Cut.HOLD, Cut.REFUSE, Cut.DROP)
 
 
 class Faults:
-    """Executes steps. ``fired`` counts those that had an effect, by kind."""
+    """Executes the fault steps of a plan. ``fired`` counts the steps that had an effect, by kind."""
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self.fired: Counter[str] = Counter()
@@ -56,7 +56,7 @@ class Faults:
             self._cluster.note("fault", f"{step.kind} {step.length} {step.picks}")
 
     def heal(self) -> None:
-        """Faults are over: links whole, clocks right, every process running."""
+        """End all faults: restore the links, correct the clocks, and start every process."""
         self._healed = True
         self._network.heal_all()
         self._network.conditions.latency = self._fast
@@ -69,7 +69,7 @@ class Faults:
             node.store.corrupt_next_read(None)
             node.clock.set_rate(node.clock_rate)
             if node.is_halted:
-                # Its log could not be read. It is whole again when it is read anew, as after a bad cable.
+                # The log was unreadable. The error is transient, as with a bad cable, so a restart repairs it.
                 node.kill()
                 node.store.kill()
             if node.process is not None:
@@ -86,7 +86,7 @@ class Faults:
             self._network.reset_all()
 
     def _later(self, delay: int, call: Callable[..., None], *args: object) -> None:
-        """Unless everything has been mended by then."""
+        """Schedule a call, which is skipped if all faults have been healed by then."""
         self._agenda.after(delay, lambda: None if self._healed else call(*args))
 
     # -- choosing ----------------------------------------------------------------------------------------------------
@@ -99,7 +99,7 @@ class Faults:
         return self._nodes[pick % len(self._nodes)]
 
     def _victim(self, step: Step) -> SimNode:
-        """A node, or by preference the leader of some group."""
+        """Choose a node, preferring the leader of a Raft group."""
         if step.picks[1] % 3:
             leader = self._leader(step.picks[0])
             if leader is not None:
@@ -107,7 +107,7 @@ class Faults:
         return self._some_node(step.picks[0])
 
     def _leader(self, pick: int) -> SimNode | None:
-        """The leader of some group; every fourth time of the controller's."""
+        """Choose the leader of a Raft group. One time in four, this is the controller's leader."""
         led = [
             (group, node)
             for node in self._nodes
@@ -150,7 +150,7 @@ class Faults:
         return True
 
     def _stalled_write(self, step: Step) -> bool:
-        """RocksDB puts off one write, or the disk is full, and all of them wait until there is room."""
+        """Simulate a RocksDB write stall, or a full disk on which all writes wait for free space."""
         node = self._victim(step)
         if step.picks[2] & 1:
             node.store.stall_next_write()
@@ -174,13 +174,13 @@ class Faults:
         return True
 
     def storage_failed(self, node: SimNode) -> None:
-        """A write or sync has failed, and the process has ended: what was not synced may be there or not."""
+        """Crash a node whose write or sync failed, and schedule its restart. Unsynced data may or may not survive."""
         node.kill()
         node.store.crash(self._rng)
         self._agenda.after(self._rng.randint(50_000, 500_000), self._cluster.start_again, node)
 
     def _lost_tail(self, step: Step) -> bool:
-        """Power is cut, and the disk has lied about some of its last syncs."""
+        """Cut the power of a disk that then loses some of its last synced batches."""
         node = self._some_node(step.picks[0])
         if not self._may_lose(node):
             return False
@@ -189,13 +189,15 @@ class Faults:
             return False
         self._later(step.length, self._cluster.start_again, node)
         if step.picks[2] & 8 and leader is not None and leader is not node:
-            # Those who are left decide together with the one that has forgotten something.
+            # The remaining nodes now need the node that lost data for a majority.
             self._stop(leader, Step(0, "kill", 4 * step.length, step.picks), power=False)
         return True
 
     def _trap(self, step: Step) -> bool:
-        """The process dies at a point where it hurts: after a write, before its sync; or after the sync, before anyone
-        is told. It is back at once, or after a while."""
+        """Kill the process at a critical point: between a write and its sync, or between the sync and the response.
+
+        It restarts immediately or after a delay.
+        """
         process = self._victim(step).process
         if process is None or process.driver is None:
             return False
@@ -223,12 +225,14 @@ class Faults:
         )
 
     def _may_lose(self, node: SimNode) -> bool:
-        """What its disk has synced: of two replicas no majority can do without one."""
+        """Return whether the node's disk may lose synced data. With two replicas, the majority needs both."""
         return node.process is not None and not self._anybody_suspect() and self._cluster.plan.replication_factor >= 3
 
     def _torn_write(self, step: Step) -> bool:
-        """Power is cut in the middle of a write: of what was not synced, whole batches are there up to the torn one,
-        which is cut off at the next start with everything behind it."""
+        """Cut the power during a write.
+
+        Unsynced batches survive up to the torn one, which the next start truncates along with everything after it.
+        """
         node = self._victim(step)
         if node.process is None or not node.store.unsynced:
             return False
@@ -238,8 +242,10 @@ class Faults:
         return True
 
     def _corrupt_log(self, step: Step) -> bool:
-        """Power is cut, and a bit of what was synced is another one: recovery ends there without a word, however much
-        lies behind it. The tail marker shows it."""
+        """Cut the power and flip a bit in synced data.
+
+        Recovery silently stops there, and the tail marker reveals the loss.
+        """
         node = self._some_node(step.picks[0])
         if not self._may_lose(node) or not node.lose_tail(1 + step.picks[1] % 64):
             return False
@@ -247,8 +253,10 @@ class Faults:
         return True
 
     def _rotten_log(self, step: Step) -> bool:
-        """An entry that was synced can never be read again, as the next start finds: the replica begins with nothing,
-        beside what is left of it."""
+        """Make a synced entry permanently unreadable.
+
+        At the next start, the replica starts empty next to the damaged log.
+        """
         node = self._some_node(step.picks[0])
         if node.process is None or self._anybody_suspect() or not node.rot(step.picks[1], step.picks[2]):
             return False
@@ -256,7 +264,9 @@ class Faults:
         return True
 
     def _old_copy(self, step: Step) -> bool:
-        """A machine is set back to a snapshot from before its last start, and then others go for a while."""
+        """Restore a machine from a disk snapshot taken before its last start, and then take other nodes down for a
+        while.
+        """
         node = self._some_node(step.picks[0])
         if not self._may_lose(node):
             return False
@@ -268,18 +278,20 @@ class Faults:
     def _put_back(self, node: SimNode, copy: Disk, step: Step) -> None:
         others = [other for other in self._nodes if other is not node]
         if node.process is None or self._anybody_suspect() or not all(_knows_better(o, node, copy) for o in others):
-            return  # it could not be noticed
+            return  # the rollback would be undetectable
         node.put_back(copy)
         self._cluster.checker.states["disks put back"] += 1
         self._later(step.picks[1] * 4, self._cluster.start_again, node)
         if step.picks[2] & 8:
-            # Those who are left decide together with the one that has forgotten something.
+            # The remaining nodes now need the node that lost data for a majority.
             down = others[step.picks[2] % len(others)]
             self._stop(down, Step(0, "kill", 4 * step.length, step.picks), power=False)
 
     def _corrupt_read(self, step: Step) -> bool:
-        """What is read back next is not what was written: a replica halts over it until its process starts anew, a
-        reader gets DATA_LOSS, and none is ever given it."""
+        """Corrupt the next read.
+
+        A replica halts until its process restarts, a reader gets DATA_LOSS, and the corrupt data is never served.
+        """
         node = self._victim(step)
         if node.process is None:
             return False
@@ -301,7 +313,7 @@ class Faults:
         return self._stop(self._victim(step), step, power=True)
 
     def _kill_many(self, step: Step, *, power: bool = False) -> bool:
-        """A majority, or all."""
+        """Kill a majority of the nodes, or all of them."""
         count = len(self._nodes) if step.picks[1] & 1 else len(self._nodes) // 2 + 1
         start = step.picks[0] % len(self._nodes)
         nodes = [self._nodes[(start + offset) % len(self._nodes)] for offset in range(count)]
@@ -311,7 +323,7 @@ class Faults:
         return self._kill_many(step, power=True)
 
     def _crash_loop(self, step: Step) -> bool:
-        """Again and again, also while it recovers."""
+        """Kill a node repeatedly, even while it recovers."""
         node = self._some_node(step.picks[0])
         gap = step.length // 8 + 5_000
 
@@ -340,7 +352,7 @@ class Faults:
         return True
 
     def _starved(self, step: Step) -> bool:
-        """Machines with too much to do, all or one: for a long time processes get the processor only now and then."""
+        """Starve one node or all of them of CPU time for a long period."""
         rng = Random(f"starved {step.picks}")
         nodes = self._nodes if step.picks[0] % 4 else [self._victim(step)]
         longest, end = self._cluster.plan.election_ms * (300 + step.picks[1] % 2_000), self._agenda.now + step.length
@@ -362,7 +374,7 @@ class Faults:
         return True
 
     def _overloaded(self, step: Step) -> bool:
-        """All machines have much else to do at once, and for long: whatever a process does waits for its turn."""
+        """Overload all machines at once for a long period, so that every turn of a process is delayed."""
         Overload(self._cluster, step.picks[0]).begin(step.length)
         return True
 
@@ -383,15 +395,20 @@ class Faults:
         return self._cut([pair for a in sorted(numbers) for b in others for pair in ((a, b), (b, a))], step)
 
     def _isolate(self, step: Step) -> bool:
-        """Its clock may be slow, too: then it goes on leading while the others have elected another leader."""
+        """Isolate a node.
+
+        Its clock may also be slowed, so that it keeps leading after the others have elected a new leader.
+        """
         victim = self._victim(step)
         if step.picks[0] & 3 == 3:
             self._run_clock(victim, 500, step.length)
         return self._split([victim], step)
 
     def _deposed(self, step: Step) -> bool:
-        """A leader that is cut off from its peers, not from clients, and whose clock hardly moves: it goes on
-        believing that it leads while the others have long elected another leader."""
+        """Cut a leader off from its peers but not from clients, and almost stop its clock.
+
+        It believes that it leads long after the others have elected a new leader.
+        """
         leader = self._leader(step.picks[0] | 1)
         if leader is None:
             return False
@@ -404,7 +421,7 @@ class Faults:
         return self._split(self._minority(step.picks[0]), step)
 
     def _one_way(self, step: Step) -> bool:
-        """The other nodes do not hear the victim, or it does not hear them."""
+        """Cut a node's links in one direction only."""
         victim = self._victim(step).number
         others = [node.number for node in self._nodes]
         if step.picks[0] & 8:
@@ -416,7 +433,7 @@ class Faults:
         return self._cut([(a, b)] if step.picks[0] & 16 else [(a, b), (b, a)], step)
 
     def _bridge(self, step: Step) -> bool:
-        """Two sides that see each other only through one node."""
+        """Split the cluster into two sides that are connected through only one node."""
         nodes = self._nodes
         bridge = step.picks[0] % len(nodes)
         rest = [node.number for position, node in enumerate(nodes) if position != bridge]
@@ -424,12 +441,12 @@ class Faults:
         return self._cut([pair for a in left for b in right for pair in ((a, b), (b, a))], step)
 
     def _ring(self, step: Step) -> bool:
-        """Each node misses another one: every node sees a different majority."""
+        """Cut each node off from one other node, so that every node sees a different majority."""
         numbers = [node.number for node in self._nodes]
         return self._cut([(a, numbers[(i + 1) % len(numbers)]) for i, a in enumerate(numbers)], step)
 
     def _flapping(self, step: Step) -> bool:
-        """A link that goes and comes in the rhythm of elections."""
+        """Cut and restore a link at about the period of an election."""
         a, b = self._some_node(step.picks[0]).number, self._some_node(step.picks[0] + 1).number
         period = max(20_000, self._cluster.plan.election_ms * (200 + step.picks[1] % 1200))
 
@@ -442,7 +459,7 @@ class Faults:
         return a != b
 
     def _cut_client(self, step: Step) -> bool:
-        """A client does not reach a node, which it may take for the leader."""
+        """Cut a client off from a node, which may be the leader that it knows."""
         clients = sorted(self._cluster.clients)
         if not clients:
             return False
@@ -477,7 +494,7 @@ class Faults:
         self._later(length, run_at, node.clock_rate)
 
     def _clock_jump(self, step: Step) -> bool:
-        """The monotonic clock leaps forward, as after a suspended machine: everything is due at once."""
+        """Advance the monotonic clock as after a suspend, so that all timers are due at once."""
         node = self._victim(step)
         node.clock.jump(self._cluster.plan.election_ms * (100 + step.picks[1] % 3_000))
         if node.process is not None:
@@ -490,7 +507,8 @@ class Faults:
         return True
 
     def _orphaned_install(self, step: Step) -> bool:
-        """When a snapshot is ordered next, its leader soon leads no more: it hands over, dies, or is cut off."""
+        """Remove the leader soon after the next snapshot is requested, by a transfer, a crash or a network
+        partition."""
         assemblies = self._cluster.assemblies
 
         def ordered(order: SnapshotFetch) -> None:
@@ -503,8 +521,9 @@ class Faults:
         return bool(assemblies)
 
     def _orphaned_end(self, step: Step) -> bool:
-        """When a transaction is decided next, its coordinator soon coordinates no more, as above: somebody else has to
-        see to it that all of its partitions hear of it."""
+        """Remove the coordinator soon after it next decides a transaction, so that its successor has to notify the
+        partitions.
+        """
         assemblies = self._cluster.assemblies
 
         def decided(group: GroupId) -> None:
@@ -517,8 +536,11 @@ class Faults:
         return bool(assemblies)
 
     def _late_ends(self, step: Step) -> bool:
-        """From now on, what parts of transactions are told comes once more, after at most the step's length, to
-        whoever leads then: as an attempt does that its coordinator had given up."""
+        """From now on, deliver each transaction end a second time to the current leader, after at most the step's
+        length.
+
+        This imitates an attempt that the coordinator had given up on.
+        """
         rng, assemblies = Random(f"late ends {step.picks}"), self._cluster.assemblies
 
         def again(end: TransactionEnd) -> None:

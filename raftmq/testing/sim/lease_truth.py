@@ -1,7 +1,7 @@
-"""Who has which message until when, by the ops of a partition's log and their answers alone.
+"""A reference model of which worker holds which message until when, built only from a partition's log.
 
-It is counted here once more, message by message and without the state machine's leases, and each answer is compared
-with it: that is exact, where what workers saw by their own clocks can only give bounds.
+The model tracks each message independently of the state machine's leases, and compares every answer of the state
+machine with its own. This check is exact, whereas the workers' clocks can only give bounds.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ from raftmq.core.partition.queues.settings import QueueSettings
 class _HeldLease:
     lease: int
     deadline: int
-    """Log tick."""
+    """The end of the lease, in log ticks."""
     is_single: bool
-    """Its lease was granted for it alone, so that it never leaves it."""
+    """Whether the lease was granted for this message alone, in which case the message never leaves it."""
     is_own: bool = False
-    """Its end is no longer that of the others."""
+    """Whether the message has its own deadline, separate from the rest of its lease."""
 
 
 class HeldLeases:
-    """Of one group in one partition."""
+    """The leases of one queue group in one partition."""
 
     def __init__(self) -> None:
         self.wrong: list[str] = []
-        """Answers that cannot be."""
+        """The answers that contradict the model."""
         self.counts: Counter[str] = Counter()
         self._held: dict[int, _HeldLease] = {}
         self._first_ms: dict[int, int] = {}
         self._acked: set[int] = set()
 
     def note(self, op: QueueOp, answer: QueueAnswer, tick: int, settings: QueueSettings) -> None:
-        """An entry of this log tick has answered `op`."""
+        """Apply `op` at log tick `tick`, and check its answer."""
         match op, answer:
             case Grant() as grant, Granted() as granted:
                 self._granted(granted, tick, grant.lease_ms or settings.lease_ms)

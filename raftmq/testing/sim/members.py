@@ -1,9 +1,10 @@
-"""Operators at work: replicas are moved, the cluster is balanced, nodes are drained and taken back, disks replaced,
-operations cancelled, while everything else goes wrong. Like faults: drawn ahead of the run, and brought to their end
-when faults are over.
+"""Simulated operators, who change the cluster's membership while faults are active.
 
-The promise has limits here too. One disk at a time is lost with all that it held, only in groups of three or more, and
-the next one only when every group has the new disk among its voters.
+They move replicas, balance the cluster, drain and undrain nodes, replace disks and cancel operations. Like faults,
+these steps are drawn before the run and brought to an end when the faults are over.
+
+They also stay within the limits of raftmq's guarantees. Only one disk is wiped at a time, only in groups of three or
+more, and the next one only when every group has the new disk among its voters.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_MS = 5_000
 AGAIN_MICROS = 300_000
-"""After so long an operator tries again what was refused."""
+"""The delay after which an operator retries a rejected request."""
 
 
 class Members:
@@ -39,11 +40,11 @@ class Members:
         self._cluster = cluster
         self._rng = rng
         self._lost: SimNode | None = None
-        """Its disk was replaced, and not every group has the new one yet."""
+        """The node whose disk was replaced, until every group has the new disk."""
         self._newcomer: SimNode | None = None
-        """It has started, and is to belong to the cluster in the end."""
+        """The node that has started and is still to join the cluster."""
         self._going: SimNode | None = None
-        """It is drained, and then removed for good."""
+        """The node that is being drained and then removed."""
         self._healing = False
         self._does: dict[str, Callable[[Step], bool]] = {kind: getattr(self, f"_{kind}") for kind in MEMBER_KINDS}
 
@@ -52,12 +53,12 @@ class Members:
             self._cluster.agenda.after(step.at, self._begin, step)
 
     def heal(self) -> None:
-        """Faults are over: what was drained is taken back, what was lost is repaired."""
+        """Start the recovery after the faults: undrain the drained nodes and repair the lost disk."""
         self._healing = True
         self._look_after()
 
     def unwell(self) -> str:
-        """What is not as it should be; empty if all is."""
+        """Return what has not recovered yet, or an empty string if everything has."""
         leader = self._controller()
         if leader is None:
             return "the controller has no leader"
@@ -105,7 +106,7 @@ class Members:
         return True
 
     def _leave(self, step: Step) -> bool:
-        """A node is drained, and removed as soon as it holds nothing."""
+        """Drain a node, and remove it once it has no replicas."""
         image = self._image()
         if image is None or self._going is not None or self._lost is not None:
             return False
@@ -155,15 +156,16 @@ class Members:
     # -- looking after it --------------------------------------------------------------------------------------------
 
     def _look_after(self) -> None:
-        """Try again until there is nothing to do: let in the new, remove the going, repair the lost, take back the
-        drained."""
+        """Retry until new nodes have joined, leaving ones are removed, lost disks are repaired and drained nodes are
+        back.
+        """
         image = self._image()
         again = True
         if image is not None and not image.running():
             going = None if self._going is None else NodeId(self._going.number)
             leaving = sorted(node for node, known in image.nodes.items() if known.leaving and node != going)
             newcomer = None if self._newcomer is None else NodeId(self._newcomer.number)
-            # One that is in neither has left the cluster for good.
+            # A node that is in neither has left the cluster permanently.
             if newcomer is not None and newcomer != going and newcomer in self._cluster.nodes.keys() - image.nodes:
                 address = ("127.0.0.1", PEER_PORT + newcomer)
                 self._operate(lambda operations: operations.add_node(newcomer, *address, TIMEOUT_MS))
@@ -177,7 +179,7 @@ class Members:
             else:
                 self._lost, again = None, self._healing
         elif image is not None and self._healing and self._lost is not None:
-            # What waits for the lost disk would wait for ever, and the node is not repaired before it is over.
+            # An operation that needs the lost disk would wait forever, and would block the repair of the node.
             waiting = [known.id for known in image.running() if known.kind is not OperationKind.REPAIR_NODE]
             if waiting and not self._is_whole(image):
                 self._operate(lambda operations: operations.cancel(waiting[0], TIMEOUT_MS))
@@ -200,7 +202,7 @@ class Members:
             self._operate(lambda operations: operations.drain_node(node, TIMEOUT_MS))
 
     def _is_whole(self, image: MetadataImage) -> bool:
-        """The members of every group are the replicas on disks that run."""
+        """Return whether the members of every group are replicas on the current disks."""
         disks = {node.number: node.store.identity.store_id for node in self._cluster.nodes.values()}
         if any(disks[known.id.node] != known.id.store for known in image.nodes.values()):
             return False
@@ -215,12 +217,12 @@ class Members:
         return next(iter(self._cluster.serving(CONTROLLER_GROUP)), None)
 
     def _image(self) -> MetadataImage | None:
-        """As the controller's leader sees it."""
+        """Return the metadata of the controller's leader, or None if there is no leader."""
         leader = self._controller()
         return None if leader is None else leader.core.controller.image
 
     def _operate(self, work: Callable[[Operations], Awaitable[object]]) -> bool:
-        """Ask the controller's leader. What it refuses is no finding."""
+        """Send a request to the controller's leader. A rejection is not a violation."""
         leader = self._controller()
         if leader is None or leader.process is None:
             return False

@@ -1,7 +1,7 @@
-"""Everything that clients asked for, and what they were answered: the outside view of the cluster.
+"""Records every client request and its response, which is the external view of the cluster.
 
-An operation ends in one of three ways: OK, FAILED (surely not done) or UNKNOWN. Values are unique, so that a record
-that is read can be traced to the one call that sent it.
+An operation ends as OK, FAILED (certainly not applied) or UNKNOWN. Values are unique, so every record that is read can
+be traced to the call that sent it.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from raftmq.v1 import types_pb2
 
 
 class Partition(NamedTuple):
-    """Of a topic that is never deleted, so that its name says which one it is."""
+    """A partition of a topic that is never deleted, so the topic's name identifies it."""
 
     topic: str
     number: int
 
 
 class Answer(Enum):
-    """What a client knows of its operation."""
+    """The outcome of an operation as its client knows it."""
 
     PENDING = "pending"
     OK = "ok"
@@ -46,7 +46,7 @@ class Send:
     partition: Partition
     acks: Acks
     client: str
-    """Who sent it. Records of one client are to keep their order."""
+    """The sender. Records of one client must keep their order."""
     invoked: int
     returned: int = NEVER
     answer: Answer = Answer.PENDING
@@ -56,11 +56,11 @@ class Send:
     replicas: tuple[int, ...] = ()
     reason: str = ""
     is_surely_stored: bool = False
-    """It failed, and the error says that it is committed all the same."""
+    """Whether the send failed with an error that says that it was committed anyway."""
 
     @property
     def is_promised(self) -> bool:
-        """It was acknowledged at a level that survives the loss of a node."""
+        """Whether the record was acknowledged at a level that survives the loss of a node."""
         return self.answer is Answer.OK and self.acks in (Acks.ALL, Acks.QUORUM)
 
 
@@ -81,44 +81,44 @@ class TopicChange:
     action: Literal["create", "delete"]
     name: str
     told: TopicOperation
-    """In the history."""
+    """The corresponding operation in the history."""
     topic_id: int = 0
-    """Of one that was created."""
+    """The id of the created topic."""
     answer: Answer = Answer.PENDING
 
 
 @frozen
 class PublishedResults:
-    """Messages that a worker acknowledged, or tried to, together with records that came of them."""
+    """Messages that a worker acknowledged, or tried to acknowledge, together with the results that it published."""
 
     queue: str
     partition: Partition
     claims: tuple[tuple[int, int], ...]
     """Lease and offset of each message."""
     keys: tuple[bytes, ...]
-    """What the work of each is known by; or empty."""
+    """The deduplication key of each message, or empty if there are no keys."""
     values: tuple[bytes, ...]
-    """Of the records; no two attempts have the same."""
+    """The values of the results, which are unique to each attempt."""
 
 
 @dataclass(slots=True)
 class Unit:
-    """A transaction, as its user knows it."""
+    """A transaction as its client sees it."""
 
     name: str
     producer: tuple[int, int]
-    """Its id and epoch."""
+    """The producer id and epoch."""
     outcome: Sure = Sure.FAIL
     sends: list[tuple[Send, RecordReceipt | None]] = field(default_factory=list)
-    """Each with its receipt, if it was acknowledged."""
+    """The sends of the transaction, each with its receipt if it was acknowledged."""
     acknowledged: dict[tuple[Partition, int], bool] = field(default_factory=dict)
-    """Messages of a queue that it has tried to acknowledge, each with whether it was told that it has."""
+    """The queue messages that the transaction tried to acknowledge, each with whether that was confirmed."""
     offsets: dict[int, bool] = field(default_factory=dict)
-    """The same, for offsets of a consumer group."""
+    """The consumer group offsets that it tried to commit, each with whether that was confirmed."""
 
 
 class Keyed(NamedTuple):
-    """A record of a compacted topic. `value` None: it deletes its key."""
+    """A record of a compacted topic. A `value` of None is a tombstone."""
 
     offset: int
     key: bytes
@@ -131,7 +131,7 @@ class Keyed(NamedTuple):
 
 @frozen
 class KeyedRead:
-    """What a reader was given of the offsets [first, end) of a compacted topic."""
+    """The records that a reader received for the offsets [first, end) of a compacted topic."""
 
     first: int
     end: int
@@ -144,20 +144,20 @@ Operation: TypeAlias = Send | OutOfRange | TopicChange
 
 
 class Oracle:
-    """The history of one run. `heard` is called when an operation has ended that is compared with the log at once."""
+    """The history of one run. `heard` is called after each operation that is compared with the log immediately."""
 
     def __init__(self, heard: Callable[[Operation], None], clock: Callable[[], int] = lambda: 0) -> None:
         self.record = History()
-        """Of what clients did and were answered. What they sent is in it once ``history`` was asked for."""
+        """The requests and responses of clients. Sends are added when ``history`` is called."""
         self._clock = clock
         self._last = 0
         self.sends: dict[bytes, Send] = {}
         self.ends: dict[Partition, int] = {}
         """One more than the highest offset acknowledged, by partition."""
         self.queues: dict[str, Queue] = {}
-        """What workers of queue groups were given, and said; by topic and group."""
+        """The deliveries and settlements of each queue group, by topic and group."""
         self.left_at: dict[str, int] = {}
-        """When each of them began to close, by the name under which it had its leases."""
+        """When each worker began to close, by the name under which it held its leases."""
         self.results: list[PublishedResults] = []
         self.transactions: list[Unit] = []
         self.keyed: list[Keyed] = []
@@ -169,18 +169,21 @@ class Oracle:
         self._positions: dict[tuple[str, Partition], tuple[int, int]] = {}
         """By consumer: its session, and the offset that comes next in it."""
         self._polled = blake2b(digest_size=8)
-        """Over every record that a consumer was given, in that order."""
+        """A hash over every record that consumers received, in order."""
         self._heard = heard
 
     def new_time(self) -> int:
-        """The present time in microseconds. No two events have the same, so that their order is exact."""
+        """Return the current time in microseconds. Each call returns a new value, so events are totally ordered."""
         self._last = max(self._clock(), self._last + 1)
         return self._last
 
     # -- records -----------------------------------------------------------------------------------------------------
 
     def sending(self, value: bytes, partition: Partition, acks: Acks, client: str = "") -> Send:
-        """A producer takes a record. `client`: whose records are to keep their order; else it has none to keep."""
+        """Record the start of a send.
+
+        Records with the same `client` must keep their order; without one, there is no order.
+        """
         assert value not in self.sends, "values are unique"
         client = client or f"client of {value.decode()}"
         send = self.sends[value] = Send(value, partition, acks, client, self.new_time())
@@ -200,7 +203,7 @@ class Oracle:
             self.ends[send.partition] = max(self.ends.get(send.partition, 0), send.offset + 1)
 
     def unsent(self, send: Send, error: BaseException) -> None:
-        """It was not, as far as its producer knows."""
+        """Record that a send failed, as far as its producer knows."""
         surely = isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED
         send.answer, send.returned = Answer.FAILED if surely else Answer.UNKNOWN, self.new_time()
         send.is_surely_stored = isinstance(error, RaftmqError) and error.outcome is Outcome.APPLIED
@@ -210,7 +213,7 @@ class Oracle:
         self._heard(send)
 
     def polled(self, client: str, partition: Partition, expected: int, record: ConsumedRecord) -> None:
-        """A consumer was given a record; it expected the offset `expected`."""
+        """Record that a consumer, which expected the offset `expected`, received a record."""
         self.counts["records consumed"] += 1
         self._polled.update(b"%b %d %b\n" % (client.encode(), record.offset, record.value or b""))
         session, following = self._positions.get((client, partition), (0, -1))
@@ -222,7 +225,7 @@ class Oracle:
         self._positions[client, partition] = session, record.offset + 1
 
     def _number(self, value: bytes) -> int:
-        """What stands for a value in the history."""
+        """Return the number that stands for a value in the history."""
         number = self._values.get(value)
         if number is None:
             number = self._values[value] = len(self._values)
@@ -230,7 +233,10 @@ class Oracle:
         return number
 
     def out_of_range(self, partition: Partition, offset: int, error: OffsetOutOfRange) -> int:
-        """A read at `offset` was refused. Where it may go on. Raises the error where `offset` is not too low."""
+        """Record a rejected read and return the offset to continue from.
+
+        Re-raises the error unless `offset` is too low.
+        """
         bounds = error.metadata
         answer = OutOfRange(partition, offset, int(bounds["log_start_offset"]), int(bounds["high_watermark"]))
         if answer.start <= offset:
@@ -240,7 +246,7 @@ class Oracle:
         return answer.start
 
     def outcomes(self) -> Iterator[bytes]:
-        """All that clients were answered, for a digest."""
+        """Yield the outcomes of all client operations, for the digest."""
         for send in self.sends.values():
             answer = send.answer.value, send.offset, send.epoch, send.log_index, send.replicas, send.reason
             yield send.value + repr(answer).encode()
@@ -250,11 +256,11 @@ class Oracle:
     # -- questions ---------------------------------------------------------------------------------------------------
 
     def asking(self) -> int:
-        """A client asks where partitions end. Returns when."""
+        """Record that a client requests the end offsets of partitions, and return the time of the request."""
         return self.new_time()
 
     def bounds(self, since: int, topic: str, answers: Sequence[PartitionOffsets], least: int = -1) -> None:
-        """It was answered. `least`: the end that the question asked for, where any replica may answer it."""
+        """Record the response. `least` is the minimum end offset of a request that any replica may answer."""
         self.counts["bounds answered"] += len(answers)
         now = self.new_time()
         for found in answers:
@@ -278,7 +284,7 @@ class Oracle:
         self._heard(change)
 
     def unchanged(self, change: TopicChange, error: RaftmqError) -> None:
-        """It was not, as far as its client knows."""
+        """Record that a topic change failed, as far as its client knows."""
         surely = error.outcome is Outcome.NOT_APPLIED
         change.answer = Answer.FAILED if surely else Answer.UNKNOWN
         self.counts[f"topics {error.reason}"] += 1
@@ -288,7 +294,7 @@ class Oracle:
     # -- all of it ---------------------------------------------------------------------------------------------------
 
     def history(self) -> History:
-        """What clients did and were answered, for the properties. Nothing is sent any more once this was asked for."""
+        """Return the history for the property checks. Nothing may be sent after this call."""
         history = self.record
         if len(history.sends):
             return history
@@ -308,12 +314,12 @@ class Oracle:
         return history
 
     def read(self, partition: Partition, records: Sequence[tuple[int, bytes, int]]) -> None:
-        """The last reading of a partition: offset, value and leader epoch of each record."""
+        """Record the final read of a partition: the offset, value and leader epoch of each record."""
         for offset, value, epoch in records:
             self.record.stored(named(partition), offset, self._number(value or b""), epoch)
 
     def replica(self, node: int, partition: Partition, entries: Sequence[LogEntry]) -> None:
-        """What a node holds of a partition when all is quiet."""
+        """Record a node's copy of a partition once the cluster is idle."""
         rows = [(offset, self._number(value or b""), term) for offset, value, term in records(entries)]
         chain = blake2b(repr([entry.row for entry in entries]).encode(), digest_size=8).hexdigest()
         end = entries[-1].next_offset if entries else 0
@@ -321,5 +327,5 @@ class Oracle:
 
 
 def named(partition: Partition) -> str:
-    """As histories name it."""
+    """Return the name of the partition in histories."""
     return f"{partition.topic}/{partition.number}"

@@ -1,9 +1,11 @@
-"""What one seed means: a cluster, its clients, its weather, and a schedule of faults. Swarm style: each seed draws
-which kinds of faults it has and how often, so that rare combinations come up too. One seed in sixteen is *long*: more
-clients, more partitions, more faults, three times the time; the others are short, so that there are many of them.
+"""Draws the plan of a seed: the cluster, its clients, the network conditions and a schedule of faults.
 
-A plan is data. The faults are drawn ahead of the run, with whatever they need at random, so that a run with some of
-them left out is still the same run otherwise: that is what makes shrinking work.
+As in swarm testing, each seed draws which kinds of faults it has and how often, so that rare combinations also occur.
+One seed in sixteen is *long*, with more clients, partitions and faults, and three times the duration. The others are
+short, so that many of them can run.
+
+A plan is plain data. Faults and their random parameters are drawn before the run, so removing some of them changes
+nothing else. Shrinking depends on this.
 """
 
 from __future__ import annotations
@@ -38,16 +40,16 @@ KINDS = (
 """Every kind of fault; see ``faults``."""
 
 DRAWN_APART = ("rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends")
-"""Kinds that a seed has or has not, whatever else it draws."""
+"""The kinds of faults that are drawn independently of the rest of the plan."""
 
 LONG_SHARE = 1 / 16
-"""Of all seeds."""
+"""The share of all seeds that are long."""
 
 OVERLOADED = 0.03
-"""Of all seeds: those where all machines are busy with something else for the whole time."""
+"""The share of all seeds in which every machine is overloaded for the whole run."""
 
 SHARED = 0.15
-"""Of the seeds with a consumer group: those where it shares its topic with a queue group."""
+"""The share of consumer group seeds in which a queue group uses the same topic."""
 
 MEMBER_KINDS = ("move", "drain", "cancel", "wipe", "join", "leave", "balance")
 """What operators do meanwhile; see ``members``."""
@@ -55,7 +57,7 @@ MEMBER_KINDS = ("move", "drain", "cancel", "wipe", "join", "leave", "balance")
 
 @frozen
 class Step:
-    """One fault: when, what, for how long (microseconds), and three numbers for whatever it has to choose."""
+    """One scheduled fault: its start, kind and duration in microseconds, and three random numbers for its choices."""
 
     at: int
     kind: str
@@ -76,32 +78,32 @@ class Plan:
     heartbeat_ms: int
     election_ms: int
     topics: dict[str, int] = field(default_factory=dict)
-    """Partitions by name, of the topics that live through the run."""
+    """The partition count of each topic that exists for the whole run."""
     tail_bytes: int = 1 << 20
     safety: int = 0
-    """How long clients and faults are at work, from when the topics exist."""
+    """The duration of the safety phase, in which clients and faults are active. It starts once the topics exist."""
     conditions: NetworkConditions = field(default_factory=NetworkConditions)
     sync: tuple[int, int] = (300, 3_000)
     through_codec: bool = False
-    """Frames are written to bytes and read again, as on a wire."""
+    """Whether frames are encoded and decoded, as on a real connection."""
     producers: list[ProducerPlan] = field(default_factory=list)
     thin: list[StubClientPlan] = field(default_factory=list)
     named: list[StubClientPlan] = field(default_factory=list)
-    """Thin clients that send under message ids."""
+    """Stub clients that send with message ids."""
     published: list[StubClientPlan] = field(default_factory=list)
     """Clients that send to an exchange."""
     queues: list[QueuePlan] = field(default_factory=list)
-    """Queue groups, and those who work for them."""
+    """The queue groups and their workers."""
     worker_faults: list[WorkerFault] = field(default_factory=list)
-    """What befalls these."""
+    """The faults of queue workers."""
     consumers: int = 2
     churn: bool = False
     min_in_sync: int = 0
-    """Of the topics; 0: the majority."""
+    """The minimum number of in-sync replicas of the topics. 0 means a majority."""
     clock_rates: tuple[int, ...] = ()
     """How fast each node's clock runs, in thousandths; no two quartz crystals are the same."""
     reader_pause_ms: float = 0.0
-    """How long consumers take for a record, on average."""
+    """The average time that consumers spend on a record."""
     steps: list[Step] = field(default_factory=list)
     retention: RetentionPlan = field(default_factory=RetentionPlan)
     group: GroupPlan | None = None
@@ -119,7 +121,7 @@ class Plan:
         return [Partition(topic, number) for topic, count in sorted(self.topics.items()) for number in range(count)]
 
     def tune(self, node_core: NodeCore) -> None:
-        """Have a node that is about to start behave so."""
+        """Apply this plan to a node that is about to start."""
         truncation = node_core.controller.truncation
         truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
         self.retention.tune(node_core)
@@ -137,7 +139,7 @@ class Plan:
 
 
 def draw(seed: int) -> Plan:
-    """The plan of a seed: the same for ever, in this version."""
+    """Draw the plan of a seed. In a given version of the code, a seed always has the same plan."""
     rng = Random(f"plan {seed}")
     is_long = rng.random() < LONG_SHARE
     nodes = rng.choices((3, 5, 4, 1), weights=(14, 3, 2, 1) if is_long else (40, 2, 1, 1))[0]
@@ -178,7 +180,7 @@ def draw(seed: int) -> Plan:
         plan.safety = max(plan.safety, 4_000_000 if is_long else 1_000_000)
         plan.steps = _with_operators(operators, plan, (2, 5, 10) if is_long else (1, 2, 3), grows)
     _add_senders(plan, election, 2 if is_long else 1)
-    rng = Random(f"retention {seed}")  # of its own, too
+    rng = Random(f"retention {seed}")  # a separate random stream
     plan.retention = draw_retention(rng, election)
     if plan.retention.forgets:
         plan.steps += _absences(rng, plan)
@@ -186,18 +188,18 @@ def draw(seed: int) -> Plan:
         _outlive(rng, plan)
     _add_rare_faults(plan, election)
     plan.group = draw_group(Random(f"group {seed}"), plan)
-    rng = Random(f"queues {seed}")  # of its own, too
+    rng = Random(f"queues {seed}")  # a separate random stream
     if rng.random() < queueing.SHARE and plan.group is None:
         _work_on_queues(rng, plan)
         _show_faces(Random(f"faces {seed}"), plan)
         _limit_queues(seed, plan)
-        _leave_alone(Random(f"idle {seed}"), plan)  # of its own, too
+        _leave_alone(Random(f"idle {seed}"), plan)  # a separate random stream
         plan.worker_faults = draw_worker_faults(Random(f"workers {seed}"), plan.queues, plan.safety)
     if nodes >= 3 and not plan.queues and plan.group is None and Random(f"overload {seed}").random() < OVERLOADED:
         _overload(Random(f"overloaded {seed}"), plan)
     elif not plan.queues and plan.group is None:
         _add_transactions_and_keys(plan)
-    rng = Random(f"together {seed}")  # of its own, too
+    rng = Random(f"together {seed}")  # a separate random stream
     if plan.group is not None and rng.random() < SHARED:
         _share_topic(rng, plan)
     _truncate_metadata(Random(f"metadata {seed}"), plan)
@@ -212,8 +214,7 @@ def _truncate_metadata(rng: Random, plan: Plan) -> None:
 
 
 def _add_senders(plan: Plan, election: int, most: int) -> None:
-    """Who names its batches, and who publishes to exchanges. Each draws for itself, so that the rest of the plan stays
-    as it was."""
+    """Add clients with message ids and exchange publishers, each from a separate random stream."""
     rng = Random(f"ids {plan.seed}")
     if rng.random() < 0.25:
         plan.named = [_thin(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
@@ -237,7 +238,7 @@ def _add_transactions_and_keys(plan: Plan) -> None:
 
 
 def _add_rare_faults(plan: Plan, election: int) -> None:
-    """Each drawn for itself, so that the rest of the plan stays as it was."""
+    """Add rare faults, each from a separate random stream so that the rest of the plan is unchanged."""
     _lose_one_disk(Random(f"rot {plan.seed}"), plan, "rotten_log", (plan.safety, election * 1000))
     _lose_one_disk(Random(f"old copy {plan.seed}"), plan, "old_copy", (plan.safety // 2, 2 * election * 1000))
     rng = Random(f"starved {plan.seed}")
@@ -246,7 +247,7 @@ def _add_rare_faults(plan: Plan, election: int) -> None:
 
 
 def _overload(rng: Random, plan: Plan) -> None:
-    """Nothing else happens to the nodes, so that whoever leads can be expected to go on."""
+    """Make overload the only fault, so that leaders can be expected to keep their leadership."""
     plan.min_in_sync, plan.safety = 0, 40 * plan.election_ms * 1000
     plan.steps = [Step(plan.election_ms * 1000, "overloaded", plan.safety, _picks(rng))]
     plan.conditions = NetworkConditions(latency=plan.conditions.latency)
@@ -258,13 +259,13 @@ def _overload(rng: Random, plan: Plan) -> None:
 
 
 def _lose_one_disk(rng: Random, plan: Plan, kind: str, latest: tuple[int, int]) -> None:
-    """In some seeds where nothing else takes a disk: `kind`, at the `latest` moment and for the longest time."""
+    """Add a fault of `kind` to some seeds that lose no other disk. `latest` bounds its start and its duration."""
     if plan.replication_factor >= 3 and rng.random() < 0.07 and all(step.kind != "wipe" for step in plan.steps):
         plan.steps.append(Step(rng.randrange(latest[0]), kind, rng.randrange(latest[1]), _picks(rng)))
 
 
 def _work_on_queues(rng: Random, plan: Plan) -> None:
-    """Workers take the place of most of the other clients, so that the seed is no longer than others are."""
+    """Add queue workers in place of most other clients, so that the seed takes no longer than others."""
     plan.queues = queueing.draw_queues(rng, sorted(plan.topics), plan.election_ms)
     topic = plan.queues[0].topic
     plan.producers = [
@@ -276,36 +277,37 @@ def _work_on_queues(rng: Random, plan: Plan) -> None:
     lease = max(queue.settings.lease_ms for queue in plan.queues)
     plan.safety = max(plan.safety, min(6 * lease, 2_000) * 1000)
     if any(step.kind == "wall_jump" for step in plan.steps):
-        plan.queues = [replace(queue, special=0.0) for queue in plan.queues]  # a time that never comes ends nothing
+        # Records that are never due would keep the run from ending.
+        plan.queues = [replace(queue, special=0.0) for queue in plan.queues]
     if any(queue.settings.retention != "log" for queue in plan.queues):
         plan.retention = replace(plan.retention, size_bytes=0, age_ms=0, trim_ms=plan.election_ms // 5)
 
 
 def _share_topic(rng: Random, plan: Plan) -> None:
-    """Workers beside the members of the group, on a topic that forgets what both are done with, and nothing else."""
+    """Add workers next to the consumer group, on a topic that removes only the records that both have finished."""
     queue = queueing.draw_queues(rng, sorted(plan.topics), plan.election_ms)[0]
     plan.queues = [replace(queue, settings=replace(queue.settings, retention="all_groups"), special=0.0)]
     plan.worker_faults = draw_worker_faults(rng, plan.queues, plan.safety)
 
 
 def _show_faces(rng: Random, plan: Plan) -> None:
-    """What some queues have beside the rest; drawn apart, so that the rest stays as it was."""
+    """Draw optional queue features from a separate random stream, which leaves the rest of the plan unchanged."""
     plan.queues = queueing.draw_faces(rng, plan.queues)
     if any(queue.settings.dead_letter_topic for queue in plan.queues):
         plan.topics[LETTERS] = rng.choice((1, 1, 2))
     plan.depth = draw_depth(rng, plan.queues[0].topic)
     if plan.depth is not None:
-        # Who may only acknowledge with a result cannot make room in a partition that is full.
+        # A worker that publishes a result with every acknowledgement cannot free capacity in a full partition.
         plan.queues = [
             replace(queue, results=replace(queue.results, share=min(0.5, queue.results.share))) for queue in plan.queues
         ]
     if any(queue.results.share for queue in plan.queues):
-        # What comes of messages is as much again.
+        # Results double the number of records.
         plan.producers = [replace(producer, pause_ms=2 * producer.pause_ms) for producer in plan.producers]
 
 
 def _limit_queues(seed: int, plan: Plan) -> None:
-    """What groups may have before them, and what they lose; each drawn by a generator of its own."""
+    """Draw the depth limits and message expiry of queue groups, each from a separate random stream."""
     limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
     plan.queues[0] = replace(plan.queues[0], settings=limited)
     losses = Random(f"losses {seed}")
@@ -325,7 +327,7 @@ def _leave_alone(rng: Random, plan: Plan) -> None:
 
 
 def _outlive(rng: Random, plan: Plan) -> None:
-    """Little is kept, for a short time; a node is away meanwhile, and the leader goes while a snapshot is fetched."""
+    """Use a short retention, take a node down, and remove the leader while the node fetches a snapshot."""
     election = plan.election_ms * 1000
     plan.retention = RetentionPlan(
         size_bytes=rng.choice((200, 400)),
@@ -355,7 +357,7 @@ def _picks(rng: Random) -> tuple[int, int, int]:
 
 
 def _absences(rng: Random, plan: Plan) -> list[Step]:
-    """Nodes that are away, one way or another, until the others may have forgotten what they lack."""
+    """Draw faults that keep a node offline until the others may have trimmed the entries that it lacks."""
     return [
         Step(
             rng.randrange(plan.safety),
@@ -368,7 +370,7 @@ def _absences(rng: Random, plan: Plan) -> list[Step]:
 
 
 def _troubled_ends(rng: Random, plan: Plan) -> list[Step]:
-    """Coordinators that are lost just when they have decided, and ends that come again."""
+    """Draw coordinator failures right after a decision, and repeated transaction ends."""
     lengths = [int(plan.election_ms * 1000 * rng.uniform(0, 1)) for _ in range(rng.choice((0, 2, 4)))]
     steps = [Step(rng.randrange(plan.safety), "orphaned_end", length, _picks(rng)) for length in lengths]
     if rng.random() < 0.7:
@@ -416,7 +418,7 @@ def _thin(rng: Random, topics: dict[str, int], election_ms: int) -> StubClientPl
 
 
 def _with_operators(rng: Random, plan: Plan, counts: tuple[int, ...], grows: bool) -> list[Step]:
-    """The plan's steps, and those of operators. A disk that is lost is as much as a group can bear."""
+    """Return the plan's steps with operator steps added. A group tolerates at most one lost disk."""
     kinds = [kind for kind in MEMBER_KINDS if kind not in ("join", "balance") and rng.random() < 0.6] or ["move"]
     too_much = ("lost_tail", "corrupt_log") if "wipe" in kinds else ()
     steps = [step for step in plan.steps if step.kind not in too_much]
@@ -426,7 +428,7 @@ def _with_operators(rng: Random, plan: Plan, counts: tuple[int, ...], grows: boo
         length = int(plan.election_ms * 1000 * rng.uniform(0.1, 3.0))
         picks = _picks(rng)
         steps.append(Step(rng.randrange(plan.safety), rng.choice(kinds), length, picks))
-    rng = Random(f"balances {plan.seed}")  # of its own, so that what was drawn above stays as it was
+    rng = Random(f"balances {plan.seed}")  # a separate stream leaves earlier draws unchanged
     return [
         *steps,
         *(Step(rng.randrange(plan.safety), "balance", 0, _picks(rng)) for _ in range(rng.choice((0, 1, 3)))),

@@ -1,10 +1,11 @@
-"""What a partition's log says that became of its queue groups: which messages were granted to whom, which settlements
-counted, and what reached the topic of dead letters.
+"""Replays a partition's log to find which messages its queue groups granted, settled and dead-lettered.
 
-The committed entries are applied once more, from the first one on. What workers were answered must agree with it. It
-also shows what no worker knows: where in the sequence of leases a group began anew, and when a parked message was
-redriven. Both begin another *life* of a message, in which it may be delivered again although it was done; a history is
-taken apart there, so that the properties, which know no operators, judge each life by itself."""
+The committed entries are applied again from the first one, and the responses that workers received must agree with the
+result. The replay also shows what no worker knows: where in the sequence of leases a group was reset, and when a parked
+message was redriven. Both start a new *life* of a message, in which it may be delivered again although it was
+completed. The history is split at these points, so that the properties, which do not model operators, check each life
+separately.
+"""
 
 from __future__ import annotations
 
@@ -55,12 +56,12 @@ from raftmq.v1 import types_pb2
 
 
 class LetterOf(NamedTuple):
-    """Which message it is a copy of."""
+    """Identifies the message that a dead letter is a copy of."""
 
     queue: str
     """Topic and group."""
     partition: str
-    """As histories of queues name it."""
+    """The partition's name in queue histories."""
     offset: int
 
 
@@ -95,7 +96,7 @@ SAID = {SettleKind.ACK: "ack", SettleKind.RELEASE: "release", SettleKind.RETRY: 
 
 
 class Life(NamedTuple):
-    """Of a message: how often its group had begun anew, and how often it had been driven again since."""
+    """One life of a message: how often its group had been reset, and how often the message was redriven since."""
 
     era: int
     drives: int
@@ -104,55 +105,55 @@ class Life(NamedTuple):
 @dataclass(slots=True)
 class Group:
     state: QueueGroup
-    """In the end."""
+    """The final state of the group."""
     attempts: dict[tuple[int, int], int] = field(default_factory=dict)
-    """By lease and offset: the how-manieth grant of that message it was, as counted from grants."""
+    """The attempt number of each grant, counted from the log, by lease and offset."""
     granted_in: dict[int, Term] = field(default_factory=dict)
-    """By lease."""
+    """The term in which each lease was granted."""
     accepted: dict[tuple[int, int], set[str]] = field(default_factory=dict)
-    """By lease and offset: kinds of settlements."""
+    """The kinds of accepted settlements, by lease and offset."""
     seeks: int = 0
     drives: Counter[int] = field(default_factory=Counter)
-    """How often each message was driven again in this era."""
+    """How often each message was redriven since the last reset of the group."""
     ended: dict[tuple[int, Life], str] = field(default_factory=dict)
     """Messages that were parked, or ended without an acknowledgement, and how."""
     lives: dict[tuple[int, int], Life] = field(default_factory=dict)
-    """By lease and offset."""
+    """The life of the message in each delivery, by lease and offset."""
     acked: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
-    """By offset and era: under which lease, and by what key the work is known, if by any."""
+    """The lease and the optional deduplication key of each acknowledgement, by offset and era."""
     parkings: Counter[int] = field(default_factory=Counter)
     """How often each message was parked, over all eras."""
     routed: Counter[int] = field(default_factory=Counter)
-    """How often a leader has said of a message that is parked that it stands in the topic of dead letters."""
+    """How often a leader recorded that each parked message was copied to the dead-letter topic."""
     said_of: dict[int, int] = field(default_factory=dict)
-    """Of which of its parkings a leader has said so last."""
+    """For each message, the latest parking for which a leader recorded a copy."""
     removed: set[int] = field(default_factory=set)
-    """Messages that were removed when they were said to stand there."""
+    """Messages that were removed when their copy was recorded."""
     dropped: set[int] = field(default_factory=set)
-    """Messages that the group lost because it had too much before it."""
+    """Messages that the group dropped because its backlog exceeded the limit."""
     purged: set[int] = field(default_factory=set)
     aged: dict[int, int] = field(default_factory=dict)
-    """When records were declared too old, by the youngest of each time: wall stamps."""
+    """The wall time of each expiry by age, keyed by the offset of the youngest expired record."""
     kept: set[int] = field(default_factory=set)
-    """How many messages were to stay where there were too many."""
+    """The numbers of messages that were to remain after each overflow."""
     beside: dict[int, set[str]] = field(default_factory=dict)
     """By lease: the other workers that had messages before the entry that granted it, and after it."""
     cancelled: set[int] = field(default_factory=set)
     transacted: set[int] = field(default_factory=set)
     """Messages that were acknowledged by the end of a transaction."""
     lost: dict[int, str] = field(default_factory=dict)
-    """Messages that went though they may not, and how."""
+    """Messages that were removed although that was not allowed, and how."""
     parked_in: dict[int, Term] = field(default_factory=dict)
-    """By offset: when it was parked last."""
+    """The term in which each message was last parked."""
     holdings: HeldLeases = field(default_factory=HeldLeases)
     acked_late: set[int] = field(default_factory=set)
     """Messages that were acknowledged by a token of an earlier life."""
     overtaken: dict[int, int] = field(default_factory=dict)
-    """Messages that were to come again when a later one of their key was acknowledged, and which."""
+    """Messages that awaited redelivery when a later one with their key was acknowledged, and the offset of that one."""
     _grants: Counter[int] = field(default_factory=Counter)
 
     def life(self, offset: int) -> Life:
-        """The one that it leads now."""
+        """Return the current life of a message."""
         return Life(self.seeks, self.drives[offset])
 
     def granted(self, answer: Granted, term: Term) -> None:
@@ -176,20 +177,22 @@ class Group:
 class QueueLog:
     groups: dict[QueueId, Group] = field(default_factory=dict)
     expires: dict[int, int] = field(default_factory=dict)
-    """Records that are not wanted after some time, by offset: wall milliseconds."""
+    """The expiry time of each record that has one, in wall milliseconds, by offset."""
     scheduled: dict[int, int] = field(default_factory=dict)
-    """Records that are not wanted before some time, by offset: wall milliseconds."""
+    """The scheduled delivery time of each record that has one, in wall milliseconds, by offset."""
     keys: dict[int, bytes] = field(default_factory=dict)
-    """Of records that have one, by offset."""
+    """The keys of the records that have one, by offset."""
     appended: dict[int, int] = field(default_factory=dict)
-    """Wall stamps, by offset."""
+    """The append time of each record, in wall milliseconds, by offset."""
     together: dict[int, tuple[int, Sequence[Settle]]] = field(default_factory=dict)
-    """Batches that are one entry with settlements, by first offset: the offset behind them, and the settlements."""
+    """Batches that share an entry with settlements, by first offset: their end offset and the settlements."""
     counts: Counter[str] = field(default_factory=Counter)
-    """How often what came to pass, over all groups."""
+    """Event counts over all groups."""
     gone_below: int = 0
-    """Records before this one were to go by the topic's rules. Some may be in the log still, because a group needs one
-    before them."""
+    """The offset below which the topic's retention asked to remove records.
+
+    Some may still be in the log, because a group needs an earlier one.
+    """
 
 
 def replay(entries: Iterable[LogEntry]) -> QueueLog:
@@ -206,7 +209,7 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
             _note_record(truth, offset, record)
         said: set[tuple[QueueId, int]] = set()
         command = commands.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else None
-        # For age, size, or because no group needs it: not to make room at any price.
+        # The trim is for age, size or completed messages, and not a forced drop at a depth limit.
         trim = command if isinstance(command, commands.TrimCommand) and not command.makes_room else None
         if trim is not None:
             truth.gone_below = max(truth.gone_below, trim.log_start_offset)
@@ -253,7 +256,8 @@ def _note_record(truth: QueueLog, offset: int, record: types_pb2.Record) -> None
 
 
 def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
-    """`acked`: by the entry that was just applied. What was redriven has lost its place."""
+    """Record the messages that `acked`, from the entry just applied, overtook. A redriven message has lost its
+    place."""
     state = group.state
     for offset in sorted(acked & truth.keys.keys()) if state.is_ordered else ():
         for at in takewhile(offset.__gt__, state.open):
@@ -262,7 +266,7 @@ def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
 
 
 def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: QueueLog) -> Sequence[QueueOp]:
-    """What an entry asks of queue groups; `command`: None where it is a batch."""
+    """Return the queue operations of an entry. `command` is None for a batch."""
     if entry.kind is EntryKind.DATA:
         settles = read_settles(entry.inline) if entry.version == VERDICTS_VERSION else ()
         truth.together[entry.base_offset] = entry.next_offset, settles
@@ -273,7 +277,7 @@ def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: Queu
 
 
 def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answer: Swept, before: set[int]) -> None:
-    """`before`: the offsets that it is about, and that were not final before its entry."""
+    """Record a sweep. `before` holds the affected offsets that were not final before its entry."""
     truth.counts[f"messages swept as {op.cause.name}"] += answer.records
     if op.cause is Cause.OVERFLOWED:
         group.dropped |= before - set(group.state.open)
@@ -285,7 +289,7 @@ def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answe
 
 
 def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[int], frontier: int | None) -> None:
-    """What waits for its time outlives the log, whether its group had heard of it or not."""
+    """Record a trim. A scheduled message must outlive the log, whether its group had seen it or not."""
     state = group.state
     gone = before - set(state.open) | set(range(state.frontier if frontier is None else frontier, state.frontier))
     for offset in gone - truth.expires.keys():
@@ -299,7 +303,7 @@ def _places(group: QueueGroup) -> tuple[set[int], set[int]]:
 
 
 def _reserved(group: QueueGroup) -> set[int]:
-    """Offsets whose fate is that of a transaction."""
+    """Return the offsets whose outcome depends on an open transaction."""
     return {offset for _, lease in group.leases if lease.producer_id for offset in lease.offsets}
 
 
@@ -343,7 +347,7 @@ def _note(
 
 
 def _note_letter(truth: QueueLog, group: Group, state: QueueGroup, term: Term, offset: int, op: Routed) -> None:
-    """Unless it was passed over, because it is not parked any more, or has been parked again, or was said before."""
+    """Record a dead-letter copy, unless the message is no longer parked, was parked again, or was already recorded."""
     if op.remove:
         is_taken = offset not in state.open and group.ended.get((offset, group.life(offset))) == "parked"
     else:
@@ -382,12 +386,12 @@ def _note_settlements(
                 group.acked_late.add(offset)
                 group.ended[offset, group.life(offset)] = "gone"
         elif op.kind is SettleKind.PARK or status in (Status.PARKED, Status.DROPPED):
-            # Here too, because whatever follows in this entry may begin the group anew.
+            # This is also needed here, because a later operation in this entry may reset the group.
             group.ended[offset, group.life(offset)] = "gone" if status is Status.DROPPED else "parked"
 
 
 def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]], acked: set[int], term: Term) -> None:
-    """What came to its end in one entry, but by an acknowledgement."""
+    """Record the messages that one entry ended other than by an acknowledgement."""
     now = _places(group.state)
     for offset in sorted(now[1] - before[1]):
         group.ended[offset, group.life(offset)] = "parked"
@@ -398,7 +402,7 @@ def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]],
             truth.counts[f"messages parked as {parked.reason}"] += 1
     for offset in sorted(before[0] - now[0] - acked):
         if offset in before[1] and offset in group.removed:
-            continue  # it was parked, and stands among the dead letters
+            continue  # it was parked, and is in the dead-letter topic
         group.ended[offset, group.life(offset)] = "gone"
         truth.counts["messages gone"] += 1
 
@@ -407,8 +411,10 @@ def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]],
 
 
 def lives(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
-    """A history, taken apart: a queue for each time its group began anew, by name, and a partition of its own for what
-    was driven again. ``truths``: by partition. What the log does not know of is in none of them."""
+    """Split a history into one named queue for each reset of its group, with redriven messages in separate partitions.
+
+    ``truths`` is keyed by partition. Operations that the log does not contain are left out.
+    """
     eras: dict[int, Queue] = {}
 
     def era(number: int) -> Queue:
@@ -447,22 +453,25 @@ def _left(group: Group, partition: str, offset: int, how: str, life: Life) -> Le
 
 @dataclass(slots=True)
 class QueueOutcome:
-    """One group of the run, in all partitions, when all is over."""
+    """The final state of one queue group in all its partitions."""
 
     plan: QueuePlan
     history: Queue
     groups: dict[str, Group]
-    """By partition, as histories name it."""
+    """The replayed group, by the partition's name in histories."""
     truths: dict[str, QueueLog]
     can_skip: bool
-    """Records may be removed before the group is done with them: for the topic's rules, or for another group's."""
+    """Whether the retention of the topic or of another group may remove records before this group completes them."""
 
 
 def judged(
     plans: Sequence[QueuePlan], histories: Mapping[str, Queue], logs: Mapping[Partition, Sequence[Sequence[LogEntry]]],
     ids: Mapping[str, QueueId], forgets: bool,
 ) -> list[QueueOutcome]:  # fmt: skip
-    """What became of the groups of a run. ``logs``: by partition, those of all replicas; ``ids``: by name of group."""
+    """Return the outcome of each group.
+
+    ``logs`` has all replicas' logs by partition, and ``ids`` is keyed by group name.
+    """
     topics = {plan.topic for plan in plans}
     truths = {partition: replay(found[0]) for partition, found in logs.items() if partition.topic in topics}
     deletes = any(plan.settings.retention != "log" for plan in plans)
@@ -477,7 +486,7 @@ def judged(
 
 
 def acknowledged(queue: Queue, partition: str, group: Group) -> set[int]:
-    """Offsets of the newest era of which some worker may have said that they are done."""
+    """Return the offsets of the latest era that a worker may have acknowledged."""
     return {
         settlement.offset
         for settlement in queue.settlements

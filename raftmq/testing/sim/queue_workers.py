@@ -1,5 +1,7 @@
-"""The workers of queue groups, and what becomes of them: they are killed, and others hired in their place; stopped for
-longer than their leases last; cut off from every node. In the end all of them work until there is nothing left to do.
+"""Runs the workers of queue groups and injects their faults.
+
+Workers are killed and replaced, paused for longer than their leases, and cut off from every node. In the end, they all
+work until no message is left.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class QueueWorkers:
-    """Of all groups of a run."""
+    """The workers of all queue groups of a run."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -43,7 +45,7 @@ class QueueWorkers:
     # -- the safety phase --------------------------------------------------------------------------------------------
 
     def dress(self, topic: str, rng: Random) -> dict[str, Any]:
-        """What a record of `topic` has besides its value."""
+        """Draw the optional fields of a record for `topic`."""
         wall_ms = WALL_START_MS + self._cluster.agenda.now // 1000
         plan = next((plan for plan in self._plans if plan.topic == topic), None)
         return {} if plan is None else queueing.dressing(plan, rng, wall_ms)
@@ -53,7 +55,7 @@ class QueueWorkers:
         await queueing.create(task, self._plans)
 
     def start(self, client: Callable[[str, Callable[[Task], Awaitable[None]]], None]) -> None:
-        """Everybody begins to work, and things befall them. ``client`` starts operators."""
+        """Start the workers and schedule their faults. ``client`` starts the operators."""
         for plan in self._plans:
             partitions, pause_ms = self._cluster.plan.topics[plan.topic], self._cluster.plan.election_ms
             client(f"o{plan.group}", partial(queueing.tend, plan=plan, partitions=partitions, pause_ms=pause_ms))
@@ -108,7 +110,7 @@ class QueueWorkers:
             self._hire(plan)
 
     def _oversleeps(self, process: Process, plan: QueuePlan, since: int) -> None:
-        """It wakes up. Did it have a message whose lease has run out meanwhile?"""
+        """When a worker resumes, check whether it held a message whose lease has expired meanwhile."""
         now, history = self._cluster.agenda.now, self._cluster.checker.oracle.queues[plan.name]
         spoken = {settlement.token for settlement in history.settlements}
         mine = [
@@ -123,7 +125,7 @@ class QueueWorkers:
     # -- the liveness phase ------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """Faults of workers are over, workers make no mistakes, and every group has some."""
+        """End the faults and mistakes of workers, and make sure that every group has some."""
         self._is_over = True
         for process, task, _, _ in self._workers:
             process.resume()
@@ -133,7 +135,7 @@ class QueueWorkers:
                 self._hire(plan)
 
     def unfinished(self) -> str:
-        """What is still to be done; empty: nothing, but for what is parked, or waits for its time by the wall clock."""
+        """Describe the remaining work. It is empty if all open messages are parked or scheduled for later."""
         for plan in self._plans:
             image = self._image()
             topic = image.topics[plan.topic]
@@ -156,7 +158,7 @@ class QueueWorkers:
         return ""
 
     def finish(self, limit: int) -> None:
-        """Let everything be done, within so many microseconds, and let all go home. Raises NotWell."""
+        """Finish all messages and stop the workers. Raises RecoveryTimeout after `limit` microseconds."""
         self._cluster.expect_well(limit, self.unfinished, "queues are not done")
         for process, _, _, working in self._workers:
             if process.is_alive:
@@ -168,7 +170,7 @@ class QueueWorkers:
         )
 
     def rest(self) -> None:
-        """Leaders are to trim no more for queues that are done with their records; what is due next may still come."""
+        """Stop leaders from trimming records that queues have completed. The trim that is due next may still happen."""
         trim_ms = self._cluster.plan.retention.trim_ms
         if self._plans and trim_ms < FOREVER:
             for node in self._cluster.nodes.values():
@@ -178,7 +180,7 @@ class QueueWorkers:
     # -- the settlement ----------------------------------------------------------------------------------------------
 
     def complete(self, final: Final) -> None:
-        """What became of the queues, for those who judge it."""
+        """Add the outcome of the queues to `final`, for the invariants."""
         if not self._plans:
             return
         plan, checker = self._cluster.plan, self._cluster.checker
@@ -231,7 +233,7 @@ class QueueWorkers:
         return self._cluster.assemblies[0].controller.image
 
     def _leading(self, group_id: GroupId) -> tuple[PartitionMachine, int] | None:
-        """The state of the partition's leader, and its wall stamp of now."""
+        """Return the state machine of the partition's leader, and its current wall time."""
         for node in self._cluster.serving(group_id):
             replica = node.core.replicas.groups[group_id]
             if isinstance(replica.machine, PartitionMachine):
@@ -240,8 +242,9 @@ class QueueWorkers:
 
 
 def unfinished(group: QueueGroup, wall_ms: int) -> Sequence[int]:
-    """Offsets that are not done, not parked, and do not wait for a wall time that has not come: for that of the record
-    itself, or of one before it with the same key."""
+    """Return the offsets that are neither done, parked, nor waiting for a future wall time (their own, or that of an
+    earlier record with the same key).
+    """
     due = group.records.due
     held_back = {at for at in group.delayed if not due[at] & 1 and due[at] >> 1 > wall_ms}
     keys = {group.records.keys[at] for at in held_back} if group.is_ordered else set()

@@ -1,9 +1,10 @@
-"""Topics as queues: what a seed decides about the groups of a topic, what their workers do, and what operators do to
-them meanwhile. Who the workers are, and what becomes of them, is in ``queue_workers``.
+"""The queue workload: the plans of queue groups, and the behaviour of their workers and operators.
 
-A worker is a program of the real client: most messages it acknowledges, some it retries, releases, parks, extends,
-contradicts itself about, sleeps too long over, or forgets. Everything that it was given and said is written down, in
-the words of ``testing.history.history``, so that a simulated history and a real one are judged by the same checks."""
+A worker uses the real client. It acknowledges most messages, and retries, releases, parks, extends, settles twice,
+holds too long or forgets the others. Every delivery and settlement is recorded with the types of
+``testing.history.history``, so that the same checks apply to simulated and real histories. ``queue_workers`` starts the
+workers and injects their faults.
+"""
 
 from __future__ import annotations
 
@@ -29,32 +30,32 @@ from raftmq.testing.sim.oracle import Partition, named
 from raftmq.testing.sim.workload import Task, until_done
 
 SHARE = 0.22
-"""Of all seeds: those with queues."""
+"""The share of all seeds that have queues."""
 WORDS = (
     ("ack", 52), ("retry", 12), ("release", 6), ("park", 4), ("extend", 6), ("late", 5), ("contradict", 5),
     ("forget", 4), ("longer", 3), ("shorter", 3),
 )  # fmt: skip
-"""What a worker does with a message, and how often of a hundred times."""
+"""The actions that a worker takes on a message, with their weights in percent."""
 OWN_WORDS = (*WORDS, ("longer", 9), ("shorter", 22))
-"""The same, in groups that are about leases of single messages."""
+"""The same actions for groups that use per-message leases."""
 TENDING = ("redrive", "redrive", "pause", "seek", "resume", "cancel", "peek")
-"""What operators do."""
+"""The actions of operators."""
 TIMEOUT_MS = 4_000
 LETTERS = "letters"
-"""The topic of dead letters, in seeds that have one."""
+"""The dead-letter topic, in seeds that have one."""
 DEAD = "dead"
-"""The exchange that leads there, in some of them."""
+"""The dead-letter exchange, which some of those seeds use."""
 HONEST_HANDS = 32
-"""Of a worker, when the run is over: what is left is done in few steps."""
+"""A worker's concurrency at the end of the run, which is high so that the backlog drains in few steps."""
 OWN_AT_LAST = 12
-"""Messages to which a worker still gives leases of their own then: most runs are over before it has had many."""
+"""The messages that still get their own leases at the end of the run, because most runs end before many have."""
 TOGETHER_AT_LAST = 8
-"""Messages that are acknowledged at once then."""
+"""The number of messages that are acknowledged together at the end of the run."""
 
 
 @frozen
 class QueuePlan:
-    """One group of one topic. Times in milliseconds."""
+    """The plan of one queue group. Times are in milliseconds."""
 
     topic: str
     group: str
@@ -62,19 +63,19 @@ class QueuePlan:
     workers: int
     prefetch: int
     hands: int
-    """Messages that a worker works on at a time."""
+    """The number of messages that a worker processes concurrently."""
     work_ms: float
-    """What a message takes, on average."""
+    """The average processing time of a message."""
     session_ms: int
-    """How long a worker works until it starts anew."""
+    """How long a worker's session lasts before it restarts."""
     timeout_ms: int
-    """How long a settlement is tried."""
+    """The timeout of a settlement."""
     tending: tuple[str, ...]
     """What operators do to this group."""
     keys: int
-    """Different keys of the topic's records; 0: they have none."""
+    """The number of distinct record keys. 0 means that records have no keys."""
     special: float
-    """How many of the topic's records have a priority, a time before which or after which they are not wanted."""
+    """The share of records that have a priority, a scheduled time or an expiry time."""
     results: ResultPlan = field(default_factory=ResultPlan)
     idle_ms: int = 0
     """How long the group has no workers at first."""
@@ -92,7 +93,7 @@ class QueuePlan:
 
 
 def draw_queues(rng: Random, topics: Sequence[str], election_ms: int) -> list[QueuePlan]:
-    """One group or two of one topic."""
+    """Draw one or two queue groups on one topic."""
     topic = rng.choice(topics)
     keys, special = rng.choice((0, 2, 6)), rng.choice((0.0, 0.0, 0.3))
     return [_draw(rng, topic, f"q{number}", election_ms, keys, special) for number in range(rng.choice((1, 1, 2)))]
@@ -136,7 +137,7 @@ def _draw(rng: Random, topic: str, group: str, election_ms: int, keys: int, spec
 
 
 def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
-    """What only some of the groups have; drawn apart, so that the rest of a plan stays as it was."""
+    """Draw optional features from a separate random stream, which leaves the rest of the plan unchanged."""
     plans = [replace(plan, results=draw_results(rng)) for plan in plans]
     if rng.random() < 0.35:
         # Redriven more often than elsewhere, so that some are parked again.
@@ -148,7 +149,8 @@ def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
 
 
 def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
-    """In half of the groups messages end without a worker's word, or turns are another matter; drawn apart, too."""
+    """Give half of the groups settings that drop messages or change the order of turns, from a separate random
+    stream."""
     if rng.random() < 0.5:
         return plan
     settings = replace(
@@ -169,7 +171,7 @@ def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
 
 
 def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
-    """In half of the groups leases differ by message, come late, or hold several of a key; drawn apart, too."""
+    """Give half of the groups per-message leases, late acknowledgements or key runs, from a separate random stream."""
     if rng.random() < 0.5:
         return plan
     key_run_max = rng.choice((1, 3, 8)) if plan.settings.ordered_by_key else 1
@@ -185,14 +187,14 @@ def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
 
 
 def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, schedules: bool) -> list[QueuePlan]:
-    """Groups without workers until a part of the run is over, while records come that are for later."""
+    """Leave the groups without workers for the first part of the run, while scheduled records arrive."""
     idle_ms = int(length_ms * rng.uniform(0.3, 0.8))
     special = max(plans[0].special, 0.3) if schedules else 0.0
     return [replace(plan, idle_ms=idle_ms, ahead_ms=2 * length_ms, special=special) for plan in plans]
 
 
 def _with_letters(rng: Random, settings: QueueSettings) -> QueueSettings:
-    """What is parked goes to a topic of dead letters, too. More is parked than elsewhere."""
+    """Add a dead-letter topic to the settings, and make parking more frequent."""
     return replace(
         settings,
         dead_letter_topic=LETTERS,
@@ -202,7 +204,7 @@ def _with_letters(rng: Random, settings: QueueSettings) -> QueueSettings:
 
 
 def dressing(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
-    """What a record of the topic has besides its value: arguments of ``Producer.enqueue``."""
+    """Draw the optional fields of a record, as arguments of ``Producer.enqueue``."""
     dress: dict[str, Any] = {}
     if plan.keys and rng.random() < 0.9:
         dress["key"] = f"key {rng.randrange(plan.keys)}".encode()
@@ -220,7 +222,7 @@ def dressing(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
 
 
 async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
-    """Make the groups of the run, however long it takes."""
+    """Create the queue groups of the run, retrying until that succeeds."""
     for plan in plans:
 
         async def attempt(plan: QueuePlan = plan) -> None:
@@ -242,7 +244,7 @@ async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
 
 
 class Worker:
-    """One of a group's workers. ``now``: microseconds of the time that is true for all."""
+    """One worker of a queue group. ``now`` returns the global virtual time in microseconds."""
 
     def __init__(self, task: Task, plan: QueuePlan, now: Callable[[], int]) -> None:
         self._task = task
@@ -251,11 +253,11 @@ class Worker:
         self._history = task.oracle.queues[plan.name]
         self._publisher = ResultPublisher(task, plan.results, self._history, now)
         self._worker: QueueWorker | None = None
-        """Of the session."""
+        """The worker of the current session."""
         self._own_left = OWN_AT_LAST if plan.own_leases else 0
 
     async def work(self) -> None:
-        """Session after session, until cancelled. Once the run is over it does its work honestly."""
+        """Run consecutive sessions until cancelled. Once the run is over, the worker makes no more mistakes."""
         task, plan = self._task, self._plan
         for session in count():
             hands, name = HONEST_HANDS if task.stopping() else plan.hands, f"{task.name}/{session}"
@@ -291,7 +293,7 @@ class Worker:
             await self._take(message)
 
     async def _give(self, message: QueueMessage) -> None:
-        """The function of ``run``. Nobody hears how the acknowledgements end that are left to that."""
+        """Handle a message for ``run``. The outcome of the acknowledgements that ``run`` sends is not reported."""
         if await self._take(message):
             self._history.settlements.append(settlement(message, "ack", self._now()))
             self._task.oracle.counts["messages left to run to acknowledge"] += 1
@@ -299,7 +301,7 @@ class Worker:
             message.settled()
 
     async def _take(self, message: QueueMessage) -> bool:
-        """True: the message is done, and ``run`` is to acknowledge it."""
+        """Process a message. Returns True if it is done and ``run`` should acknowledge it."""
         self._note(message)
         try:
             if self._plan.runs and not self._plan.results.share and self._task.rng.random() < 0.6:
@@ -348,7 +350,7 @@ class Worker:
                 await asyncio.sleep(self._task.rng.random() * 0.05)
                 await self._say(message, "ack")
             case "contradict":
-                # Two settlements on one delivery, the first of them twice: the second word must not count.
+                # Send two different settlements for one delivery, and the first one twice. The second must not count.
                 first, second = self._task.rng.sample(("ack", "release", "retry", "park"), 2)
                 await self._say(message, first)
                 await self._say(message, first)
@@ -361,8 +363,10 @@ class Worker:
                 await self._say(message, word)
 
     async def _with_others(self, message: QueueMessage, most: int) -> None:
-        """Hand over several messages at once, as far as there are others; those that cannot come along go by
-        themselves."""
+        """Acknowledge and publish several messages together if there are any.
+
+        Those that cannot join are handled separately.
+        """
         assert self._worker is not None
         together: list[QueueMessage] = [message]
         apart: list[QueueMessage] = []
@@ -396,7 +400,7 @@ class Worker:
         )  # fmt: skip
 
     async def _say(self, message: QueueMessage, kind: str, alone_ms: int | None = None) -> None:
-        """`alone_ms`: of an extension that is for this message only."""
+        """Settle the message. `alone_ms` is the length of an extension for this message only."""
         if kind == "ack" and self._publisher.wants(message):
             assert self._worker is not None
             if await self._publisher.one(self._worker, message):
@@ -437,7 +441,7 @@ class Worker:
 
 
 async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
-    """What operators do to a group, now and then; in the end it is not paused."""
+    """Run operator actions on a group at random times, and leave the group unpaused."""
     counts, rng = task.oracle.counts, task.rng
     while plan.tending and not task.stopping():
         await task.rest(rng.uniform(0.3, 1.5) * pause_ms / 1000)
@@ -471,7 +475,7 @@ async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_m
             partition = Partition(plan.topic, rng.randrange(partitions))
             offset = rng.randrange(task.oracle.ends.get(partition, 0) + 1)
             failed = [said for said in task.oracle.queues[plan.name].settlements[-16:] if said.kind == "retry"]
-            if failed and rng.random() < 0.5:  # it waits as well, but not for its time
+            if failed and rng.random() < 0.5:  # it is delayed too, but not scheduled
                 partition = Partition(plan.topic, int(failed[-1].partition.rpartition("/")[2]))
                 offset = failed[-1].offset
             await queues.cancel_scheduled(*partition, offset, group=plan.group, timeout_ms=TIMEOUT_MS)
@@ -480,7 +484,7 @@ async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_m
 
 
 async def _pause(task: Task, plan: QueuePlan, *, paused: bool) -> None:
-    """However often it takes: to ask for the same twice changes nothing."""
+    """Pause or resume the group, with retries. The request is idempotent."""
     while True:
         try:
             settings = replace(plan.settings, paused=paused)
@@ -500,7 +504,7 @@ KINDS = ("kill", "pause", "pause", "cut")
 
 @frozen
 class WorkerFault:
-    """Some worker of a group is killed, stopped, or cut off from every node. Times in microseconds."""
+    """A fault that kills, pauses or cuts off one worker of a group. Times are in microseconds."""
 
     at: int
     queue: str
@@ -514,7 +518,7 @@ class WorkerFault:
 
 
 def draw_worker_faults(rng: Random, queues: Sequence[QueuePlan], safety: int) -> list[WorkerFault]:
-    """At most four for each group, within a safety phase of so many microseconds. About as long as its leases."""
+    """Draw at most four faults per group within `safety` microseconds. Each lasts about as long as a lease."""
     worker_faults: list[WorkerFault] = []
     for queue in queues:
         for _ in range(rng.randint(0, 4)):

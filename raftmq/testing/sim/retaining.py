@@ -1,8 +1,8 @@
-"""Retention and depth: what a seed decides about them, and what became of the records that were removed.
+"""Draws the retention and depth limits of a seed, and keeps the entries that they remove.
 
-Logs lose their beginnings here, and properties are about whole logs. So each group has a *history*: every entry that
-was committed, noted when it was first seen. What a replica no longer has is read from there, and must be what its log
-says that it was; a property then holds for all that ever was, removed or not.
+Retention removes the prefix of a log, but the properties apply to whole logs. Each Raft group therefore has a *history*
+of every committed entry, recorded when it is first observed. Entries that a replica no longer has are read from there,
+and must match the replica's log. The properties thus cover removed entries too.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ FOREVER = 1 << 40
 
 @frozen
 class RetentionPlan:
-    """How soon records go, and how slowly those who need a snapshot get one. Times in milliseconds."""
+    """How soon records are removed, and how slowly snapshots are sent. Times are in milliseconds."""
 
     size_bytes: int = 0
-    """Of the topics of the run; 0: they keep everything."""
+    """The size limit of the run's topics. 0 means that they keep everything."""
     age_ms: int = 0
     trim_ms: int = FOREVER
-    """How often leaders ask what may go."""
+    """The interval at which leaders check for records to remove."""
     waited_for_ms: int = 0
-    """How long a silent replica holds entries back, and how much of them."""
+    """How long, and up to how many bytes, entries are kept for an unresponsive replica."""
     held_bytes: int = 0
     part_bytes: int = 1 << 18
     bytes_per_s: int = 1 << 26
 
     @property
     def forgets(self) -> bool:
-        """Anything is ever removed."""
+        """Whether retention removes anything in this run."""
         return bool(self.size_bytes or self.age_ms)
 
     def tune(self, node_core: NodeCore) -> None:
-        """Have a node that is about to start behave so."""
+        """Apply this plan to a node that is about to start."""
         if self.trim_ms < FOREVER:
             upkeep = node_core.replicas.maintenance
             upkeep.tune(trim_interval=self.trim_ms, waited_for=self.waited_for_ms, held_bytes_max=self.held_bytes)
@@ -62,7 +62,7 @@ class RetentionPlan:
 
 
 def draw_retention(rng: Random, election_ms: int) -> RetentionPlan:
-    """Four seeds of ten forget, most of them by size, some by age."""
+    """Draw the retention plan. Four seeds in ten remove records, most by size and some by age."""
     if rng.random() >= 0.4:
         return RetentionPlan()
     by_age = rng.random() < 0.25
@@ -78,7 +78,7 @@ def draw_retention(rng: Random, election_ms: int) -> RetentionPlan:
 
 
 class History:
-    """Of one group: its committed entries from the first one on."""
+    """All committed entries of one Raft group, from the first one on."""
 
     def __init__(self) -> None:
         self.chains: list[bytes] = [CHAIN_START]
@@ -87,7 +87,7 @@ class History:
         self._entries: list[LogEntry] = []
 
     def note(self, commit: LogIndex, entry: Callable[[LogIndex], LogEntry]) -> None:
-        """Everything up to `commit` is committed; `entry` has those that are not known here."""
+        """Record the entries up to `commit`. `entry` fetches those that are not recorded yet."""
         for index in range(len(self.chains), commit + 1):
             found = entry(LogIndex(index))
             self._entries.append(found)
@@ -95,8 +95,10 @@ class History:
             self.terms.append(found.term)
 
     def before(self, replica: Replica) -> tuple[list[bytes], list[Term]]:
-        """Chains and terms of what the log of `replica` has lost. Raises AssertionError where that is not what was
-        committed."""
+        """Return the chain hashes and terms of the entries that `replica` has trimmed.
+
+        Raises AssertionError if they differ from the committed ones.
+        """
         start = replica.row.raft_start
         assert start <= len(self.chains), f"group {replica.id} begins at {start}, {len(self.chains) - 1} were committed"
         chains, terms = self.chains[:start], self.terms[:start]
@@ -108,7 +110,7 @@ class History:
 
     @property
     def end(self) -> Offset:
-        """Behind the last record that was committed."""
+        """The offset after the last committed record."""
         return self._entries[-1].next_offset if self._entries else Offset(0)
 
     def entry(self, index: LogIndex) -> LogEntry:
@@ -124,23 +126,26 @@ class Histories:
         self._histories: dict[GroupId, History] = {}
         self._image = MetadataImage()
         self.deleted_below: dict[GroupId, Offset] = {}
-        """Up to where deletions were asked for."""
+        """The offset up to which operators asked to delete records, by group."""
 
     def of(self, group: GroupId) -> History:
         return self._histories.setdefault(group, History())
 
     def of_partition(self, topic: str, number: int) -> History | None:
-        """None: there is no such topic any more."""
+        """Return the history of a partition, or None if its topic no longer exists."""
         found = self.metadata().topics.get(topic)
         return None if found is None else self.of(found.partitions[number].group)
 
     def ends(self) -> Iterator[bytes]:
-        """What each group has committed, in a hash."""
+        """Yield a hash of each group's committed entries."""
         for group, history in sorted(self._histories.items()):
             yield b"%d %d " % (group, len(history.chains)) + history.chains[-1]
 
     def metadata(self) -> MetadataImage:
-        """As of the last entry that the controller committed: the nodes may all be replaying what came before."""
+        """Return the metadata as of the controller's last committed entry.
+
+        All nodes may still be replaying earlier ones.
+        """
         for image in self.images(self._image):
             self._image = image
         return self._image
@@ -158,8 +163,8 @@ class Histories:
 
 
 def left_out(entries: Iterable[LogEntry]) -> set[LogIndex]:
-    """The entries of a whole log that hold nothing for readers: ends of transactions, and what belongs to one that was
-    aborted, or has not ended."""
+    """Return the entries of a whole log that readers do not see: transaction markers, and aborted or open
+    transactions."""
     found: set[LogIndex] = set()
     open_: dict[int, list[LogIndex]] = {}
     for entry in entries:
@@ -186,7 +191,7 @@ def stored(entries: Sequence[LogEntry]) -> Iterator[tuple[int, types_pb2.Record,
 
 
 def records(entries: Sequence[LogEntry]) -> list[tuple[int, bytes, int]]:
-    """(offset, value, leader epoch) of the same."""
+    """Return the (offset, value, leader epoch) of each record that readers see."""
     return [(offset, record.value, term) for offset, record, term in stored(entries)]
 
 
@@ -194,15 +199,15 @@ def records(entries: Sequence[LogEntry]) -> list[tuple[int, bytes, int]]:
 
 
 IN_FLIGHT = 64
-"""Entries, at most, between what a leader had applied when it took a batch, and that batch."""
+"""The maximum number of entries between a leader's applied index and a batch that it accepts."""
 SAMPLED_UP_TO = 2
-"""Where batches are sampled, the limit times this is what is never exceeded."""
+"""With sampling, the depth never exceeds the limit times this factor."""
 POLICIES: tuple[OverflowPolicy, ...] = ("reject", "block", "drop_oldest", "sample", "drop_lowest_priority")
 
 
 @frozen
 class DepthPlan:
-    """Of one topic; 0: no such limit."""
+    """The depth limits of one topic. 0 means no limit."""
 
     topic: str
     overflow: OverflowPolicy
@@ -211,7 +216,7 @@ class DepthPlan:
     sample_one_in: int = 2
 
     def settings(self, topic: str) -> dict[str, Any]:
-        """Its arguments of ``Admin.create_topic``."""
+        """Return the arguments of ``Admin.create_topic`` that apply these limits to `topic`."""
         if topic != self.topic:
             return {}
         return {
@@ -223,7 +228,7 @@ class DepthPlan:
 
 
 def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
-    """A limit in two seeds of five."""
+    """Draw a depth limit, in two seeds of five."""
     if rng.random() >= 0.4:
         return None
     overflow, by_bytes = rng.choice(POLICIES), rng.random() < 0.3
@@ -237,7 +242,7 @@ def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
 
 
 def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
-    """Of a queue group, in two seeds of five."""
+    """Add a depth limit to the settings of a queue group, in two seeds of five."""
     if rng.random() >= 0.4:
         return settings
     return replace(
@@ -250,8 +255,11 @@ def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
 
 
 def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
-    """Where a log became deeper than it may; empty: nowhere. A leader goes by what it had applied when it took a batch,
-    and positions of groups fall with a seek and a redrive: so the latest position of the entries just before counts."""
+    """Describe where a log exceeded its depth limit, or return an empty string.
+
+    A leader uses the state that it had applied when it accepted a batch, and a seek or a redrive can lower a group's
+    position. The check therefore uses the most advanced position among the entries just before the batch.
+    """
     machine, lows = PartitionMachine(), deque([0], IN_FLIGHT)
     behind: deque[LogEntry] = deque()
     factor = SAMPLED_UP_TO if plan.overflow == "sample" else 1
@@ -273,7 +281,8 @@ def too_deep(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
 
 
 def _lowest(machine: PartitionMachine) -> int:
-    """The first record that some group has yet to be done with, parked ones aside; 0: there is no group."""
+    """Return the first offset that some group has not completed, ignoring parked messages, or 0 if there is no
+    group."""
     groups = machine.queues.groups.values()
     return min(
         (next((at for at in group.open if at not in group.parked.offsets), group.frontier) for group in groups),

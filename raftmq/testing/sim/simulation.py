@@ -1,6 +1,6 @@
-"""One seed, from its plan to its verdict.
+"""Runs one seed, from its plan to its result.
 
-form the cluster, create topics ─> safety: clients and faults ─> faults off ─> liveness ─> final read, verdict
+form the cluster, create topics ─> safety: clients and faults ─> faults off ─> liveness ─> final read, result
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ from raftmq.testing.sim.world.process import Process
 FORM_MICROS = 60_000_000
 STORY_EVENTS = 60
 HEAL_ELECTIONS = 40
-"""How many election timeouts a healed cluster may take until everything is well again."""
+"""The number of election timeouts within which a healed cluster must recover."""
 
 
 @dataclass(slots=True)
 class Result:
-    """What became of one seed. ``error`` is empty where nothing was found."""
+    """The result of one seed. ``error`` is empty if no violation was found."""
 
     seed: int
     digest: str
@@ -74,7 +74,7 @@ class Result:
         return not self.error
 
     def story(self, events: int = STORY_EVENTS) -> str:
-        """Of a failure, for people: what led to it, every node's state, what was wrong, and how to see it again."""
+        """Describe a failure: the events before it, every node's state, the violation, and how to reproduce it."""
         return "\n".join(
             [
                 *self.trace[-events:],
@@ -91,13 +91,13 @@ def run_seed(seed: int, *, keep_trace: bool = False) -> Result:
 
 
 def run_plan(plan: Plan, *, keep_trace: bool = False) -> Result:
-    """Run a plan to its verdict. Never raises for anything that the cluster does."""
+    """Run a plan and return its result. A failure of the cluster is returned, never raised."""
     return finish(Simulation(plan, keep_trace=keep_trace))
 
 
 @contextmanager
 def _quiet_clients() -> Iterator[None]:
-    """Clients log no warnings here: what they warn of are the faults that the plan makes."""
+    """Silence the warnings of clients, which would only report the planned faults."""
     logger = logging.getLogger("raftmq")
     before = logger.level
     logger.setLevel(logging.CRITICAL)
@@ -108,7 +108,7 @@ def _quiet_clients() -> Iterator[None]:
 
 
 def finish(simulation: Simulation) -> Result:
-    """Run a simulation to its verdict, and take it apart."""
+    """Run a simulation to its result, then tear it down."""
     error, details = "", ""
     try:
         with _quiet_clients():
@@ -143,7 +143,7 @@ def _describe(found: BaseException, simulation: Simulation) -> tuple[str, str]:
     cause = found.__cause__ if isinstance(found, Failure) and found.__cause__ is not None else found
     text = str(cause) or type(cause).__name__
     if isinstance(cause, AssertionError) and not isinstance(cause, Violated):
-        # Whatever ended the run, a property that is violated by then says more.
+        # A property violation is more informative than the error that ended the run.
         violation = first_violation(simulation.cluster.checker.oracle.history())
         if violation:
             return violation, f"{simulation.phase}\n{text}\n{simulation.cluster.describe()}"
@@ -161,7 +161,7 @@ class Simulation:
         self.phase = "forming"
         self.keeps_trace = keep_trace
         self.began: Callable[[], object] = lambda: None
-        """Called when the safety phase begins: for faults that are not in the plan."""
+        """Called when the safety phase begins, to inject faults that are not in the plan."""
         self.cluster = SimCluster(plan, keep_trace=keep_trace)
         self.faults = Faults(self.cluster, Random(f"faults {plan.seed}"))
         self.members = Members(self.cluster, Random(f"members {plan.seed}"))
@@ -277,7 +277,7 @@ class Simulation:
         self._judge()
 
     def _unwell(self) -> str:
-        """Why the cluster is not as it should be; empty if it is."""
+        """Return why the cluster has not recovered, or an empty string if it has."""
         ends: dict[int, tuple[bytes, int]] = {}
         leaders: dict[int, int] = {}
         groups: set[int] = {CONTROLLER_GROUP}
@@ -327,7 +327,7 @@ class Simulation:
                                 try:
                                     task.oracle.sent(send, await producer.send(value, partition=partition))
                                 except OverflowDropped:
-                                    await asyncio.sleep(0.05)  # until workers have made room
+                                    await asyncio.sleep(0.05)  # until workers have freed capacity
 
         written = self.cluster.spawn(process, write())
         self.cluster.expect(20_000_000, written.done, "a fresh write is not acknowledged")
@@ -348,9 +348,9 @@ class Simulation:
         # A write that was to fail may have been one of the last.
         cluster.expect_well(60_000_000, self._unwell, "not well after the last clients")
         for node_core in cluster.assemblies:
-            node_core.keep_everything()  # what is read now is judged as a whole
+            node_core.keep_everything()  # the final read is checked as a whole
         self.workforce.rest()
-        cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be under way still
+        cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be in progress
         cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read does not end")
         if self.transacting is not None:
             final.read.update(self.transacting.read(60_000_000))
@@ -368,7 +368,7 @@ class Simulation:
             invariant.final(final)
 
     def _read_logs(self, final: Final) -> None:
-        """What is on the disks, and before it what was removed from them: properties are about all of it."""
+        """Read each replica's log, preceded by its trimmed entries, because the properties cover the whole log."""
         for node in final.nodes:
             topics = node.core.controller.image.topics
             for key in self.plan.partitions:
@@ -382,7 +382,8 @@ class Simulation:
                     final.starts[key] = replica.machine.log_start_offset
         for key, start_offset in final.starts.items():
             read = final.read[key]
-            before = min([start_offset, *(offset for offset, _, _ in read[:1])])  # read, then removed: it was read
+            # A record may be removed after it was read.
+            before = min([start_offset, *(offset for offset, _, _ in read[:1])])
             final.read[key] = [record for record in records(final.logs[key][0]) if record[0] < before] + read
 
     # -- clients -----------------------------------------------------------------------------------------------------

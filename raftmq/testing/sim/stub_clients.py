@@ -1,7 +1,7 @@
-"""Clients that are bare stubs: they call any node at random and try nothing again, but under a message id. Others
-publish to an exchange while its bindings change.
+"""Clients that use raw stubs to call random nodes, and retry only requests that have a message id.
 
-They reach what the real client avoids: nodes that are behind, and leaders that were deposed and do not know it.
+They reach nodes that the real client avoids: lagging replicas, and leaders that do not know that they were deposed.
+Other clients in this module publish to an exchange while its bindings change.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftmq.v1 import broker_pb2, types_pb2
 
 @frozen
 class StubClientPlan:
-    """How one thin client behaves. Times in milliseconds."""
+    """The behaviour of one stub client. Times are in milliseconds."""
 
     topic: str
     partitions: int
@@ -34,7 +34,7 @@ class StubClientPlan:
 
 
 async def call_anybody(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
-    """Send, ask and read, until the run is over. Questions go on while a record waits for its answer."""
+    """Send, request end offsets and read until the run is over. Requests continue while a send is in flight."""
     client = _ThinClient(task, plan)
     await asyncio.gather(
         _again_and_again(task, plan, channels, (client.send,)),
@@ -43,7 +43,7 @@ async def call_anybody(task: Task, plan: StubClientPlan, channels: Sequence[SimC
 
 
 async def call_under_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
-    """Send one record after the other, each again and again until it is acknowledged, and some even then."""
+    """Send records one at a time with a message id, retrying each until it is acknowledged and sometimes after that."""
     number = 0
     while not task.stopping():
         number += 1
@@ -87,9 +87,12 @@ async def _send_under_id(
 
 
 async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
-    """Calls with an id for each record, to any nodes, two at a time. Each has some of the records that are not
-    acknowledged yet, in any order and perhaps twice; and other records under ids that are taken, which nobody may ever
-    read. So a record that is stored twice, or that did not come first, is found by the checks of the history."""
+    """Send calls with an id per record to random nodes, two at a time.
+
+    Each call holds some unacknowledged records, in any order and possibly twice. It also holds new records under used
+    ids, which must never be readable. The history checks then detect a record that is stored twice or was not the first
+    under its id.
+    """
     sender = _NamedSender(task, plan, Partition(plan.topic, task.rng.randrange(plan.partitions)))
     await asyncio.gather(sender.run(channels), sender.run(channels))
     for send, error in sender.open.values():
@@ -100,7 +103,7 @@ async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Seque
 class _NamedSender:
     def __init__(self, task: Task, plan: StubClientPlan, partition: Partition) -> None:
         self.open: dict[bytes, tuple[Send, RaftmqError | None]] = {}
-        """Records that are not acknowledged, with the error that tells most of them. Their value is their id."""
+        """The unacknowledged records, each with its most informative error. Their value is also their id."""
         self._task = task
         self._plan = plan
         self._partition = partition
@@ -165,7 +168,7 @@ async def _again_and_again(
         try:
             await task.rng.choice(works)(channel, partition)
         except RaftmqError as error:
-            # All topics are older than any process but the first, which may still hear of them.
+            # All topics were created before any restart, so only a node's first process may not know them yet.
             if boot > 1 and isinstance(error, UnknownTopic):
                 raise AssertionError(f"a node that has started {boot} times denies {partition}: {error}") from error
             task.oracle.counts[f"thin {error.reason}"] += 1
@@ -182,7 +185,7 @@ class _ThinClient:
         """Where the last record went."""
 
     async def send(self, channel: SimChannel, partition: Partition) -> None:
-        """One record or several, in calls of their own at the same moment, without a producer id."""
+        """Send one or more records in separate concurrent calls, without a producer id."""
         calls = self._task.rng.choice((1, 1, 2, 5))
         ended = await asyncio.gather(
             *(self._send_one(channel, partition) for _ in range(calls)), return_exceptions=True
@@ -212,15 +215,18 @@ class _ThinClient:
             self._entry = entry
 
     async def ask(self, channel: SimChannel, partition: Partition) -> None:
-        """Where does the partition end? Linearizable, whichever node is asked."""
+        """Request the end offset of the partition. The read is linearizable on any node."""
         since = self._oracle.asking()
         request = broker_pb2.ListOffsetsRequest(topic=partition.topic, partitions=[partition.number])
         answer = await channel.call(channel.broker.ListOffsets, request, timeout_ms=self._plan.timeout_ms)
         self._oracle.bounds(since, partition.topic, [convert.offsets(answer.partitions[0])])
 
     async def fetch(self, channel: SimChannel, partition: Partition) -> None:
-        """Read a little below the end, every other time only from a node that knows of that end; and from a replica
-        that follows, where the number of the offset says so."""
+        """Read just below the end offset.
+
+        Every other read requires a node that knows that end, and the offset determines whether a follower may serve the
+        read.
+        """
         end = self._oracle.ends.get(partition, 0)
         offset = self._task.rng.randint(max(0, end - 20), end)
         least = end if self._task.rng.random() < 0.5 else 0
@@ -254,7 +260,7 @@ class _ThinClient:
 
 
 ENTRY, INNER = "entry", "inner"
-"""Two exchanges: every record takes two turns."""
+"""Two chained exchanges, so that every record is routed twice."""
 NOISE = ("noise-0", "noise-1", "noise-2")
 NOISE_KEY = "noise"
 
@@ -273,7 +279,7 @@ async def publish(task: Task, plan: StubClientPlan, topics: Mapping[str, int]) -
 
 
 async def _bind(task: Task, topics: Sequence[str]) -> None:
-    """However often: what is declared and bound already stays as it is."""
+    """Declare the exchanges and bindings, with retries. Both operations are idempotent."""
     exchanges = task.client.exchanges
 
     async def attempt() -> None:

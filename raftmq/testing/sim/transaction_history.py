@@ -1,8 +1,8 @@
-"""What the users of transactional ids did and were answered.
+"""Records the requests and responses of transactional clients.
 
-A record of a transaction has no outcome of its own: it counts if its transaction does. So it is taken for refused until
-somebody asks to commit it, for a record of unknown outcome from then on, and for acknowledged once its user was told
-that the transaction is committed."""
+A record in a transaction has the outcome of its transaction. It counts as failed until a commit is requested, as
+unknown from then on, and as acknowledged once the client learns that the transaction is committed.
+"""
 
 from __future__ import annotations
 
@@ -16,54 +16,56 @@ from raftmq.testing.sim.oracle import Answer, Oracle, Send, Unit
 
 @dataclass(slots=True, eq=False)
 class Claim:
-    """A process takes an id over."""
+    """An attempt by a process to take over a transactional id."""
 
     id: str
     invoked: int
     returned: int = NEVER
     may_come_again: bool = False
-    """A call of it had no answer, and would count once more."""
+    """Whether a call of this claim got no response and could still be applied again."""
 
 
 class TransactionHistory:
-    """Of one run."""
+    """The history of all transactions of one run."""
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
         self._users: dict[tuple[int, int], str] = {}
-        """Who was told to go on under which producer and epoch."""
+        """The client that received each producer id and epoch."""
         self._taken_over: dict[int, tuple[int, int]] = {}
-        """By producer: in which epoch it was taken over last, and when that was answered."""
+        """The epoch of each producer's last takeover, and the time of its response."""
         self._claims: dict[str, list[Claim]] = {}
         self._offset = 0
         self.counts = oracle.counts
 
     def new_offset(self) -> int:
-        """One to commit, higher than all before."""
+        """Return an offset to commit that is higher than all earlier ones."""
         self._offset += 1
         return self._offset
 
     def told(self, user: str, name: str, producer_id: int, epoch: int) -> None:
-        """`user` is to go on under this producer and epoch. No other process may be."""
+        """Record that `user` received this producer id and epoch, which no other process may receive."""
         first = self._users.setdefault((producer_id, epoch), user)
         assert first == user, f"T2 one user: {name}: {user} is to be producer {producer_id}/{epoch}, as {first} is"
 
     def taking_over(self, name: str) -> Claim:
-        """A process begins with the id `name`."""
+        """Record that a process starts to take over the id `name`."""
         claim = Claim(name, self._oracle.new_time())
         self._claims.setdefault(name, []).append(claim)
         return claim
 
     def took_over(self, claim: Claim, user: str, producer_id: int, epoch: int) -> None:
-        """`user` has begun: whoever used the id before is fenced from now on."""
+        """Record that `user` took over the id, which fences all its earlier users."""
         claim.returned = self._oracle.new_time()
         self.told(user, claim.id, producer_id, epoch)
         self.counts["ids taken over"] += 1
         self._taken_over[producer_id] = max(self._taken_over.get(producer_id, (0, 0)), (epoch, self._oracle.new_time()))
 
     def fenced(self, claim: Claim, user: str, why: RaftmqError) -> None:
-        """`user` was told that it is fenced, though its transaction did not take too long: somebody else has, or may
-        have, taken the id over."""
+        """Record that `user` was fenced although its transaction did not time out.
+
+        Another process has, or may have, taken over the id.
+        """
         others = [other for other in self._claims[claim.id] if other is not claim and other.returned > claim.invoked]
         assert others or claim.may_come_again, (
             f"T3 fencing: {user} is fenced, and nobody else has used {claim.id} since {claim.invoked}: {why}"
@@ -75,13 +77,13 @@ class TransactionHistory:
         return unit
 
     def sending(self, unit: Unit, send: Send) -> int:
-        """A record is about to be sent. Returns its place in the transaction."""
+        """Record the start of a send, and return its index in the transaction."""
         send.answer, send.reason = Answer.FAILED, "not committed"
         unit.sends.append((send, None))
         return len(unit.sends) - 1
 
     def stored(self, unit: Unit, place: int, receipt: RecordReceipt) -> None:
-        """It was acknowledged."""
+        """Record that a send was acknowledged."""
         send, before = unit.sends[place]
         assert before is None or before.offset == receipt.offset, f"{send}: {before}, then {receipt}"
         producer_id, epoch = unit.producer
@@ -92,7 +94,7 @@ class TransactionHistory:
         unit.sends[place] = send, receipt
 
     def committing(self, unit: Unit) -> None:
-        """Whatever is answered from now on, or if nothing is, the transaction may be committed."""
+        """Record a commit request. From now on, the transaction may be committed whatever the response is."""
         unit.outcome = Outcome.INFO
         for send, _ in unit.sends:
             send.answer, send.reason = Answer.UNKNOWN, "the end is in doubt"
@@ -105,7 +107,7 @@ class TransactionHistory:
                 self._oracle.sent(send, receipt)
 
     def aborted(self, unit: Unit) -> None:
-        """It is known for sure that nothing of it counts."""
+        """Record that the transaction is certainly aborted."""
         unit.outcome = Outcome.FAIL
         self.counts["transactions aborted"] += 1
         for send, _ in unit.sends:

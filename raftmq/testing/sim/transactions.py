@@ -1,4 +1,4 @@
-"""The transactional ids of a run: who works under them, who reads what they write, and that all of them end."""
+"""The transaction workload: it starts the writers and readers, and checks that every transaction ends."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FAST_CLOCKS = ("clock_rate", "clock_jump")
 
 
 class TransactionWorkload:
-    """All users of transactional ids of one run, and their readers."""
+    """Runs all transactional clients of one run, and their readers."""
 
     def __init__(self, cluster: SimCluster, plan: TransactionPlan) -> None:
         self.plan = plan
@@ -34,9 +34,9 @@ class TransactionWorkload:
         oracle = cluster.checker.oracle
         self.history = TransactionHistory(oracle)
         self.is_over = False
-        """Faults are."""
+        """Whether the faults are over."""
         self.is_timely = all(step.kind not in FAST_CLOCKS for step in cluster.plan.steps)
-        """No node takes a transaction for older than it is, by much."""
+        """Whether no node can significantly overestimate the age of a transaction."""
         self._users: list[User] = []
         self._reading: list[tuple[Process, Task, asyncio.Task[None]]] = []
         self._partitions = [Partition(ORDERS, number) for number in range(cluster.plan.topics[ORDERS])]
@@ -45,7 +45,7 @@ class TransactionWorkload:
     # -- the run -----------------------------------------------------------------------------------------------------
 
     def prime(self, limit: int) -> None:
-        """Somebody uses the first id, so that it has a coordinator; unless that is to happen under faults."""
+        """Use the first id once so that it has a coordinator, unless the plan leaves that to the fault phase."""
         if self.plan.lease_ms:
             process, client = self.cluster.client("u-queue")
             created = self.cluster.spawn(process, create_queue(client, self.plan.lease_ms))
@@ -99,15 +99,17 @@ class TransactionWorkload:
             user.process.post(user.leave)
 
     def heal(self) -> None:
-        """Faults are over: everybody comes to an end."""
+        """End the faults, and ask all clients to finish."""
         self.is_over = True
         for user in self._users:
             user.process.resume()
             user.process.post(user.leave)
 
     def end(self, limit: int) -> None:
-        """Wait until nothing is open any more, and see whether every id can be used; either within `limit`
-        microseconds. Raises NotWell."""
+        """Wait until no transaction is open, then check that every id is usable.
+
+        Raises RecoveryTimeout if either step takes more than `limit` microseconds.
+        """
         expect = self.cluster.expect
         expect(limit, lambda: not any(user.is_alive for user in self._users), "users of transactions came to no end")
         self.cluster.expect_well(limit, self.unsettled, "transactions do not end")
@@ -127,7 +129,7 @@ class TransactionWorkload:
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def unsettled(self) -> str:
-        """What is open still, or has yet to be told; empty: nothing."""
+        """Describe the transactions that are open or not yet reported to their partitions. Empty if there are none."""
         image = self.cluster.assemblies[0].controller.image
         topics = [image.topics[name] for name in (ORDERS, TRANSACTIONS_TOPIC, GROUPS_TOPIC) if name in image.topics]
         for group in [partition.group for topic in topics for partition in topic.partitions]:
@@ -145,7 +147,7 @@ class TransactionWorkload:
         return ""
 
     def read(self, limit: int) -> dict[Partition, list[tuple[int, bytes, int]]]:
-        """Everything that is committed, by every way and from every node: all of them have to agree."""
+        """Read all committed records in every mode from every node, and check that the results agree."""
         process = self.cluster.client_process("u-reads")
         found: dict[Partition, list[Found]] = {}
 

@@ -1,4 +1,4 @@
-"""What an invariant can look at, and when it is asked."""
+"""The base class of invariants, and the observations that they check."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Violated(AssertionError):
 
 @dataclass(slots=True)
 class ReplicaObservation:
-    """One replica after a turn of its process, with what was seen of it the turn before."""
+    """The state of one replica after a turn of its process, linked to the previous observation."""
 
     process: NodeProcess
     group: Replica
@@ -35,11 +35,11 @@ class ReplicaObservation:
     """Chain hash by log index; [0] is the hash before the first entry."""
     terms: list[Term]
     kept: LogIndex = LogIndex(0)
-    """Up to here the log is as it was the turn before."""
+    """The index up to which the log is unchanged since the previous turn."""
     entries: tuple[LogEntry, ...] = ()
-    """New since then: after ``kept``, up to ``last``."""
+    """The new entries, after ``kept`` and up to ``last``."""
     shown: tuple[object, ...] = ()
-    """All that was looked at, in a form that shows whether anything has changed."""
+    """A summary of the observed state, for detecting changes."""
     group_id: GroupId = field(init=False)
     role: Role = field(init=False)
     term: Term = field(init=False)
@@ -68,74 +68,77 @@ class ReplicaObservation:
 
     @property
     def has_applied(self) -> bool:
-        """Something, since the turn before."""
+        """Whether the replica has applied anything since the previous turn."""
         return self.before is None or self.before.applied != self.applied
 
     @property
     def was_leader(self) -> bool:
-        """It led the same term the turn before."""
+        """Whether the replica led the same term in the previous turn."""
         return self.before is not None and self.before.role is Role.LEADER and self.before.term == self.term
 
 
 @dataclass(slots=True)
 class Final:
-    """The cluster at the end: healed, quiet, and read through once more."""
+    """The final state of the cluster, after it has been healed, has become idle, and has been read in full."""
 
     nodes: list[SimNode]
     oracle: Oracle
     read: dict[Partition, list[tuple[int, bytes, int]]] = field(default_factory=dict)
-    """(offset, value, leader epoch) of everything that a client could read, behind what was removed."""
+    """The (offset, value, leader epoch) of every readable record, preceded by the removed ones."""
     logs: dict[Partition, list[list[LogEntry]]] = field(default_factory=dict)
-    """Every replica's log, behind what was removed."""
+    """Every replica's log, preceded by its removed entries."""
     starts: dict[Partition, int] = field(default_factory=dict)
     """First offset that could still be read."""
     queues: list[QueueOutcome] = field(default_factory=list)
-    """What became of every queue group."""
+    """The outcome of every queue group."""
     lives: History = field(default_factory=History)
-    """Their histories, life by life: see ``queue_truth``."""
+    """The histories of the queue groups, split by message life (see ``queue_truth``)."""
     letters: dict[LetterOf, list[Letter]] = field(default_factory=dict)
-    """What stands in the topic of dead letters."""
+    """The contents of the dead-letter topic."""
     depth: DepthPlan | None = None
     refused: int = 0
-    """Records, by the count of all nodes, for which there was no room."""
+    """The number of records that all nodes together rejected because of a depth limit."""
     calls_refused: int = 0
-    """Calls that were refused so, on each of at most two ways: from the leader to another node, and from there on."""
+    """The number of calls rejected for that reason, counted on each of at most two hops: from the leader to a
+    forwarding node, and from there to the client.
+    """
     dropped: int = 0
-    """Records that gave way by the topic's own policy, by that count."""
+    """The number of records that all nodes together dropped under the topic's overflow policy."""
     forgets: bool = False
-    """Records may go for other reasons, too."""
+    """Whether records may also be removed for other reasons."""
     may_lease_end_early: bool = False
     """Some node's clock ran faster than that of the workers."""
 
 
 class Invariant:
-    """One property. Each method is a moment at which it is asked; a subclass overrides the ones it needs and raises
-    ``Violated``. ``name`` is how a failure is called."""
+    """One property that must always hold.
+
+    Each method is a hook. A subclass overrides the hooks that it needs and raises ``Violated``. ``name`` identifies the
+    invariant in a failure.
+    """
 
     name: ClassVar[str] = ""
 
     def saw(self, sight: ReplicaObservation) -> None:
-        """A replica has changed in what it shows of itself: its log, row and applied state, and whom it takes for its
-        leader (see ``checker``)."""
+        """Called when a replica's log, row, applied state or known leader has changed (see ``checker``)."""
 
     def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
-        """`entry` of a partition is committed, as the first replica to know it shows. Asked once for each, in order."""
+        """Called once for each committed entry of a partition, in order, when the first replica knows of the commit."""
 
     def surveyed(self, sight: ReplicaObservation) -> None:
-        """Now and then, and in the end: a look at a replica that may take long, whether it seems to have changed or
-        not."""
+        """Run expensive checks on a replica. This is called periodically and at the end, even if nothing changed."""
 
     def booted(self, process: NodeProcess) -> None:
-        """A process has started, and its replicas have been read from disk."""
+        """Called when a process has started and has read its replicas from disk."""
 
     def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
-        """A message leaves a node."""
+        """Called when a node sends a message."""
 
     def ended(self, operation: Operation) -> None:
-        """A client's operation has ended."""
+        """Called when a client operation has ended."""
 
     def final(self, final: Final) -> None:
-        """The run is over."""
+        """Called at the end of the run."""
 
     def require(self, condition: object, what: str) -> None:
         """Raise Violated unless `condition`."""
@@ -148,5 +151,5 @@ class Invariant:
             self.violated(violation)
 
     def violated(self, what: str) -> NoReturn:
-        """For what is looked at all the time: words for a failure cost more than to see that there is none."""
+        """Raise Violated. Frequent checks call this so that they format a message only on failure."""
         raise Violated(f"{self.name}: {what}")

@@ -1,4 +1,4 @@
-"""What partitions' logs hold, beside what clients see of them (``clients``)."""
+"""Invariants of the contents of partition logs. ``clients`` checks what clients observe of them."""
 
 from __future__ import annotations
 
@@ -41,9 +41,12 @@ class ReceiptedEntry(Invariant):
 
 
 class ProducerSequences(Invariant):
-    """L7: of each producer a partition holds its epochs in order, and within an epoch its sequence numbers from 0 on
-    without a gap. Exceptions: producers without an id have no order to keep, and ends of transactions, and batches that
-    the broker has made for them, count nothing."""
+    """L7: a partition stores each producer's epochs in order, and the sequence numbers within an epoch from 0 without a
+    gap.
+
+    Exceptions: producers without an id have no order to keep, and transaction markers and batches that the broker
+    creates for transactions are not counted.
+    """
 
     name = "L7 producer sequences"
 
@@ -112,16 +115,17 @@ class BatchesWhole(Invariant):
 
 
 class LogStart(Invariant):
-    """L13: what is removed is the beginning of a log, and no more than was allowed. The first offset that can be read,
-    and the first entry on a disk, only grow; no entry is removed whose records can be read, or that is not committed.
-    Records go by an entry of the log that says so, and each of those is judged by what stands before it: a topic
-    without limits keeps everything, one with a limit of age all that is younger, one with a limit of size so many
-    bytes. Otherwise an operator has asked for it. A read below the start is answered with both bounds, and never with
-    other records (L8).
+    """L13: only a prefix of a log is removed, and no more than is allowed.
 
-    Exceptions: a snapshot may bring entries back that were removed from a disk, for replicas only. Where the oldest
-    make room in a partition that is full, or queue groups remove what is acknowledged, it is for L16 and Q3 what may
-    go."""
+    The log start offset and the first entry on a disk never decrease. An entry is not removed while it is uncommitted
+    or its records are readable. Records are removed by a trim entry, which is checked against the entries before it: a
+    topic without limits keeps everything, one with an age limit keeps all younger records, and one with a size limit
+    keeps that many bytes. Any other removal must have been requested by an operator. A read below the start returns
+    both bounds and never other records (L8).
+
+    Exceptions: a snapshot may bring back entries that were removed from a disk, but not for readers. L16 and Q3 decide
+    what may be removed when a full partition drops its oldest records or queue groups remove acknowledged ones.
+    """
 
     name = "L13 log start"
 
@@ -129,7 +133,7 @@ class LogStart(Invariant):
         self._histories = histories
         self._newest: dict[GroupId, Offset] = {}
         self._trimmed: dict[GroupId, tuple[LogIndex, Offset]] = {}
-        """Up to which entry trims were judged, and the highest start that they ask for."""
+        """The index up to which trims were checked, and the highest log start that they request."""
 
     def saw(self, sight: ReplicaObservation) -> None:
         replica, machine = sight.group, sight.group.machine
@@ -162,7 +166,7 @@ class LogStart(Invariant):
             )
 
     def _judge(self, sight: ReplicaObservation, log_start: Offset) -> None:
-        """Look at the trims that have brought this start. Few steps come here."""
+        """Check the trims that led to this log start. Few steps need this."""
         history = self._histories.of(sight.group_id)
         judged, asked = self._trimmed.get(sight.group_id, (LogIndex(0), Offset(0)))
         applied = sight.group.machine.applied_index
@@ -178,7 +182,10 @@ class LogStart(Invariant):
         self.require(log_start <= asked, f"{sight}: begins at {log_start}, and the log says {asked}")
 
     def _expect_allowed(self, sight: ReplicaObservation, history: History, trim: LogEntry, start: Offset) -> None:
-        """Extents go one after the other, the oldest first: it is enough to look at the last record that goes."""
+        """Check that a trim is allowed.
+
+        Extents are removed oldest first, so checking the last removed record is enough.
+        """
         image = self._histories.metadata()
         found = image.partition(sight.group_id)
         if start <= self._histories.deleted_below.get(sight.group_id, 0) or found is None:
@@ -206,14 +213,16 @@ class LogStart(Invariant):
 
 
 def _is_bound(image: MetadataImage, topic: TopicRecord) -> bool:
-    """What the topic says of age and size is all that removes records."""
+    """Return whether only the topic's age and size limits remove records."""
     groups = [group for group in image.queue_groups.values() if group.topic_id == topic.topic_id]
     return topic.settings.overflow != "drop_oldest" and all(group.settings.retention == "log" for group in groups)
 
 
 class Receipts(Invariant):
-    """L15: a receipt tells the truth about disks: every node that it names holds the record durably, and they are a
-    majority of the replicas at least. That is what makes "survives the loss of all but one of its holders" true.
+    """L15: every node that a receipt names holds the record durably, and these nodes are at least a majority of the
+    replicas.
+
+    This is why a record "survives the loss of all but one of its holders".
 
     Exception: a disk that has lost what it synced since, or was replaced, and the receipt of a duplicate too old to be
     known."""
@@ -256,10 +265,13 @@ class Receipts(Invariant):
 
 
 class WithinDepth(Invariant):
-    """L16: a partition is only as deep as its topic allows, by what its leader had applied when it took a batch; what
-    was refused for that is counted by those who refused it, and so is what was removed to make room. (That a refused
-    record is never read is L5.) Exceptions: where the oldest are dropped, what workers have on their hands is not;
-    where records are sampled, twice the limit counts; who waits for room and gets none in time is not counted."""
+    """L16: a partition stays within its topic's depth limit, measured by what its leader had applied when it accepted a
+    batch.
+
+    Records that are rejected or dropped because of the limit are counted by the nodes that did so. (L5 checks that a
+    rejected record is never read.) Exceptions: when the oldest records are dropped, those that workers hold are kept;
+    when records are sampled, twice the limit applies; a blocked producer that times out is not counted.
+    """
 
     name = "L16 depth"
 
@@ -285,7 +297,7 @@ class WithinDepth(Invariant):
             self._check_dropped(plan, final)
 
     def _check_dropped(self, plan: DepthPlan, final: Final) -> None:
-        """Nothing else removes records: what a group never saw was dropped."""
+        """Check that the records which a group never saw were dropped, given that nothing else removes records."""
         for judged in final.queues:
             skipped = sum(group.state.counters[QueueCounter.SKIPPED] for group in judged.groups.values())
             self.require(

@@ -1,6 +1,6 @@
-"""A whole cluster in one process, under virtual time: the world that everything else is put into.
+"""Simulates a whole cluster in one process, under virtual time.
 
-    SimCluster(plan) ──> start() ──> run(...) until something holds ──> faults, clients, invariants as one likes
+    SimCluster(plan) ──> start() ──> run(...) until something holds ──> faults, clients, invariants as needed
 
 Nothing here waits for real time, and nothing depends on it.
 """
@@ -37,15 +37,15 @@ FIRST_CLIENT = 1001
 
 
 class Failure(Exception):
-    """Something that must never happen has happened; the cause says what."""
+    """The simulation hit an unexpected error, which is the cause of this exception."""
 
 
 class RecoveryTimeout(AssertionError):
-    """A healed cluster did not come back in time."""
+    """A healed cluster did not recover in time."""
 
 
 class SimCluster:
-    """See the module docstring. ``failed`` of the faults decides what follows a failed disk."""
+    """A simulated cluster with its nodes, network and virtual time. ``storage_failed`` handles a disk failure."""
 
     def __init__(self, plan: Plan, *, keep_trace: bool = False) -> None:
         self.plan = plan
@@ -53,14 +53,14 @@ class SimCluster:
         self.trace = Trace(keep_trace)
         self.storage_failed: Callable[[SimNode], None] = lambda node: node.kill()
         self.nodes: dict[int, SimNode] = {}
-        """By number, in that order."""
+        """The current nodes, in order of their numbers."""
         self.clients: dict[int, Process] = {}
         self.checker = Checker(self.nodes, lambda: self.agenda.now)
         self.network = Network(self)
         self._rng = Random(f"cluster {plan.seed}")
         self.config = _config(plan, plan.nodes)
         self.machines: list[SimNode] = []
-        """Those of ``nodes``, and those that have left."""
+        """The current nodes and those that have left."""
         for number in range(1, plan.nodes + 1):
             self._add(number, self.config)
 
@@ -74,13 +74,15 @@ class SimCluster:
         return node
 
     def add(self) -> SimNode:
-        """One more machine, with a disk that is empty; it is not started. Its file names all nodes, those of the
-        others are as they were."""
+        """Add a machine with an empty disk, without starting it.
+
+        Its configuration lists all nodes, and the others' are unchanged.
+        """
         number = len(self.machines) + 1
         return self._add(number, _config(self.plan, number))
 
     def retire(self, node: SimNode) -> None:
-        """This machine is gone for good."""
+        """Remove a machine permanently."""
         if node.process is not None:
             node.kill()
         del self.nodes[node.number]
@@ -92,23 +94,25 @@ class SimCluster:
             self.agenda.after(self._rng.randint(0, 50_000), self.nodes[number].boot)
 
     def start_again(self, node: SimNode) -> None:
-        """Unless somebody has, or its machine is gone."""
+        """Restart a node, unless it is already running or its machine was retired."""
         if node.process is None and self.nodes.get(node.number) is node:
             node.boot()
 
     def run(self, micros: int, until: Callable[[], bool] | None = None) -> bool:
-        """Let so much virtual time pass, or stop as soon as `until` holds. Whether it held."""
+        """Advance virtual time by `micros`, or until `until` returns true. Returns whether it did."""
         with _quiet_logs():
             return self.agenda.run(self.agenda.now + micros, until or (lambda: False))
 
     def expect(self, micros: int, holds: Callable[[], bool], complaint: str) -> None:
-        """Run until `holds` does. Raises NotWell after `micros` of virtual time."""
+        """Run until `holds` returns true. Raises RecoveryTimeout after `micros` of virtual time."""
         if not self.run(micros, holds):
             raise RecoveryTimeout(complaint)
 
     def expect_well(self, micros: int, unwell: Callable[[], str], complaint: str) -> None:
-        """The same, until `unwell` has nothing to say. It is asked now and then: after every step that would cost more
-        than the steps."""
+        """Like ``expect``, until `unwell` returns an empty string.
+
+        It is polled, because calling it after every step would cost more than the steps.
+        """
         asked = -1
 
         def is_well() -> bool:
@@ -129,7 +133,7 @@ class SimCluster:
         return process
 
     def client_in(self, process: Process, name: str) -> Client:
-        """A client in a process that may have others."""
+        """Return a new client in a process that may already have others."""
         rng = Random(f"retry {name} {process.number} {self.plan.seed}")
         return sim_client(self.network, process, self.nodes, rng)
 
@@ -146,14 +150,14 @@ class SimCluster:
         return task
 
     def finish(self, process: Process, work: Coroutine[Any, Any, T], limit_s: float = 60.0) -> T:
-        """Run until a coroutine in a process has ended; its result. For tests that drive a cluster step by step."""
+        """Run a coroutine in a process and return its result. This is for tests that drive a cluster step by step."""
         task = process.start_task(work)
         if not self.run(int(limit_s * 1_000_000), task.done):
             raise TimeoutError(f"not done within {limit_s} s of virtual time")
         return task.result()
 
     def close(self) -> None:
-        """The run is over: end every coroutine that is left, of the dead too."""
+        """End all remaining coroutines after the run, including those of dead processes."""
         self.checker.mute()
         with _quiet_logs():
             for process in [*self.processes, *self.clients.values()]:
@@ -162,12 +166,13 @@ class SimCluster:
 
     @property
     def events(self) -> int:
-        """Messages delivered, timers that fired, syncs and reads done."""
+        """The number of delivered messages, fired timers, syncs and reads."""
         timers = sum(process.loop.timers_run for process in [*self.processes, *self.clients.values()])
         return self.network.delivered + timers + sum(driver.syncs + driver.reads for driver in self.drivers)
 
     def digest(self) -> str:
-        """16 hexadecimal digits over a run that is over: events, what was committed, what clients were answered."""
+        """Return a hash, in 16 hexadecimal digits, of a finished run's events, committed entries and client
+        responses."""
         for contents in (*self.checker.histories.ends(), *self.checker.oracle.outcomes()):
             self.trace.fold(contents)
         return self.trace.digest
@@ -176,17 +181,17 @@ class SimCluster:
 
     @property
     def processes(self) -> list[NodeProcess]:
-        """All that ever ran on a node."""
+        """All processes that ever ran on a node."""
         return [process for node in self.machines for process in node.processes]
 
     @property
     def drivers(self) -> list[SimDriver]:
-        """Of all these."""
+        """The drivers of all processes that ever ran."""
         return [process.driver for process in self.processes if process.driver is not None]
 
     @property
     def assemblies(self) -> list[ObservedCore]:
-        """Of the nodes that run and belong to a cluster."""
+        """The node cores of the running nodes that belong to a cluster."""
         return [node.node_core for node in self.nodes.values() if node.node_core is not None]
 
     def serving(self, group_id: int) -> list[SimNode]:
@@ -204,7 +209,7 @@ class SimCluster:
     # -- watching ----------------------------------------------------------------------------------------------------
 
     def turned(self, process: NodeProcess, groups: set[GroupId]) -> None:
-        self.check_loop(process)  # first: what raised has left something half done
+        self.check_loop(process)  # check this first, because an exception leaves inconsistent state
         self.checker.turned(process, groups)
 
     def failed(self, process: NodeProcess, error: BaseException) -> None:
@@ -238,7 +243,7 @@ class SimCluster:
             raise Failure(f"{process.name} raised") from process.loop.failures[0]
 
     def arrives(self, source: NodeProcess, target: NodeProcess, channel: Channel, frame: Frame) -> Frame:
-        """A frame reaches a node. What is to be delivered."""
+        """Trace a frame that reaches a node, and return the frame to deliver."""
         self.note(f"{source.name}>{target.number}", describe(channel, frame))
         if not self.plan.through_codec:
             return frame
@@ -335,7 +340,7 @@ def _config(plan: Plan, count: int) -> ClusterConfig:
 
 @contextmanager
 def _quiet_logs() -> Iterator[None]:
-    """Nodes log nothing here: thousands of them start and die."""
+    """Silence the logs of nodes, because thousands of them start and die."""
     before = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     try:

@@ -1,5 +1,7 @@
-"""One node's connections to the others, as ``assembly.Links``: what ``transport.transport`` is in production. Snapshots
-travel part by part, over connections that may break at any moment."""
+"""A simulated node's connections to its peers. They implement ``assembly.Links`` in place of the gRPC transport.
+
+Snapshots are sent in parts, over connections that can break at any moment.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ PAUSE_MAX_S = 1.0
 
 
 class Dialer:
-    """Keeps one stream to one node open: dials, is refused, waits, dials again."""
+    """Keeps one stream to one peer open, and reconnects after a delay when a connection is refused."""
 
     def __init__(
         self, links: Links, source: NodeProcess, node: NodeId, port: int, channel: Channel, rng: Random
@@ -121,11 +123,11 @@ class Links:
             self.network.send(stream, frame)
 
     def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
-        """See ``interfaces.Transport.has_room``. Queues have no end here."""
+        """See ``interfaces.Transport.has_room``. Simulated queues are unbounded."""
         return True
 
     def is_connected(self, node: NodeId) -> bool:
-        """`node` has accepted a stream from here that still lives."""
+        """Return whether `node` has accepted a stream from this node that is still open."""
         return node in self._dialers and self._dialers[node][Channel.RAFT].stream is not None
 
     def set_peers(self, peers: Mapping[NodeId, tuple[str, int]]) -> None:
@@ -145,14 +147,14 @@ class Links:
             dialer.redial_now()
 
     def redial_all_now(self) -> None:
-        """Dial at once whatever waits to be dialled again: that wait shows nothing any more."""
+        """Redial all disconnected peers immediately, skipping their backoff."""
         for node in self._dialers:
             self.redial_now(node)
 
     async def forward(
         self, node: NodeId, request: peer_pb2.ForwardRequest, timeout_s: float
     ) -> peer_pb2.ForwardResponse:
-        """Have `node` answer a call. Raises RaftmqError."""
+        """Forward a call to `node`. Raises RaftmqError if it fails."""
         if node not in self._dialers:
             raise Unavailable(f"the address of node {node} is not known")
         port = self._dialers[node][Channel.RAFT].port
@@ -177,12 +179,12 @@ class Links:
 
 
 STREAM_TIMEOUT_S = 6.0
-"""When a source notices an end of which it had no message, by keepalive."""
+"""The time after which keepalive tells a source that a stream has ended silently."""
 SILENCE_S = 3.0
 
 
 class Transfer:
-    """One stream of parts to `target`. The next part leaves when the one before was taken, as with a full window."""
+    """A snapshot stream to `target`. Each part is sent after the previous one was consumed, as with a full window."""
 
     def __init__(self, network: Network, target: NodeProcess, source: NodeId, group: GroupId, first: LogIndex) -> None:
         self._network = network
@@ -195,7 +197,7 @@ class Transfer:
         self._taken: asyncio.Future[None] | None = None
 
     async def parts(self) -> AsyncGenerator[SnapshotPart, None]:
-        """What arrives, on the target's loop. Raises RaftmqError where the stream breaks off."""
+        """Yield the parts on the target's loop. Raises RaftmqError if the stream breaks."""
         call = self._target.loop.create_task(
             self._network.call(self._target, self._source, self._serve, STREAM_TIMEOUT_S)
         )
@@ -212,7 +214,7 @@ class Transfer:
             call.cancel()
 
     async def _next(self) -> bytes | None:
-        """The next part; None: there are no more."""
+        """Return the next part, or None after the last one."""
         try:
             async with asyncio.timeout(SILENCE_S):
                 return await self._arrived.get()
@@ -220,7 +222,7 @@ class Transfer:
             raise Unavailable("the source is silent") from None
 
     async def _serve(self, source: NodeProcess) -> bytes:
-        """On the source's loop."""
+        """Send the parts. This runs on the source's loop."""
         self._serving = source
         async for part in source.started(self._target.number).snapshots.send(self._group, self._first):
             self._taken = source.loop.create_future()
@@ -244,6 +246,9 @@ class Transfer:
             self._taken.set_result(None)
 
     def _is_up(self) -> bool:
-        """What a cut link loses is lost for good: the connection breaks at last."""
+        """Return whether both directions are intact.
+
+        Data that a cut link drops is lost, so the connection eventually breaks.
+        """
         one, other = int(self._source), self._target.number
         return self._network.is_cut(one, other) is None and self._network.is_cut(other, one) is None

@@ -1,9 +1,8 @@
-"""An event loop under virtual time, one per simulated process.
+"""An event loop under virtual time. Each simulated process has one.
 
-It has no selector and no threads, and it never runs by itself: the world calls ``run`` when the process gets the
-processor. A stopped process is a loop that is not run; a killed one is a loop that is never run again, so that nothing
-of it, not even a ``finally``, happens any more. Deterministic: callbacks run in the order in which they became ready,
-timers in the order of (time, creation).
+The loop has no selector and no threads, and runs only when the simulation calls ``run``. The loop of a paused process
+is not run. The loop of a killed process is never run again, so not even its ``finally`` blocks execute. The order is
+deterministic: callbacks run in the order in which they became ready, and timers in the order of (time, creation).
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 CALLBACKS_MAX = 100_000
-"""In one turn. A process that does more than this without waiting spins."""
+"""The limit for one turn. A process that runs more callbacks without waiting is in a busy loop."""
 
 
 class Handle:
-    """What ``asyncio`` needs of a scheduled callback: it can be cancelled."""
+    """A scheduled callback that ``asyncio`` can cancel."""
 
     __slots__ = ("_args", "_callback", "_context", "_is_cancelled", "_when")
 
@@ -49,8 +48,11 @@ class Handle:
 
 @contextmanager
 def own_loops() -> Iterator[None]:
-    """Simulated loops run here. Each puts itself in the place of the running one, which is back afterwards: once for
-    thousands of turns, because asyncio asks the kernel which process this is whenever the running loop changes."""
+    """Provide a context in which simulated loops can run.
+
+    Each loop installs itself as the running loop, and the original is restored on exit. This happens once for thousands
+    of turns, because asyncio asks the kernel for the process id whenever the running loop changes.
+    """
     before = _get_running_loop()
     try:
         yield
@@ -59,15 +61,15 @@ def own_loops() -> Iterator[None]:
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """See the module docstring. ``micros``: the process's own monotonic time, in microseconds.
+    """The event loop of one simulated process. ``micros`` returns the process's monotonic time in microseconds.
 
-    ``due`` is called when callbacks have become ready while the loop was not running: it wants to be run.
+    ``due`` is called when callbacks become ready while the loop is not running, to request a turn.
     """
 
     def __init__(self, name: str, micros: Callable[[], int], due: Callable[[], None]) -> None:
         self.name = name
         self.failures: list[BaseException] = []
-        """What callbacks raised. In production it would be a line in a log; here it is a bug."""
+        """The exceptions that callbacks raised. Production would log them, but the simulation treats them as bugs."""
         self._micros = micros
         self._due = due
         self._ready: deque[Handle] = deque()
@@ -110,7 +112,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                 self.failures.append(error)
 
     def close(self) -> None:
-        """End what is left, after the run: coroutines that are only dropped complain when they are collected."""
+        """End the remaining tasks after the run, because abandoned coroutines warn when they are collected."""
         with own_loops():
             _set_running_loop(self)
             for _ in range(10):
@@ -158,7 +160,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
         handle = Handle(callback, args, context, when)
-        # Never early: who waits until a moment must find that it has come.
+        # Round up, so that a timer never fires early.
         heappush(self._timers, (ceil(when * 1_000_000), next(self._numbers), handle))
         if not self._is_running:
             self._due()
@@ -173,7 +175,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return asyncio.Task(coro, loop=self, name=name or "task", context=context)
 
     def run_in_executor(self, executor: object, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
-        """Simulated threads have done their work in no time; the loop hears of it in its next turn."""
+        """Run `func` in zero virtual time. The loop gets the result in its next turn."""
         answer: asyncio.Future[T] = self.create_future()
 
         def work() -> None:
@@ -197,7 +199,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Answer by destructors only, at a moment that the garbage collector chooses: nothing may depend on it."""
+        """Ignore the error.
+
+        Only destructors call this, at times that the garbage collector chooses, so nothing may depend on it.
+        """
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         """See ``call_exception_handler``."""
