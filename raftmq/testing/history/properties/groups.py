@@ -227,7 +227,7 @@ def _committed(group: Group, partition: str, found: Findings) -> None:
         found.examined += 1
         if commit.begins:
             if position:
-                found.add(f"{violation}, where the group is to begin anew")
+                found.add(f"{violation}, where the group is to begin again")
             if commit.begins_at_most is not None and commit.offset > commit.begins_at_most:
                 found.add(f"{violation}, where the group is to begin, not at {commit.begins_at_most}")
             reached = commit.offset

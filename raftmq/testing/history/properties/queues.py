@@ -135,7 +135,7 @@ def _vanished(queue: Queue, acknowledged: dict[int, Message], stored: dict[Messa
         if value in values:
             continue
         if value in pending or unseen.get(partition, 1):
-            found.unclear.append(f"{queue.name}, {partition} offset {offset}: value {value} is still under way")
+            found.unclear.append(f"{queue.name}, {partition} offset {offset}: value {value} is still in flight")
         else:
             found.add(
                 f"{queue.name}, {partition} offset {offset}: value {value} was stored, is not parked, "
