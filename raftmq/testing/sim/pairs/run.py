@@ -74,7 +74,7 @@ class PairRun:
                 self._operating.append(self._spawn(feature.name, partial(self._operate, operation)))
 
     def end(self) -> None:
-        """Once the faults are over, let the clients finish and judge the run. Raises Violated or NotWell."""
+        """Once the faults are over, let the clients finish and judge the run. Raises Violated or RecoveryTimeout."""
         context = self._context
         self._expect(self._operating, "P8 progress: an operation does not finish")
         logs = self._drain_and_check(())
