@@ -43,8 +43,8 @@ EXAMPLES ?= 500
 fuzz: $(STAMP) ## EXAMPLES random requests to each method of a real node
 	@FUZZ_EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest -q tests/hostile/test_fuzz.py --timeout 0
 
-bench: $(STAMP) ## Measure, beside bare gRPC and the bare disk; writes the tables in README.md and docs/speed.md
-	@$(BIN)/raftmq bench all --readme README.md --details docs/speed.md
+bench: $(STAMP) ## Measure, beside bare gRPC and the bare disk; writes the table in docs/speed.md
+	@$(BIN)/raftmq bench all --details docs/speed.md
 
 MINUTES ?= 10
 

@@ -133,9 +133,8 @@ def test_a_document_without_its_markers_is_refused(text: str) -> None:
         readme.insert(text, "new")
 
 
-@pytest.mark.parametrize("document", ["README.md", "docs/speed.md"])
-def test_the_projects_own_documents_have_their_markers(document: str) -> None:
-    readme.insert((Path(__file__).parents[2] / document).read_text(), "new")
+def test_the_page_that_make_bench_writes_has_its_markers() -> None:
+    readme.insert((Path(__file__).parents[2] / "docs" / "speed.md").read_text(), "new")
 
 
 def test_a_summary_has_a_line_for_each_benchmark() -> None:
