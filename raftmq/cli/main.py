@@ -132,7 +132,7 @@ def main() -> None:
         command(prog_name="raftmq")
     except SystemExit as end:
         if end.code == 2 and COMPLETING not in os.environ:  # exits.ExitCode.USAGE
-            from raftmq.cli.elsewhere import suggestion_for
+            from raftmq.cli.suggestions import suggestion_for
 
             if hint := suggestion_for(sys.argv[1:]):
                 print(hint, file=sys.stderr)

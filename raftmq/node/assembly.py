@@ -67,7 +67,7 @@ from raftmq.node.controller.control_loop import ControlLoop, registration
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.disk_epochs import DiskEpochs
 from raftmq.node.controller.formation import Formation
-from raftmq.node.controller.measuring import LoadMeter
+from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.operation_driver import Operations, VoterRestorer
 from raftmq.node.controller.peers import PeerAddresses, PeerDiscovery
 from raftmq.node.controller.quorum_watch import QuorumWatch

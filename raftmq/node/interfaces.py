@@ -147,7 +147,7 @@ class PutState:
 
 @frozen
 class PutHeld:
-    """Write rows of a replica's compacted segment, by key. A value of ``None`` removes the row. ``records.base``
+    """Write rows of a replica's compacted segment, by key. A value of ``None`` removes the row. ``records.segment``
     defines the rows."""
 
     generation: Generation

@@ -7,10 +7,10 @@ from typing import Any
 from raftmq.core.raft.progress import Progress
 from raftmq.node.transport import calls, peer_stream, probe, resolver, server
 from raftmq.node.transport.transport import GrpcTransport
-from raftmq.node.transport.wire import asking, headers
+from raftmq.node.transport.wire import headers, outbound
 from raftmq.node.transport.wire.call import Call
 from raftmq.node.transport.wire.connection import Connection
-from raftmq.node.transport.wire.serving import InboundCall
+from raftmq.node.transport.wire.inbound import InboundCall
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "links"
@@ -153,5 +153,5 @@ def ignore_header_table_size(patch: Patch) -> None:
 @mutant(AREA, WIRE, "test_the_http_status_of_a_proxy_is_mapped_and_shown")
 def hide_http_status(patch: Patch) -> None:
     """The HTTP status of a proxy's error page is neither mapped nor shown."""
-    for module in (asking, headers):
+    for module in (outbound, headers):
         patch.setattr(module, "is_http_error", lambda _headers: False)

@@ -14,7 +14,7 @@ from raftmq.core.raft.progress import ProgressTracker
 from raftmq.core.raft.types import HardState, Role
 from raftmq.node.controller import disk_epochs
 from raftmq.node.replica.leader.append import GroupFollowers
-from raftmq.node.storage import memory, suspicion
+from raftmq.node.storage import memory, suspect_disks
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "votes"
@@ -118,7 +118,7 @@ def loss_not_noticed(patch: Patch) -> None:
 def suspect_keeps_its_term(patch: Patch) -> None:
     """A disk that lost what it synced does not rise above the terms in which it may have voted."""
 
-    @instead(patch, suspicion, "suspect")
+    @instead(patch, suspect_disks, "suspect")
     def judging(judge: Any, rows: Any, mark: Any, before: Any, *known: Any) -> Any:
         judged = judge(rows, mark, before, *known)
         kept = tuple(replace(row, suspect=True) for row in rows)

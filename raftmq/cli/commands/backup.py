@@ -21,8 +21,8 @@ from raftmq.cli.runtime import JsonOption, Target, client_command
 if TYPE_CHECKING:
     from raftmq.node.backup.contents import BackupCheck, PartitionCheck
     from raftmq.node.backup.files import Manifest, MissingPartition
+    from raftmq.node.backup.job import BackupProgress
     from raftmq.node.backup.outcomes import Outcomes
-    from raftmq.node.backup.taking import BackupProgress
 
 COLUMNS = ("#group", "topic", "#partition", "offsets", "#bytes", "state")
 
@@ -58,9 +58,9 @@ async def backup(
     with refusals(), output.notices.status(escape(f"backing up to {directory}")) as status:
         # Imported here: the other commands start sooner without the storage.
         from raftmq.node.backup.contents import open_backup
+        from raftmq.node.backup.job import BackupJob
         from raftmq.node.backup.offline import opened
         from raftmq.node.backup.outcomes import Outcomes, resolve
-        from raftmq.node.backup.taking import BackupJob
 
         began = time.monotonic()
 

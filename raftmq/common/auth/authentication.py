@@ -19,8 +19,8 @@ from functools import partial
 from typing import NoReturn, Protocol
 
 from raftmq.common.auth.callers import Caller
-from raftmq.common.auth.guessing import GuessLimits, network_of
 from raftmq.common.auth.keys import AccessKey, Seeds, UnknownKey
+from raftmq.common.auth.login_throttle import GuessLimits, network_of
 from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, matches
 from raftmq.common.auth.sessions import LIFETIME_S, PREFIX, Session, SessionKind, SessionSigner
 from raftmq.common.auth.tokens import TokenVerifier

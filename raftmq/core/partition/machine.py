@@ -52,7 +52,7 @@ from raftmq.core.records.batch import (
     message_id_of,
 )
 from raftmq.core.records.entry import LogEntry
-from raftmq.core.records.named import read_record_ids
+from raftmq.core.records.record_ids import read_record_ids
 from raftmq.core.records.state import PoisonEntry, StateKind, StateMachine, poison
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2

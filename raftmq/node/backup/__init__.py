@@ -1,14 +1,14 @@
 """Backups of a running cluster, and new clusters restored from backups.
 
 ``files``      the files of a backup: one for each partition, the metadata log, and a manifest that is written last
-``taking``     reads the data from a running cluster, checks it and writes the backup
+``job``        reads the data from a running cluster, checks it and writes the backup
 ``steps``      orders the steps of a transactional producer across all logs: pure
 ``cut``        finds the index in each log at which all transactions are whole: pure
 ``offline``    reads the data from the disk of one stopped node instead
 ``contents``   reads a backup and checks that it is complete
 ``planning``   derives the new cluster's metadata from the old cluster's: pure
 ``outcomes``   decides which of the transactions that are open in a backup are committed
-``adapting``   ends open transactions and removes group members in the restored logs
+``fixups``     ends open transactions and removes group members in the restored logs
 ``restoring``  writes data directories for the nodes of the new cluster, while they are stopped
 
     running cluster ── raftmq.v1.Backup ──> taking ──> files ──> contents ──> restoring ──> data directories

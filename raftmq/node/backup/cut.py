@@ -77,7 +77,7 @@ class _LoggedStep:
 class Tail:
     """Replays the entries that follow the state of one log, and indexes what the rules need to know of them.
 
-    `stage` is the log's place in the order of reading (``taking.in_stages``). `machine` is modified.
+    `stage` is the log's place in the order of reading (``job.in_stages``). `machine` is modified.
     """
 
     def __init__(self, key: TopicPartition, stage: int, machine: LogMachine) -> None:

@@ -14,8 +14,8 @@ from pathlib import Path
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, Offset
 from raftmq.core.machines import machine_of
 from raftmq.core.raft.types import SnapshotMeta
-from raftmq.core.records.base import ROW
 from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.segment import ROW
 from raftmq.errors import UnknownPartition
 from raftmq.node.controller.formation import FORMATION_KEY, Formation
 from raftmq.node.interfaces import ReplicaRow, SnapshotEntries, SnapshotHead, SnapshotSegment, StateKind, StorageRefused
@@ -34,7 +34,7 @@ PART_BYTES = 1024 * 1024
 
 
 class DiskSource:
-    """Implements ``taking.Source`` for one disk, which it only reads."""
+    """Implements ``job.Source`` for one disk, which it only reads."""
 
     def __init__(self, database: Database) -> None:
         self._database = database

@@ -26,9 +26,9 @@ from raftmq.core.raft.types import EntryKind, HardState, Membership
 from raftmq.core.records.entry import LogEntry
 from raftmq.core.records.membership import encode_membership
 from raftmq.core.records.state import TopicKind
-from raftmq.node.backup.adapting import LogAppender, adapt
 from raftmq.node.backup.contents import METADATA_GENERATION, Backup, PartitionParts, read_machine, read_tail
 from raftmq.node.backup.files import NoBackup
+from raftmq.node.backup.fixups import LogAppender, adapt
 from raftmq.node.backup.outcomes import resolve
 from raftmq.node.backup.planning import RestorePlan, plan
 from raftmq.node.controller.formation import FORMATION_KEY

@@ -8,7 +8,7 @@ from typing import Any
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
-from raftmq.core.metadata.outlook import Outlook
+from raftmq.core.metadata.move_estimates import Outlook
 from raftmq.errors import InvalidArgument, NotReady, UnknownPartition
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher

@@ -43,7 +43,7 @@ from raftmq.core.records.batch import (
     plain_records,
 )
 from raftmq.core.records.columns import check_keys
-from raftmq.core.records.named import check_record_ids, named_batch
+from raftmq.core.records.record_ids import check_record_ids, named_batch
 from raftmq.errors import InvalidArgument, NotReady, OutOfOrderSequence, RaftmqError, UnknownProducer, UnknownTopic
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher

@@ -18,7 +18,7 @@ from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove,
 from raftmq.core.metadata.events import AssignmentChanged, Event, MoveBegun
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
 from raftmq.core.metadata.operations import MOVES_AT_ONCE
-from raftmq.node.controller.measuring import LoadMeter
+from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.interfaces import Clock
 from raftmq.node.replica.local_partitions import LocalPartitions
 

@@ -16,8 +16,8 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import InitialState, Membership
-from raftmq.core.records.base import SegmentRow
 from raftmq.core.records.entry import LogEntry, chain_follows
+from raftmq.core.records.segment import SegmentRow
 from raftmq.core.records.state import CorruptState
 from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2

@@ -25,8 +25,8 @@ from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import EntryKind, Role
-from raftmq.core.records.base import ROW, SegmentRow
 from raftmq.core.records.entry import CorruptEntry, LogEntry
+from raftmq.core.records.segment import ROW, SegmentRow
 from raftmq.core.records.state import PoisonEntry
 from raftmq.errors import LeadershipLost, RaftmqError
 from raftmq.node.interfaces import (

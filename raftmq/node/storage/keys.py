@@ -9,7 +9,7 @@ generation of a replica is one contiguous range in each family it has rows in::
     times    generation u64, second u64         first offset that was appended in that second, u64
     raft     group u64                          ReplicaRow, protobuf
     state    generation u64, kind u8, key       derived state, opaque
-    held     generation u64, key                rows of the compacted segment (records/base.py)
+    held     generation u64, key                rows of the compacted segment (records/segment.py)
     node     name                               rows of the node itself, opaque
 
 A generation lies in 0 .. 2**63 - 1, so that the one after it is a number too: it ends the range.

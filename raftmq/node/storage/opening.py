@@ -6,7 +6,7 @@ open resumes where this one stopped. From the first step on, a missing marker or
 directory.
 
 Every open raises the boot count in the identity row, and flushes that row out of the write-ahead log, so that losing
-the log cannot lose the identity. suspicion.py describes what happens if the disk has lost synced writes.
+the log cannot lose the identity. suspect_disks.py describes what happens if the disk has lost synced writes.
 
 ``found`` prepares an empty directory with a given store id. Otherwise the first open picks a random one.
 """
@@ -34,7 +34,7 @@ from raftmq.node.storage.rows import (
     encode_identity,
     encode_replica,
 )
-from raftmq.node.storage.suspicion import first_mark, loss, next_boot, suspect
+from raftmq.node.storage.suspect_disks import first_mark, loss, next_boot, suspect
 
 FOUNDING = MarkerRecord(BootCount(0), 0, Term(0), 0)
 """The mark of a directory whose first open has not completed."""

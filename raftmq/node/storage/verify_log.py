@@ -5,7 +5,7 @@ payload   present for exactly the data entries, with the right length and checks
 offsets   exactly what the entries imply
 times     the first offset of each second
 state     equal to a replay of the log, if the log still has its first entry
-segment   the compacted segment (``verify_base``)
+segment   the compacted segment (``verify_segment``)
 row       term, commit index and configurations match the log
 """
 
@@ -27,7 +27,7 @@ from raftmq.node.storage.database import Cursor, Database
 from raftmq.node.storage.keys import TIME_BUCKET_MS, Family, generation_range, pair_key, pair_number, value_number
 from raftmq.node.storage.reading import StoredLogs
 from raftmq.node.storage.rows import encode_offset
-from raftmq.node.storage.verify_base import check_segment
+from raftmq.node.storage.verify_segment import check_segment
 from raftmq.v1 import types_pb2
 
 PROBLEMS_MAX = 20

@@ -18,8 +18,16 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import SnapshotPart
 from raftmq.node.transport.resolver import resolve
 from raftmq.node.transport.snapshot_codec import decode_part
-from raftmq.node.transport.wire.asking import CallRefused, OutboundCall, OutboundConnection, ask, dial, dialled, hang_up
 from raftmq.node.transport.wire.connection import Pings
+from raftmq.node.transport.wire.outbound import (
+    CallRefused,
+    OutboundCall,
+    OutboundConnection,
+    ask,
+    dial,
+    dialled,
+    hang_up,
+)
 
 SEND, FORWARD, IDENTIFY, FETCH_SNAPSHOT = (
     f"/raftmq.internal.v1.Peer/{name}" for name in ("Send", "Forward", "Identify", "FetchSnapshot")

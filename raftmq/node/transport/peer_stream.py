@@ -29,8 +29,8 @@ from raftmq.node.transport.codec import encode_frame
 from raftmq.node.transport.probe import ProbeResult, probe
 from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.asking import OutboundCall, OutboundConnection, dial, hang_up
 from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
+from raftmq.node.transport.wire.outbound import OutboundCall, OutboundConnection, dial, hang_up
 
 if TYPE_CHECKING:
     from raftmq.node.transport.transport import GrpcTransport

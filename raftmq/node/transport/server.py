@@ -27,8 +27,8 @@ from raftmq.node.transport.peer_stream import BOOT_METADATA, KEEPALIVE_METADATA,
 from raftmq.node.transport.snapshot_codec import encode_part, requested
 from raftmq.node.transport.wire import headers
 from raftmq.node.transport.wire.headers import Headers
+from raftmq.node.transport.wire.inbound import ARRIVAL_S, InboundCall, InboundConnection, Method, Request
 from raftmq.node.transport.wire.port import Port
-from raftmq.node.transport.wire.serving import ARRIVAL_S, InboundCall, InboundConnection, Method, Request
 
 PROGRESS_ACK_BYTES, PROGRESS_ACK_S = 4 * 1024, 0.5
 """On a slow link a keepalive waits behind the data, so a stream also acknowledges data: once this many bytes have

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import blake2b, md5
 
 from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX
-from raftmq.node.broker.queues.letter_copies import PREFIX
+from raftmq.node.broker.queues.dead_letter_copies import PREFIX
 from raftmq.protocols.sqs import fields
 from raftmq.protocols.sqs.errors import SqsError, missing, shown
 from raftmq.protocols.sqs.fields import FORBIDDEN, Json

@@ -11,10 +11,10 @@ from raftmq.common.auth.sessions import COOKIE_LIFETIME_S
 from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated
 from raftmq.node.broker import rpc
 from raftmq.server.console.gateway import CALL_MS, Gateway, error_response
+from raftmq.server.observe.authentication import by_connection, caller_of, session_cookie
 from raftmq.server.observe.http import read_body
 from raftmq.server.observe.observed import NodeParts
 from raftmq.server.observe.pages import NO_STORE
-from raftmq.server.observe.visitors import by_connection, caller_of, session_cookie
 from raftmq.v1 import access_pb2
 
 LOGIN_BYTES_MAX = 8 * 1024

@@ -20,8 +20,8 @@ from raftmq.node.transport.server import InboundStats
 from raftmq.node.transport.transport import GrpcTransport
 from raftmq.server.observe import metrics, queues
 from raftmq.server.observe.health import ready
-from raftmq.server.observe.lasting import MonotonicCounters
 from raftmq.server.observe.metrics import Readings
+from raftmq.server.observe.monotonic_counters import MonotonicCounters
 from raftmq.server.observe.observed import NodeParts
 from raftmq.version import __version__
 

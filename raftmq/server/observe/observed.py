@@ -19,7 +19,7 @@ from raftmq.node.replica.resources import SpaceWatch
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
 from raftmq.server.observe.health import NodeState, ready
-from raftmq.server.observe.lasting import MonotonicCounters
+from raftmq.server.observe.monotonic_counters import MonotonicCounters
 
 if TYPE_CHECKING:
     from raftmq.protocols.amqp.front_end import AmqpFrontEnd

@@ -19,12 +19,12 @@ from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
 from raftmq.node.net.listener import MakeContext
 from raftmq.server.observe import health, metrics
+from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
 from raftmq.server.observe.collecting import collect
 from raftmq.server.observe.health import HealthReport
 from raftmq.server.observe.http import BODY_BYTES_MAX, HttpServer
 from raftmq.server.observe.metrics import Readings
 from raftmq.server.observe.observed import NodeParts
-from raftmq.server.observe.visitors import by_connection, caller_of, shows_own_certificate
 
 NO_STORE = {"Cache-Control": "no-store"}
 ASK_TO_SIGN_IN = 'Basic realm="raftmq", charset="UTF-8"'

@@ -13,8 +13,8 @@ from raftmq.node.assembly import NodeCore
 from raftmq.node.replica.queues.queue_leader import log_tick_now
 from raftmq.node.replica.replica import Replica
 from raftmq.server.observe import metrics
-from raftmq.server.observe.lasting import Outcomes, Place
 from raftmq.server.observe.metrics import Readings
+from raftmq.server.observe.monotonic_counters import Outcomes, Place
 
 _log = structlog.get_logger(__name__)
 

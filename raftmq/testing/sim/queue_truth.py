@@ -46,7 +46,7 @@ from raftmq.core.partition.queues.ops import TOO_MANY_DELIVERIES, UNWORKED
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import VERDICTS_VERSION
 from raftmq.core.records.entry import LogEntry
-from raftmq.node.broker.queues.letter_copies import PREFIX
+from raftmq.node.broker.queues.dead_letter_copies import PREFIX
 from raftmq.testing.history.history import ENDED, FOREIGN, Left, Outcome, Queue
 from raftmq.testing.sim.lease_truth import HeldLeases
 from raftmq.testing.sim.oracle import Partition

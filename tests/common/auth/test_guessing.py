@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.common.auth.guessing import GuessLimits, network_of
+from raftmq.common.auth.login_throttle import GuessLimits, network_of
 from raftmq.errors import Overloaded
 
 

@@ -29,8 +29,8 @@ from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
 from raftmq.errors import NotReady, UnknownPartition
 from raftmq.node.backup.contents import open_backup
 from raftmq.node.backup.files import Manifest
+from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.restoring import fill, plan_restore
-from raftmq.node.backup.taking import BackupJob
 from raftmq.node.interfaces import SnapshotEntries
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.storage.memory import MemoryStore
@@ -152,7 +152,7 @@ def running() -> Running:
 
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup tries once to read a partition."""
-    monkeypatch.setattr("raftmq.node.backup.taking.TIMEOUT_S", 0)
+    monkeypatch.setattr("raftmq.node.backup.job.TIMEOUT_S", 0)
 
 
 async def back_up(source: Running, directory: Path) -> Manifest:

@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
-from raftmq.core.records.base import SegmentRow
+from raftmq.core.records.segment import SegmentRow
 from raftmq.node.backup.contents import check
 from raftmq.node.backup.files import COMPACTED_FORMAT, read_manifest
+from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.offline import opened
-from raftmq.node.backup.taking import BackupJob
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import Running, back_up, config, restored, running, started

@@ -10,9 +10,9 @@ import pytest
 from raftmq.node.backup import restoring
 from raftmq.node.backup.contents import check
 from raftmq.node.backup.files import NoBackup
+from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.offline import opened
 from raftmq.node.backup.restoring import UNFINISHED, check_restore_id, new_restore_id
-from raftmq.node.backup.taking import BackupJob
 from raftmq.node.controller.formation import known_formation
 from raftmq.node.interfaces import StorageRefused
 from raftmq.node.storage.rocks import RocksStore

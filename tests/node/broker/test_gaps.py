@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
-from raftmq.core.records.base import encode_record, record_key, sparse_batches
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records, make_batch
+from raftmq.core.records.segment import encode_record, record_key, sparse_batches
 from raftmq.node.interfaces import BatchRow
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, running

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from raftmq.core.records.base import KEY, RECORD, record_key
+from raftmq.core.records.segment import KEY, RECORD, record_key
 from raftmq.node.storage import bounded_scan
 from raftmq.node.storage.database import Cursor
 from raftmq.node.storage.rocks import RocksStore

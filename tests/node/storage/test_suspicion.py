@@ -15,7 +15,7 @@ from raftmq.node.interfaces import LostTail, PutReplica, ReplicaRow, StorageRefu
 from raftmq.node.storage.marker import Marker, MarkerRecord, read_marker
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rocks import RocksStore
-from raftmq.node.storage.suspicion import UNKNOWN_GROUP, loss, next_boot, suspect
+from raftmq.node.storage.suspect_disks import UNKNOWN_GROUP, loss, next_boot, suspect
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, put, put_row, row, write_past_stalls
 from tests.node.storage.conformance import read_all
 from tests.support.storage.rocks_store import abandon

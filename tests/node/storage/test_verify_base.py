@@ -10,7 +10,7 @@ import pytest
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.types import HardState
-from raftmq.core.records.base import KEY, RECORD, ROW, SegmentRow, deletion_key, record_key
+from raftmq.core.records.segment import KEY, RECORD, ROW, SegmentRow, deletion_key, record_key
 from raftmq.node.interfaces import PutHeld, PutReplica, ReplicaRow
 from raftmq.node.replica.compaction.segment import CompactionStep, make_slice
 from raftmq.node.replica.rows import trimmed_row

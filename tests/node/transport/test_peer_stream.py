@@ -18,7 +18,7 @@ from raftmq.node.interfaces import Channel
 from raftmq.node.transport import peer_stream
 from raftmq.node.transport.peer_stream import LinkStats
 from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
-from raftmq.node.transport.wire import serving
+from raftmq.node.transport.wire import inbound as serving
 from raftmq.node.transport.wire.connection import Pings
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, reply

@@ -16,7 +16,7 @@ from raftmq.node.interfaces import Frame
 from raftmq.node.transport.codec import encode_frame
 from raftmq.node.transport.peer_stream import BOOT_METADATA
 from raftmq.node.transport.probe import ProbeResult, probe
-from raftmq.node.transport.wire import serving
+from raftmq.node.transport.wire import inbound
 from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
 
 from .library import OPTIONS
@@ -201,7 +201,7 @@ async def test_silence_does_not_hold_a_connection_or_a_call(
     node: Node, channel: aio.Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await accepted(channel, hello())
-    monkeypatch.setattr(serving, "ARRIVAL_S", 0.01)
+    monkeypatch.setattr(inbound, "ARRIVAL_S", 0.01)
     assert await code(open_stream(channel)) is REFUSED
     unasked = channel.stream_unary("/raftmq.internal.v1.Peer/Forward", None, None)(None)
     assert await code(unasked) is grpc.StatusCode.DEADLINE_EXCEEDED

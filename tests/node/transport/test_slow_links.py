@@ -9,10 +9,10 @@ from hyperframe import frame as frames
 
 from raftmq.node.transport import calls, server
 from raftmq.node.transport.peer_stream import KEEPALIVE_METADATA
-from raftmq.node.transport.wire import headers, serving
-from raftmq.node.transport.wire.asking import OutboundCall
+from raftmq.node.transport.wire import headers, inbound
 from raftmq.node.transport.wire.call import CREDIT_BYTES
-from raftmq.node.transport.wire.serving import InboundConnection
+from raftmq.node.transport.wire.inbound import InboundConnection
+from raftmq.node.transport.wire.outbound import OutboundCall
 from tests.support.transport.wire import GREETING, Wire, dialled, echoing, framed, opening
 
 from .nodes import Node, hello
@@ -60,7 +60,7 @@ async def next_pass_of_timers() -> None:
 
 
 async def test_a_large_request_may_take_longer_than_the_arrival_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "ARRIVAL_S", 0)
+    monkeypatch.setattr(inbound, "ARRIVAL_S", 0)
     wire = echoing()
     wire.connection.data_received(GREETING + opening(1) + LARGE_FRAME[: 2 * CREDIT_BYTES])
     await next_pass_of_timers()

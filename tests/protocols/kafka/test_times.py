@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset, Term
-from raftmq.core.records.base import encode_record, record_key, sparse_batches
 from raftmq.core.records.batch import check_batch, make_batch
+from raftmq.core.records.segment import encode_record, record_key, sparse_batches
 from raftmq.node.interfaces import BatchRow
 from raftmq.protocols.kafka.times import SKEW_MS, NewestRecords, Read, first_since, last_batch
 from raftmq.v1 import types_pb2

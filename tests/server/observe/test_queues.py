@@ -22,8 +22,8 @@ from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
 from raftmq.node.assembly import NodeCore
 from raftmq.server.observe import queues
-from raftmq.server.observe.lasting import Outcomes, Sum
 from raftmq.server.observe.metrics import Readings
+from raftmq.server.observe.monotonic_counters import Outcomes, Sum
 from raftmq.testing.sim import Cluster
 from tests.core.partition.queues.build import Partition
 

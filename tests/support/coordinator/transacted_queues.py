@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftmq.server.observe.lasting import Outcomes
 from raftmq.server.observe.metrics import Readings
+from raftmq.server.observe.monotonic_counters import Outcomes
 from raftmq.server.observe.queues import collect
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.support.coordinator.transactions import Cluster

@@ -8,9 +8,9 @@ from hyperframe import frame as frames
 
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.asking import OutboundConnection
 from raftmq.node.transport.wire.connection import PREFACE, Pings
-from raftmq.node.transport.wire.serving import InboundCall, InboundConnection
+from raftmq.node.transport.wire.inbound import InboundCall, InboundConnection
+from raftmq.node.transport.wire.outbound import OutboundConnection
 
 REQUEST = [(":method", "POST"), (":scheme", "http"), (":path", "/a/B"), (":authority", "x")]
 GREETING = PREFACE + frames.SettingsFrame(0).serialize()

@@ -1,6 +1,6 @@
 """``raftmq bench`` measures raftmq, and compares it with the baseline ("floor") of the machine.
 
-    command.py  has one subcommand per benchmark; suite.py has ``all``, for README.md and docs/speed.md
+    command.py  has one subcommand per benchmark; suite.py has ``all``, for docs/speed.md
     common.py   has the options, the sequence of a run and the output that all subcommands share
     cluster.py  provides the cluster under test: a temporary one in a new directory, or a running one
     workers.py  runs loads in separate processes that start together; loads.py has producers and consumers

@@ -35,7 +35,7 @@ import structlog
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.records.base import SegmentRow
+from raftmq.core.records.segment import SegmentRow
 from raftmq.errors import DataLoss, Unavailable
 from raftmq.node.replica.compaction.segment import SLICE_BYTES, CompactionStep, Slice, make_slice
 

@@ -39,7 +39,10 @@ from google.protobuf.message import DecodeError
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import Generation, LogIndex, Offset, ProducerId, Term
 from raftmq.core.partition.transactions import Aborted
-from raftmq.core.records.base import (
+from raftmq.core.records.batch import FLAG_CONTROL, FLAG_TRANSACTIONAL, open_record_set
+from raftmq.core.records.columns import decode_keys
+from raftmq.core.records.entry import CorruptEntry, LogEntry
+from raftmq.core.records.segment import (
     DELETION,
     KEY,
     RECORD,
@@ -59,9 +62,6 @@ from raftmq.core.records.base import (
     record_key,
     sparse_batches,
 )
-from raftmq.core.records.batch import FLAG_CONTROL, FLAG_TRANSACTIONAL, open_record_set
-from raftmq.core.records.columns import decode_keys
-from raftmq.core.records.entry import CorruptEntry, LogEntry
 from raftmq.errors import RaftmqError
 from raftmq.node.interfaces import BatchRow, StorageError, Store
 from raftmq.v1 import types_pb2

@@ -33,7 +33,7 @@ from raftmq.core.records.batch import (
     merge_records,
     transaction_end,
 )
-from raftmq.core.records.named import only
+from raftmq.core.records.record_ids import only
 from raftmq.errors import (
     InvalidArgument,
     LeaseExpired,

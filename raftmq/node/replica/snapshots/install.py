@@ -26,9 +26,9 @@ from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.log_terms import LogTerms
 from raftmq.core.raft.types import EntryKind, SnapshotMeta
-from raftmq.core.records.base import SegmentRow
 from raftmq.core.records.entry import CorruptEntry, LogEntry, chain_follows
 from raftmq.core.records.membership import decode_membership
+from raftmq.core.records.segment import SegmentRow
 from raftmq.core.records.state import TopicKind
 from raftmq.node.interfaces import (
     DiskLevel,

@@ -20,8 +20,8 @@ from hyperframe.frame import GoAwayFrame
 
 from raftmq.common.tls.node import Security
 from raftmq.node.net.tcp import listening_sockets, readable
-from raftmq.node.transport.wire import serving
-from raftmq.node.transport.wire.serving import InboundConnection
+from raftmq.node.transport.wire import inbound
+from raftmq.node.transport.wire.inbound import InboundConnection
 
 ACCEPT_PAUSE_S = 0.1
 """The pause after ``accept`` fails for lack of system resources."""
@@ -92,9 +92,9 @@ class Port:
         connection = InboundConnection(address, self._begin)
         try:
             with suppress(OSError):  # includes TimeoutError and TLS errors
-                async with asyncio.timeout(serving.ARRIVAL_S):
+                async with asyncio.timeout(inbound.ARRIVAL_S):
                     await self._hand_over(arrival, connection)
-                await asyncio.wait((connection.ended,), timeout=serving.ARRIVAL_S)
+                await asyncio.wait((connection.ended,), timeout=inbound.ARRIVAL_S)
                 if connection.is_ready:
                     await asyncio.wait((connection.ended,))
         finally:

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownTopic
-from raftmq.node.backup.taking import BackupJob
+from raftmq.node.backup.job import BackupJob
 from raftmq.testing.sim.pairs.context import Context
 from raftmq.testing.sim.pairs.features import (
     ADDED_PARTITIONS,

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from google.protobuf.message import DecodeError
 
 from raftmq.common.ids import Generation, Offset
-from raftmq.core.records.base import (
+from raftmq.core.records.segment import (
     DELETION,
     KEY,
     RECORD,
