@@ -83,7 +83,7 @@ class MetadataWriter:
 
 
 class Running:
-    """``taking.Source``: the old cluster as its nodes tell of it. ``before_log``: called before each part of a log."""
+    """``job.Source``: the old cluster as its nodes tell of it. ``before_log``: called before each part of a log."""
 
     def __init__(self, world: World, metadata: MetadataWriter) -> None:
         self.world, self.metadata = world, metadata

@@ -110,7 +110,7 @@ def batch_of(message_id: str, count: int = 1) -> CheckedBatch:
 
 
 class TransactingCluster:
-    """Implements ``taking.Source``. Each client is a generator that yields between the entries that it causes."""
+    """Implements ``job.Source``. Each client is a generator that yields between the entries that it causes."""
 
     def __init__(self, seed: int = 0, steps_max: int = 25) -> None:
         self.rng, self.steps_max, self.now_ms = Random(seed), steps_max, 1
