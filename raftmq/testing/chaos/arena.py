@@ -24,8 +24,10 @@ TOPIC = "records"
 
 @dataclass(frozen=True)
 class Capabilities:
-    """The reason for each capability that this machine lacks, or an empty string. It is known before any node
-    starts."""
+    """What this machine cannot do, which is known before any node starts.
+
+    Each field says why a tool is unavailable, and is empty if the tool is available.
+    """
 
     why_no_proxies: str = ""
     why_no_shims: str = ""

@@ -18,7 +18,7 @@ from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeWorkers, Timed
 from raftmq.testing.history import properties
 
 FOLDERS = (Path("chaos"), Path(__file__).parent / "experiments")
-"""The folders in which experiments are looked up by name: the current directory first, then the built-in ones."""
+"""The folders in which experiments are looked up by name: ``./chaos`` first, then the built-in experiments."""
 
 
 TIMEOUTS = (
@@ -260,7 +260,7 @@ WorkloadPlan = Annotated[
 
 
 class Minimum(Model):
-    """The minimum numbers of operations and fired faults. A run with fewer is INVALID."""
+    """The minimum numbers of operations, and of faults that took effect. A run with fewer is INVALID."""
 
     acknowledged: Annotated[int, Field(ge=0)] = 500
     polled: Annotated[int, Field(ge=0)] = 100
@@ -289,7 +289,7 @@ class BoundsPlan(Model):
     Set it well below the duration of the fault, so that a cluster that only recovers afterwards fails.
     """
     unavailable_s_min: Annotated[float, Field(gt=0)] | None = None
-    """The minimum of that time, for faults during which no node may acknowledge."""
+    """The minimum time without an acknowledgement, for faults during which no node may acknowledge a record."""
     elections_max: Annotated[int, Field(ge=0)] | None = None
     """The maximum number of elections from the first fault until the last is healed, also for the controller."""
 

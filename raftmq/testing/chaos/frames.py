@@ -51,7 +51,7 @@ class Order(IntEnum):
 
     DROP_FROM = 0
     MUTE_TO = 1
-    """The nodes whose calls never get a response from this node."""
+    """The mask of nodes to which this node sends no responses, so that their calls hang."""
     HOLD_FROM = 2
     DELAY_FROM = 3
     DELAY_MS = 4
@@ -61,7 +61,10 @@ class Order(IntEnum):
     WRITE = 8
     """The kind of ``Write`` that the next three cells apply to, or 0 for none."""
     DIE_BEFORE_WRITE = 9
-    """SIGKILL before the n-th such write from now, after it, or after the sync that follows it."""
+    """With a value of n, the node gets SIGKILL before the n-th such write from now.
+
+    The next two cells do the same after that write, and after the sync that follows it.
+    """
     DIE_BEFORE_SYNC = 10
     DIE_AFTER_SYNC = 11
 

@@ -1,4 +1,4 @@
-"""The live view of a run: time, faults now active, operations, leaders."""
+"""Shows a run in the terminal while it is in progress: its time, active faults, operation counts and leaders."""
 
 from __future__ import annotations
 

@@ -11,7 +11,9 @@ Span = Annotated[tuple[Seconds, Seconds], Field(strict=False)]
 """The minimum and maximum of a randomly drawn duration."""
 
 One = Literal["leader", "follower", "controller", "random"] | Annotated[int, Field(ge=1)]
-"""One node: the leader of the load's partition 0, a node that does not lead it, the controller, any, or by id."""
+"""Selects one node: the leader of the workload's partition 0, a node that does not lead it, the controller's leader, a
+random node, or the node with a given id.
+"""
 Some = Literal["leader", "follower", "controller", "random", "majority", "all"] | Annotated[int, Field(ge=1)]
 
 
@@ -284,7 +286,10 @@ class Messages(Timed):
 
 
 class Outlive(Timed):
-    """Keeps a node down until all other logs start after its last entry. Requires ``cluster.retention_bytes``."""
+    """Cuts off or kills a node until the others have removed the entries that it lacks, so that it needs a snapshot.
+
+    This requires ``cluster.retention_bytes``.
+    """
 
     fault: Literal["outlive"]
     target: One = "follower"
@@ -355,7 +360,7 @@ class Twin(Timed):
 
 
 class LeaderStorm(Timed):
-    """Transfers the leadership of every partition as fast as the cluster allows."""
+    """Transfers the leadership of the workload's partitions in turn, pausing ``every_ms`` after each transfer."""
 
     fault: Literal["leader-storm"]
     every_ms: Annotated[int, Field(ge=10)] = 200

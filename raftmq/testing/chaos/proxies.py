@@ -134,7 +134,7 @@ class Proxies:
         await self._each(toxics, self._remove)
 
     async def present(self, proxy: str) -> dict[str, Any]:
-        """The toxics of a proxy as the server itself lists them."""
+        """Return the toxics of a proxy, as toxiproxy-server reports them."""
         toxics = await asyncio.to_thread(self._proxies[proxy].toxics)
         return {name: dict(toxic.attributes) for name, toxic in toxics.items()}
 
@@ -161,7 +161,10 @@ class Proxies:
         self._proxies[toxic.proxy].add_toxic(type=kind, stream=toxic.stream, name=toxic.name, attributes=attributes)
 
     def _remove(self, toxic: Toxic) -> None:
-        """Remove a toxic. The server times out a request after 25 s but keeps working on it, so it is retried once."""
+        """Remove a toxic, in up to `REMOVE_ATTEMPTS` attempts.
+
+        toxiproxy-server times out a request after 25 s but keeps working on it, so a later attempt can succeed.
+        """
         from toxiproxy.exceptions import NotFound
 
         for _ in range(REMOVE_ATTEMPTS):
@@ -182,11 +185,15 @@ class Proxies:
 
 
 def _what_holds(unused: Proxy) -> tuple[str, dict[str, int]]:
-    """Find the toxic that holds data in this server version, using a proxy without traffic.
+    """Return the type and attributes of a toxic with which the running toxiproxy-server holds data back.
 
-    Up to 2.12 that is a `bandwidth` of 0, while a `latency` cannot be removed any more once a connection behind it has
-    died. From 2.13 on that `bandwidth` lets everything through, and the `latency` can be removed. A server that was
-    built from source does not report its version; only from 2.13 on there is `packet_loss`.
+    The data must stay buffered until the toxic is removed. Toxiproxy has no toxic for this, and the substitute depends
+    on its version. Up to 2.12 it is a `bandwidth` of 0, because a `latency` cannot be removed once one of its
+    connections has died. From 2.13 on it is a `latency` of one day, which can be removed, because a `bandwidth` of 0
+    now lets everything through.
+
+    A server that was built from source does not report its version. This function therefore tries `packet_loss`, which
+    exists only from 2.13 on, on the proxy `unused`, which must have no traffic yet.
     """
     from toxiproxy.exceptions import InvalidToxic
 

@@ -115,7 +115,7 @@ async def _read_below(arena: RunContext, load: Load, partition: int, start: int)
 
 
 def _broken_nodes(arena: RunContext) -> Iterator[str]:
-    """Describe the nodes that exited unexpectedly, and the bugs that nodes survived."""
+    """Describe each node that exited unexpectedly or has a traceback in its log."""
     for node in _expected(arena):
         log = arena.processes.log_file(node).read_text(errors="replace")
         if arena.processes.pid(node) is None:
@@ -125,7 +125,10 @@ def _broken_nodes(arena: RunContext) -> Iterator[str]:
 
 
 async def _write_replicas(arena: RunContext, load: Load, ends: Sequence[PartitionOffsets]) -> list[str]:
-    """Record each replica's state and its records of the workload topic. Returns the replicas that timed out."""
+    """Record each replica's state and its records of the workload topic.
+
+    Returns a message for each replica whose records could not be read in time.
+    """
     silent = []
     bounds = {load.partition_name(end.partition): end for end in ends}
     # Use the state of one moment, because a slow node may still be fenced, which appends to the controller's log.

@@ -112,8 +112,9 @@ exec "{python}" "$@"
 
 
 class Launcher:
-    """A wrapper around the nodes' interpreter that first reads a settings file with the experiment's preloads and
-    limits.
+    """A shell script that stands in for the Python interpreter of the nodes.
+
+    It first runs the node's own shell lines, which preload the fault library or install the fault wrappers.
     """
 
     def __init__(self, directory: Path, python: str) -> None:

@@ -132,7 +132,9 @@ class FaultyReceiver:
     def answers(
         self, answer: Callable[[RequestT], Awaitable[AnswerT]], caller: Callable[[RequestT], int]
     ) -> Callable[[RequestT], Awaitable[AnswerT]]:
-        """Wrap a call handler, so that calls from a muted node and responses to a deaf node are lost."""
+        """Wrap the handler of a peer call, so that the call is delayed or hangs while the link to its caller is slow or
+        cut.
+        """
 
         async def disturbed(request: RequestT) -> AnswerT:
             node = caller(request)
@@ -146,7 +148,7 @@ class FaultyReceiver:
     async def parts(
         self, node: int, parts: AsyncGenerator[peer_pb2.SnapshotPart, None]
     ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
-        """Wrap a snapshot that `node` fetches in the same way, so that a cut stops it midway."""
+        """Wrap the parts of a snapshot that `node` fetches, so that cutting the link stops the transfer midway."""
         await self._heard(node)
         async with aclosing(parts):
             async for part in parts:

@@ -66,7 +66,7 @@ class Sends:
     epoch: array[int] = field(default_factory=_column)
 
     def add(self, *row: int) -> None:
-        """Add a record that was sent in a batch of its own. `row`: all columns behind ``op``."""
+        """Add a record that was sent in a batch of its own. `row` has the values of all columns after ``op``."""
         for column, number in zip(self.__slots__, (len(self.op), *row), strict=True):
             getattr(self, column).append(number)
 
@@ -76,8 +76,10 @@ class Sends:
 
 @dataclass(slots=True)
 class Polls:
-    """Records that consumers received: one row per record, in the order of time. ``reader``: the session of a
-    client."""
+    """The records that consumers received, with one row per record in time order.
+
+    A ``reader`` is one session of a client.
+    """
 
     reader: array[int] = field(default_factory=_column)
     partition: array[int] = field(default_factory=_column)
@@ -106,7 +108,7 @@ class FinalLog:
     epoch: array[int] = field(default_factory=_column)
 
     def at(self, offset: int) -> int | None:
-        """The value of the record at an offset. None: there is no record."""
+        """Return the value of the record at an offset, or None if there is no such record."""
         position = offset - self.offset[0] if self.offset else -1
         if not (0 <= position < len(self.offset) and self.offset[position] == offset):
             position = bisect_left(self.offset, offset)
@@ -128,8 +130,7 @@ class Latest(NamedTuple):
     log_start: int
     high_watermark: int
     least: int = -1
-    """For requests that any replica may answer: the lowest end that the request accepts. -1: the request is
-    linearizable."""
+    """The lowest end offset that the request accepts, if any replica may answer it. -1 marks a linearizable request."""
 
 
 @dataclass(slots=True)
@@ -168,7 +169,7 @@ class Replica(NamedTuple):
     chain: str
     end: int
     given: Mapping[int, str] | None = None
-    """Fingerprints of the records that this replica serves to readers. None: the replica was not read."""
+    """The fingerprints of the records that this replica serves to readers, or None if the replica was not read."""
 
 
 class TopicLayout(NamedTuple):
@@ -188,7 +189,7 @@ class Metadata(NamedTuple):
     nodes: tuple[int, ...]
     topics: Mapping[str, TopicLayout]
     is_last: bool
-    """Reported at the end of the run, when no replica was being replaced any more."""
+    """Whether this was reported at the end of the run, when no replica was being replaced any more."""
     store: int = 0
     """The id of the node's disk. 0: unknown."""
     is_exact: bool = False
@@ -303,8 +304,11 @@ class Group:
         )
 
     def owners_of(self, partition: str) -> list[Ownership]:
-        """The assignments of a partition to members, in the order of time. Left out are members that received their
-        assignment late, after a member with a newer epoch: they have read no records from the partition."""
+        """Return the assignments of a partition to members, in time order.
+
+        An assignment is left out if another member already had one with a newer epoch, because its member has then read
+        no records from the partition.
+        """
         found: list[Ownership] = []
         for ownership in self.owned:
             if ownership.partition == partition and (not found or ownership.epoch >= found[-1].epoch):
@@ -325,9 +329,12 @@ class Group:
 # -- queue groups ------------------------------------------------------------------------------------------------------
 
 CLOSING = frozenset({"ack", "park"})
-"""Settlements after which the next message of the same key may be delivered."""
+"""The settlements that *close* a message: the group is finished with it, and may deliver the next one with its key."""
 ENDED = frozenset({"parked", "gone"})
-"""Final states of messages that were not acknowledged. "gone": dropped, expired, cancelled or removed."""
+"""The final states of messages that were not acknowledged.
+
+A "parked" message is set aside and no longer delivered. A "gone" one was dropped, expired, cancelled or removed.
+"""
 Message = tuple[str, int]
 """A message's partition and offset."""
 Value = int | bytes
@@ -359,7 +366,7 @@ class Delivery(NamedTuple):
 
 @dataclass(slots=True)
 class Settlement:
-    """A worker's request to settle a message, or to extend its lease."""
+    """A worker's request to settle a message (acknowledge, release, retry or park it), or to extend its lease."""
 
     kind: str
     partition: str
@@ -409,14 +416,14 @@ class Queue:
     expiry_fails: bool = True
     """An expired lease counts as a failure."""
     deliveries_max: int = 0
-    """0: no limit."""
+    """The maximum number of deliveries of a message. 0 means no limit."""
     late_acks: bool = False
     """An acknowledgement also counts after its lease has expired, unless another worker holds the message."""
     key_runs: bool = False
     """Workers lease several messages of one key at once, and work on them in their order."""
 
     def may_be_late(self, settlement: Settlement) -> bool:
-        """Whether it can count without a lease."""
+        """Return whether the group may accept this settlement after its lease has expired."""
         return self.late_acks and settlement.kind == "ack" and not settlement.results
 
     @cached_property
@@ -465,7 +472,7 @@ class Transaction:
     stored: list[int] = field(default_factory=list)
     """The values of the records that were acknowledged before its end."""
     in_doubt: list[int] = field(default_factory=list)
-    """The values of the others."""
+    """The values of its other records, which may or may not be stored."""
 
 
 # -- the whole history -------------------------------------------------------------------------------------------------
@@ -508,7 +515,7 @@ class History:
     amiss: list[str] = field(default_factory=list)
     """Errors that no operation shows: a node whose process ended unexpectedly, or a log that cannot be read."""
     late: list[str] = field(default_factory=list)
-    """Errors of the same kind that may only mean that an action took too long."""
+    """Errors like those in ``amiss`` that may only mean that something took too long."""
     broken: list[str] = field(default_factory=list)
     """Why the run was aborted. An aborted run lacks at least the final logs."""
     events: int = 0
@@ -547,7 +554,7 @@ class History:
         return near[value] if 0 <= value < len(near) else far.get(value, -1)
 
     def stalled_s(self, begin: int, end: int) -> float:
-        """How many seconds between `begin` and `end` nodes or the experiment waited for a processor."""
+        """Return how many seconds the nodes or the experiment waited for a CPU between `begin` and `end`."""
         return (
             sum(max(second.lag, second.waited) for second in self.strain if begin <= second.time <= end + 1_000_000)
             / 1e6

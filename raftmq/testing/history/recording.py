@@ -13,7 +13,7 @@ Every line has ``t``, microseconds since the run began, by a single monotonic cl
     {"f": "observe", "node": 1, "leads": {"records/0": [term, high_watermark, group]}}
     {"f": "fault", "type": "inject" | "heal", "fault": 2, "name": "kill node 3"}
     {"f": "final", "partition": ..., "offset": 0, "epoch": 1, "values": [...]}    the log after the run, in order
-    {"f": "end", "partition": ..., "start": 0, "high_watermark": 812}    the log's bounds, requested before it was read
+    {"f": "end", "partition": ..., "start": 0, "high_watermark": 812}    the log's bounds, requested after it was read
     {"f": "below", "partition": ..., "offset": 4, "start": 5, "told": "OFFSET_OUT_OF_RANGE"}     a read below the start
     {"f": "replica", "node": 1, "partition": ..., "index": 900, "chain": "9f..", "end": 812, "given": {"0": "5e.."}}
     {"f": "metadata", "node": 1, "pid": 77, "boot": 3, "version": 17, "last": false, "nodes": [1, 2, 3],

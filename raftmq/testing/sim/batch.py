@@ -258,7 +258,7 @@ class Results:
 
 
 def _spans(seeds: Iterable[int]) -> list[list[int]]:
-    """First and last of every run of consecutive numbers."""
+    """Return the first and last number of every run of consecutive seeds."""
     spans: list[list[int]] = []
     for seed in sorted(seeds):
         if spans and spans[-1][1] == seed - 1:
@@ -314,7 +314,7 @@ def shrink(
 
 
 def _with(seed: int, faults: Sequence[Fault]) -> Plan:
-    """The plan of a seed with no other faults than these."""
+    """Return the plan of a seed with only these faults."""
     plan = draw(seed)
     plan.steps = [fault for fault in faults if isinstance(fault, Step)]
     plan.worker_faults = [fault for fault in faults if isinstance(fault, WorkerFault)]

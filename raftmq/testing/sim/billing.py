@@ -1,4 +1,4 @@
-"""Transactional clients that also acknowledge queue messages and commit a consumer group offset in each transaction.
+"""Transactional clients that also acknowledge queue messages and commit a consumer group offset in their transactions.
 
 ``invariants.transactions`` checks the outcome. Each transaction writes a record first, which shows at the end of the
 run whether a transaction with an unknown outcome was committed. The queue is on the same topic, so its messages also
@@ -26,7 +26,7 @@ WORK_MS = 20
 
 
 async def create_queue(client: Client, lease_ms: int) -> None:
-    """Create the queue, retrying until it succeeds. Its messages are retried immediately and without limit."""
+    """Create the queue, retrying until it succeeds. Its messages get 1,000 attempts, with a first backoff of 1 ms."""
     settings = QueueSettings(lease_ms=lease_ms, attempts_max=1_000, backoff_first_ms=1)
     await until_done(client.__aenter__)
     await until_done(lambda: client.queues.set_group(ORDERS, BILLING, settings))
@@ -34,7 +34,7 @@ async def create_queue(client: Client, lease_ms: int) -> None:
 
 
 class Biller(User):
-    """A transactional client that acknowledges messages and commits an offset in each transaction."""
+    """A transactional client that also acknowledges messages and commits an offset in most of its transactions."""
 
     async def _work_besides(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
         if not any(receipt is not None for _, receipt in unit.sends):

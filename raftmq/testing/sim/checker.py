@@ -1,7 +1,7 @@
 """Observes what each simulation step changed, and checks the invariants against it.
 
 A disk that was restored from an older copy shows stale state until the node detects the rollback. Until then, the only
-requirement is that the node sends nothing that other nodes would count.
+requirement is that the node neither grants a vote nor replies to an append.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from raftmq.testing.sim.retaining import Histories
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 FULL_EVERY = 256
-"""The number of turns between two checks of all replicas."""
+"""The number of event loop turns, over all nodes, between two checks of all replicas."""
 MOMENTS = ("saw", "committed", "surveyed", "booted", "sent", "ended")
-"""See ``Invariant``."""
+"""The names of the hooks of ``Invariant`` that are called during a run."""
 
 
 class Checker:
@@ -196,7 +196,7 @@ class Checker:
             raise AssertionError(f"{where}: entry {index} was appended, and no round was made for it") from None
 
     def _compare(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:
-        """Find what is new in the log, by its chain."""
+        """Find the entries that were removed or appended since `before`, by comparing chain hashes."""
         group, chains, terms = sight.group, sight.chains, sight.terms
         kept = min(before.last, sight.last)
         while kept > 0:

@@ -162,7 +162,7 @@ class CompactionWorkload:
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def end(self, limit: int) -> None:
-        """Stop new compactions, wait for all replicas to catch up, then read the topic from each node and as a table.
+        """Wait until no replica has a compaction due or in progress, then read the topic from each node and as a table.
 
         Raises RecoveryTimeout if either step takes more than `limit` microseconds.
         """

@@ -54,7 +54,11 @@ def link_graphs(seed: int = 0, how: Cut = Cut.DROP, every: int = 1) -> Iterator[
 
 
 def crash_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
-    """Node `node` dies at each turn that it takes in a short workload (or each `every`-th), and comes back."""
+    """Run a short workload once for each (or each `every`-th) event loop turn of `node`, and crash and restart the node
+    at that turn.
+
+    With `power`, the crash also loses unsynced data.
+    """
     plan = replace(small_plan(seed), safety=ELECTION_MS * 1000)
     return _points(plan, node, die if power else kill, every)
 
@@ -89,8 +93,11 @@ def _is_returning(simulation: Simulation) -> bool:
 
 
 def moves(happens: Happens, node: int, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
-    """Partition 0 moves from its first replica to the node without one; `happens` at each (or each `every`-th) turn of
-    `node` from then on, for as long as the move takes."""
+    """Move a replica of partition 0 to the spare node, in one run for each (or each `every`-th) event loop turn that
+    `node` takes during the move.
+
+    Each run calls `happens` at its turn.
+    """
     plan = replace(small_plan(seed), nodes=4, safety=10 * ELECTION_MS * 1000)
 
     def is_moving(simulation: Simulation) -> bool:
@@ -128,7 +135,7 @@ def kill(simulation: Simulation, node: SimNode) -> None:
 
 
 def cancel(simulation: Simulation, _node: SimNode) -> None:
-    """An operator cancels the move, if it is not over."""
+    """Cancel the replica move as an operator would, unless it has finished."""
     _operate(simulation, lambda operations: operations.cancel(1, TIMEOUT_MS))
 
 

@@ -1,8 +1,10 @@
-"""Injects the faults of a run. Each fault starts at its step and heals when its duration is over; ``heal`` ends them
-all.
+"""Injects the faults of a run.
 
-Faults stay within the limits of raftmq's guarantees. Disks lose synced data one at a time, only while no replica is
-suspect, and only if the loss reaches back past the tail marker, because a smaller loss cannot be detected.
+Each starts at its scheduled time and heals after its duration, and ``heal`` ends them all.
+
+Faults stay within the limits of raftmq's guarantees. Only one disk at a time loses synced data, and only while no
+replica is *suspect*, that is, still recovering from such a loss. The loss always reaches back past the tail marker,
+which records how far the log was synced, because a smaller loss cannot be detected.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class Faults:
             self._cluster.note("fault", f"{step.kind} {step.length} {step.picks}")
 
     def heal(self) -> None:
-        """End all faults: restore the links, correct the clocks, and start every process."""
+        """End all faults: restore the links, reset the clock rates, and start every process."""
         self._healed = True
         self._network.heal_all()
         self._network.conditions.latency = self._fast
@@ -194,7 +196,7 @@ class Faults:
         return True
 
     def _trap(self, step: Step) -> bool:
-        """Kill the process at a critical point: between a write and its sync, or between the sync and the response.
+        """Cut a node's power at a critical point: between a write and its sync, or between the sync and the response.
 
         It restarts immediately or after a delay.
         """
@@ -242,9 +244,10 @@ class Faults:
         return True
 
     def _corrupt_log(self, step: Step) -> bool:
-        """Cut the power and flip a bit in synced data.
+        """Imitate a flipped bit in the synced part of the write-ahead log, by cutting the power and losing its last
+        batches.
 
-        Recovery silently stops there, and the tail marker reveals the loss.
+        A real recovery silently stops at such damage, and only the tail marker reveals the loss.
         """
         node = self._some_node(step.picks[0])
         if not self._may_lose(node) or not node.lose_tail(1 + step.picks[1] % 64):
@@ -264,8 +267,10 @@ class Faults:
         return True
 
     def _old_copy(self, step: Step) -> bool:
-        """Restore a machine from a disk snapshot taken before its last start, and then take other nodes down for a
-        while.
+        """Copy a node's disk, restart the node, and later roll the disk back to that copy, as a restored VM snapshot
+        would.
+
+        Half of the time, one other node is then killed for a while.
         """
         node = self._some_node(step.picks[0])
         if not self._may_lose(node):
@@ -441,7 +446,7 @@ class Faults:
         return self._cut([pair for a in left for b in right for pair in ((a, b), (b, a))], step)
 
     def _ring(self, step: Step) -> bool:
-        """Cut each node off from one other node, so that every node sees a different majority."""
+        """Cut the link from each node to the next one, in that direction only."""
         numbers = [node.number for node in self._nodes]
         return self._cut([(a, numbers[(i + 1) % len(numbers)]) for i, a in enumerate(numbers)], step)
 
@@ -536,8 +541,8 @@ class Faults:
         return bool(assemblies)
 
     def _late_ends(self, step: Step) -> bool:
-        """From now on, deliver each transaction end a second time to the current leader, after at most the step's
-        length.
+        """From now on, deliver each of a coordinator's commit or abort messages a second time to the partition's
+        leader, after at most the step's length.
 
         This imitates an attempt that the coordinator had given up on.
         """
@@ -588,7 +593,9 @@ class Faults:
 
 
 def _knows_better(other: SimNode, node: SimNode, copy: Disk) -> bool:
-    """Whether `other` has durably witnessed an epoch that the copy does not know of."""
+    """Return whether `other` could detect a rollback of `node` to `copy`, because it has stored an epoch of that disk
+    which the copy does not know.
+    """
     witness, disk = other.store.identity.store_id, node.store.identity.store_id
     held = EpochsRow.decode(other.store.disk.node_value(EPOCHS_KEY)).witnessed.get(disk)
     shown = EpochsRow.decode(copy.node_value(EPOCHS_KEY)).shown.get(witness)

@@ -31,7 +31,7 @@ class Life:
     at: int
     length: int
     end: str
-    """"leave", "kill" or "stay": until the run is over."""
+    """How the lifetime ends: "leave", "kill", or "stay" to remain until the run is over."""
     instance: str = ""
     nap: tuple[int, int] = (0, 0)
     """The start and duration of a pause of the process. (0, 0) means that it is never paused."""
@@ -64,7 +64,7 @@ class GroupPlan:
     reclaim_bytes: int
     trim_ms: int
     is_timely: bool
-    """All clocks are right in this run."""
+    """Whether all monotonic clocks are accurate in this run."""
     is_primed: bool
     """The internal topic exists when the faults begin."""
     lives: tuple[Life, ...]

@@ -413,9 +413,10 @@ class Memberships:
             member.process.post(member.leave)
 
     def heal(self) -> None:
-        """End the faults of members, so that live members stay.
+        """End the faults of members, so that the live ones stay in the group.
 
-        All members that share an instance id may be gone by then.
+        A new member joins unless one without an instance id stays, because members that share an id may fence each
+        other.
         """
         self.is_over = True
         for member in self.members:

@@ -187,7 +187,7 @@ class Members:
             self._cluster.agenda.after(AGAIN_MICROS, self._look_after)
 
     def _see_off(self, node: NodeId, image: MetadataImage) -> None:
-        """Drain it, then remove it, then switch the machine off."""
+        """Take the next step in retiring a node: drain it, remove it from the cluster, then switch its machine off."""
         known = image.nodes.get(node)
         assert self._going is not None
         if known is None:

@@ -66,7 +66,7 @@ class Send:
 
 @frozen
 class OutOfRange:
-    """A read of an offset that is gone; the error has both bounds."""
+    """A read below the log start offset, with the start and end offsets that its error reported."""
 
     partition: Partition
     offset: int
@@ -144,7 +144,10 @@ Operation: TypeAlias = Send | OutOfRange | TopicChange
 
 
 class Oracle:
-    """The history of one run. `heard` is called after each operation that is compared with the log immediately."""
+    """Records the client operations of one run.
+
+    `heard` is called for sends, rejected reads and topic changes, so that invariants can check them immediately.
+    """
 
     def __init__(self, heard: Callable[[Operation], None], clock: Callable[[], int] = lambda: 0) -> None:
         self.record = History()
@@ -161,7 +164,7 @@ class Oracle:
         self.results: list[PublishedResults] = []
         self.transactions: list[Unit] = []
         self.keyed: list[Keyed] = []
-        """What was acknowledged in the compacted topic, what was read of it, and what a table had in the end."""
+        """The acknowledged records of the compacted topic. The next two fields hold its reads and its final table."""
         self.keyed_reads: list[KeyedRead] = []
         self.table: dict[bytes, bytes] | None = None
         self.counts: Counter[str] = Counter()

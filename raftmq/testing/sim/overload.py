@@ -1,6 +1,7 @@
 """Checks a cluster whose machines are all overloaded for a long time.
 
-No node is down, so leaders must keep their leadership and producers must still get responses, however slowly.
+No node is down, so no Raft group may advance by more than one term once the nodes have adapted, and producers must
+still get responses, however slowly.
 """
 
 from __future__ import annotations
@@ -15,7 +16,11 @@ if TYPE_CHECKING:
     from raftmq.testing.sim.world.cluster import SimCluster
 
 PARTS = 4
-"""The number of phases. Nodes measure their delay in the first one, and must acknowledge a record in each other one."""
+"""The number of equal phases.
+
+Nodes adapt their timeouts in the first, a record must be acknowledged in both the second and the third, and the last is
+not checked.
+"""
 
 
 class Overload:

@@ -1,7 +1,7 @@
 """Draws the plan of a seed: the cluster, its clients, the network conditions and a schedule of faults.
 
 As in swarm testing, each seed draws which kinds of faults it has and how often, so that rare combinations also occur.
-One seed in sixteen is *long*, with more clients, partitions and faults, and three times the duration. The others are
+One seed in sixteen is *long*, with more clients, partitions and faults, and about twice the duration. The others are
 short, so that many of them can run.
 
 A plan is plain data. Faults and their random parameters are drawn before the run, so removing some of them changes
@@ -46,13 +46,15 @@ LONG_SHARE = 1 / 16
 """The share of all seeds that are long."""
 
 OVERLOADED = 0.03
-"""The share of all seeds in which every machine is overloaded for the whole run."""
+"""The share of seeds in which every machine is overloaded, among those with at least three nodes and without a consumer
+group or a queue group.
+"""
 
 SHARED = 0.15
 """The share of consumer group seeds in which a queue group uses the same topic."""
 
 MEMBER_KINDS = ("move", "drain", "cancel", "wipe", "join", "leave", "balance")
-"""What operators do meanwhile; see ``members``."""
+"""The kinds of operator actions that run alongside the faults. See ``members``."""
 
 
 @frozen
@@ -259,7 +261,10 @@ def _overload(rng: Random, plan: Plan) -> None:
 
 
 def _lose_one_disk(rng: Random, plan: Plan, kind: str, latest: tuple[int, int]) -> None:
-    """Add a fault of `kind` to some seeds that lose no other disk. `latest` bounds its start and its duration."""
+    """Add a fault of `kind` to some seeds that have at least three replicas and replace no disk.
+
+    `latest` bounds its start and its duration.
+    """
     if plan.replication_factor >= 3 and rng.random() < 0.07 and all(step.kind != "wipe" for step in plan.steps):
         plan.steps.append(Step(rng.randrange(latest[0]), kind, rng.randrange(latest[1]), _picks(rng)))
 
@@ -317,7 +322,9 @@ def _limit_queues(seed: int, plan: Plan) -> None:
 
 
 def _leave_alone(rng: Random, plan: Plan) -> None:
-    """In a quarter of these seeds the groups have no workers at first, and their topic has limits."""
+    """In a quarter of the queue seeds, start the workers late, so that retention may remove messages before their
+    delivery.
+    """
     if rng.random() >= 0.25:
         return
     schedules = all(step.kind != "wall_jump" for step in plan.steps)

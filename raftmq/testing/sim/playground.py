@@ -32,7 +32,10 @@ FORM_S = 60.0
 
 
 class Cluster:
-    """A simulated cluster of `nodes` nodes. Every invariant of the simulator is checked while it runs.
+    """A simulated cluster of `nodes` nodes.
+
+    The simulator's invariants on replicas and their messages are checked while it runs. Those that need a recorded
+    client history or a final read are not.
 
     Coroutines run on the simulated event loop, where ``asyncio.sleep``, timeouts and tasks work in virtual time. They
     must not use threads, sockets or the real clock. Methods raise TimeoutError after `limit_s` virtual seconds.

@@ -96,7 +96,11 @@ SAID = {SettleKind.ACK: "ack", SettleKind.RELEASE: "release", SettleKind.RETRY: 
 
 
 class Life(NamedTuple):
-    """One life of a message: how often its group had been reset, and how often the message was redriven since."""
+    """Identifies a period in which a message can be completed once.
+
+    ``era`` is the number of resets of its group, and ``drives`` the number of redrives of the message since the last
+    one.
+    """
 
     era: int
     drives: int
@@ -137,7 +141,7 @@ class Group:
     kept: set[int] = field(default_factory=set)
     """The numbers of messages that were to remain after each overflow."""
     beside: dict[int, set[str]] = field(default_factory=dict)
-    """By lease: the other workers that had messages before the entry that granted it, and after it."""
+    """For each lease, the other workers that held messages both before and after the entry that granted it."""
     cancelled: set[int] = field(default_factory=set)
     transacted: set[int] = field(default_factory=set)
     """Messages that were acknowledged by the end of a transaction."""
@@ -256,8 +260,10 @@ def _note_record(truth: QueueLog, offset: int, record: types_pb2.Record) -> None
 
 
 def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
-    """Record the messages that `acked`, from the entry just applied, overtook. A redriven message has lost its
-    place."""
+    """Record the unfinished messages that have the same key as a later one in `acked`, which breaks the key order.
+
+    Parked and redriven messages are exempt.
+    """
     state = group.state
     for offset in sorted(acked & truth.keys.keys()) if state.is_ordered else ():
         for at in takewhile(offset.__gt__, state.open):
@@ -289,7 +295,7 @@ def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answe
 
 
 def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[int], frontier: int | None) -> None:
-    """Record a trim. A scheduled message must outlive the log, whether its group had seen it or not."""
+    """Record as lost each scheduled message that a trim removed from the group before it was due."""
     state = group.state
     gone = before - set(state.open) | set(range(state.frontier if frontier is None else frontier, state.frontier))
     for offset in gone - truth.expires.keys():
@@ -298,7 +304,7 @@ def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[in
 
 
 def _places(group: QueueGroup) -> tuple[set[int], set[int]]:
-    """Offsets that are open, and those of them that are parked."""
+    """Return the offsets of the unfinished messages, and of the parked ones among them."""
     return set(group.open), set(group.parked.offsets)
 
 
@@ -486,7 +492,7 @@ def judged(
 
 
 def acknowledged(queue: Queue, partition: str, group: Group) -> set[int]:
-    """Return the offsets of the latest era that a worker may have acknowledged."""
+    """Return the offsets that a worker may have acknowledged since the last reset of the group."""
     return {
         settlement.offset
         for settlement in queue.settlements

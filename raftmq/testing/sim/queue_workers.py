@@ -110,7 +110,7 @@ class QueueWorkers:
             self._hire(plan)
 
     def _oversleeps(self, process: Process, plan: QueuePlan, since: int) -> None:
-        """When a worker resumes, check whether it held a message whose lease has expired meanwhile."""
+        """Resume a paused worker, and count its unsettled messages whose leases expired during the pause."""
         now, history = self._cluster.agenda.now, self._cluster.checker.oracle.queues[plan.name]
         spoken = {settlement.token for settlement in history.settlements}
         mine = [
@@ -170,7 +170,7 @@ class QueueWorkers:
         )
 
     def rest(self) -> None:
-        """Stop leaders from trimming records that queues have completed. The trim that is due next may still happen."""
+        """In a run with queues, stop leaders from trimming their logs. The trim that is due next may still happen."""
         trim_ms = self._cluster.plan.retention.trim_ms
         if self._plans and trim_ms < FOREVER:
             for node in self._cluster.nodes.values():

@@ -30,7 +30,7 @@ from raftmq.testing.sim.oracle import Partition, named
 from raftmq.testing.sim.workload import Task, until_done
 
 SHARE = 0.22
-"""The share of all seeds that have queues."""
+"""The share of seeds with queue groups, among those without a consumer group."""
 WORDS = (
     ("ack", 52), ("retry", 12), ("release", 6), ("park", 4), ("extend", 6), ("late", 5), ("contradict", 5),
     ("forget", 4), ("longer", 3), ("shorter", 3),
@@ -48,7 +48,9 @@ DEAD = "dead"
 HONEST_HANDS = 32
 """A worker's concurrency at the end of the run, which is high so that the backlog drains in few steps."""
 OWN_AT_LAST = 12
-"""The messages that still get their own leases at the end of the run, because most runs end before many have."""
+"""The number of messages for which a worker still sets a per-message lease after the faults are over, because most runs
+end before it has set many.
+"""
 TOGETHER_AT_LAST = 8
 """The number of messages that are acknowledged together at the end of the run."""
 
@@ -149,8 +151,7 @@ def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
 
 
 def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
-    """Give half of the groups settings that drop messages or change the order of turns, from a separate random
-    stream."""
+    """Give half of the groups settings for expiry, overflow, delivery limits, priorities and a single active worker."""
     if rng.random() < 0.5:
         return plan
     settings = replace(
@@ -171,7 +172,9 @@ def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
 
 
 def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
-    """Give half of the groups per-message leases, late acknowledgements or key runs, from a separate random stream."""
+    """Give half of the groups per-message leases, acknowledgements after a lease has expired, or leases of several
+    messages of one key.
+    """
     if rng.random() < 0.5:
         return plan
     key_run_max = rng.choice((1, 3, 8)) if plan.settings.ordered_by_key else 1

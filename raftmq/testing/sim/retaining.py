@@ -181,7 +181,7 @@ def left_out(entries: Iterable[LogEntry]) -> set[LogIndex]:
 
 
 def stored(entries: Sequence[LogEntry]) -> Iterator[tuple[int, types_pb2.Record, Term]]:
-    """The records in a whole log that readers are to see, each with its offset and leader epoch."""
+    """Yield the records of a whole log that readers see, each with its offset and leader epoch."""
     hidden = left_out(entries)
     for entry in entries:
         if entry.kind is EntryKind.DATA and entry.index not in hidden:

@@ -52,7 +52,7 @@ from raftmq.testing.sim.world.process import Process
 FORM_MICROS = 60_000_000
 STORY_EVENTS = 60
 HEAL_ELECTIONS = 40
-"""The number of election timeouts within which a healed cluster must recover."""
+"""A healed cluster must recover within this many election timeouts plus five seconds."""
 
 
 @dataclass(slots=True)

@@ -34,7 +34,7 @@ class StubClientPlan:
 
 
 async def call_anybody(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
-    """Send, request end offsets and read until the run is over. Requests continue while a send is in flight."""
+    """Call random nodes until the run is over: one loop sends records, and another reads end offsets and records."""
     client = _ThinClient(task, plan)
     await asyncio.gather(
         _again_and_again(task, plan, channels, (client.send,)),
@@ -87,11 +87,12 @@ async def _send_under_id(
 
 
 async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
-    """Send calls with an id per record to random nodes, two at a time.
+    """Test deduplication by record id: two concurrent loops send Produce requests for one partition to random nodes.
 
-    Each call holds some unacknowledged records, in any order and possibly twice. It also holds new records under used
-    ids, which must never be readable. The history checks then detect a record that is stored twice or was not the first
-    under its id.
+    Every record in a request has an id. A request mixes new records with retries of unacknowledged ones, in random
+    order, and may repeat an id. A record whose id is already acknowledged, or appears earlier in the request, gets a
+    different value that must never be stored. The history checks then detect a record that is stored twice, and a
+    stored record that was not the first with its id.
     """
     sender = _NamedSender(task, plan, Partition(plan.topic, task.rng.randrange(plan.partitions)))
     await asyncio.gather(sender.run(channels), sender.run(channels))
@@ -222,10 +223,10 @@ class _ThinClient:
         self._oracle.bounds(since, partition.topic, [convert.offsets(answer.partitions[0])])
 
     async def fetch(self, channel: SimChannel, partition: Partition) -> None:
-        """Read just below the end offset.
+        """Fetch from one of the last 20 acknowledged offsets, or from the end.
 
-        Every other read requires a node that knows that end, and the offset determines whether a follower may serve the
-        read.
+        Half of the fetches, at random, require the node to have all acknowledged records. A fetch at an even offset may
+        be served by a follower.
         """
         end = self._oracle.ends.get(partition, 0)
         offset = self._task.rng.randint(max(0, end - 20), end)
@@ -255,8 +256,8 @@ class _ThinClient:
                 self._oracle.polled(self._task.name, partition, at, consumed)
 
 
-# What these clients have bound themselves stands for the whole run, so that whichever node is asked, restarted or
-# behind, a record reaches the topic of its routing key and no other. Values stay unique: each goes to one topic only.
+# The publishers' own bindings last for the whole run, so every node, even a restarted or lagging one, must route a
+# record to the topic of its routing key and no other. Values therefore stay unique.
 
 
 ENTRY, INNER = "entry", "inner"
@@ -266,7 +267,7 @@ NOISE_KEY = "noise"
 
 
 async def publish(task: Task, plan: StubClientPlan, topics: Mapping[str, int]) -> None:
-    """Bind once, then send one record after the other, each until it is acknowledged."""
+    """Set up the exchanges and bindings, then publish records one at a time, retrying each until it is acknowledged."""
     await _bind(task, sorted(topics))
     number = 0
     while not task.stopping():
@@ -324,7 +325,7 @@ async def _send(task: Task, plan: StubClientPlan, partition: Partition, message_
 
 
 async def churn_bindings(task: Task, topics: Sequence[str], pause_ms: float) -> None:
-    """Declare, bind, unbind and delete exchanges without publishers, some of which `ENTRY` leads to."""
+    """Keep declaring, binding, unbinding and deleting exchanges that no record is routed to, as background noise."""
     exchanges, rng = task.client.exchanges, task.rng
     while not task.stopping():
         name, topic = rng.choice(NOISE), rng.choice(topics)

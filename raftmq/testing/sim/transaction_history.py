@@ -62,9 +62,10 @@ class TransactionHistory:
         self._taken_over[producer_id] = max(self._taken_over.get(producer_id, (0, 0)), (epoch, self._oracle.new_time()))
 
     def fenced(self, claim: Claim, user: str, why: RaftmqError) -> None:
-        """Record that `user` was fenced although its transaction did not time out.
+        """Check that `user`, whose transaction did not time out, was fenced for a reason.
 
-        Another process has, or may have, taken over the id.
+        Another process must have tried to take over the id, or an unanswered takeover of its own may have been applied
+        late.
         """
         others = [other for other in self._claims[claim.id] if other is not claim and other.returned > claim.invoked]
         assert others or claim.may_come_again, (

@@ -35,7 +35,7 @@ class UserLife:
     at: int
     length: int
     end: str
-    """"leave", "kill" or "stay": until the run is over."""
+    """How the lifetime ends: "leave", "kill", or "stay" to remain until the run is over."""
     nap: tuple[int, int] = (0, 0)
     """The start and duration of a pause of the process. (0, 0) means that it is never paused."""
     keeps_epoch: bool = False

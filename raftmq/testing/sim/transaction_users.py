@@ -147,7 +147,11 @@ class User:
                 self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
 
     async def _begin(self, before: types_pb2.Transaction | None) -> types_pb2.Transaction:
-        """Take over the id. With `before`, take it over only from this process's own earlier transaction."""
+        """Take over the transactional id.
+
+        With `before`, most requests name that transaction's producer id and epoch, and then succeed only if no other
+        process has taken over since.
+        """
         request = transactions_pb2.BeginTransactionRequest(id=self.life.id)
         request.timeout.FromMilliseconds(self._plan.limit_ms)
         if before is not None and self._rng.random() < 0.7:
@@ -332,7 +336,7 @@ class User:
     async def _ask(
         self, select: Callable[[Any], Any], request: Any, *, again: bool = True, partition: int | None = None
     ) -> Any:
-        """Call the nodes in turn until one responds. If `again` is true, a call without a response may be retried.
+        """Call random nodes until one responds. If `again` is true, a call without a response may be retried.
 
         Raises the error of a rejection, with the combined outcome of all attempts, or CallTimedOut.
         """

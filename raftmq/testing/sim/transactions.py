@@ -147,7 +147,9 @@ class TransactionWorkload:
         return ""
 
     def read(self, limit: int) -> dict[Partition, list[tuple[int, bytes, int]]]:
-        """Read all committed records in every mode from every node, and check that the results agree."""
+        """Read all committed records once in each fetch mode, rotating through the nodes, and check that the results
+        agree.
+        """
         process = self.cluster.client_process("u-reads")
         found: dict[Partition, list[Found]] = {}
 

@@ -238,7 +238,7 @@ async def create(task: Task, plan: Plan) -> None:
 
 
 async def until_done(attempt: Callable[[], Awaitable[object]]) -> None:
-    """Retry `attempt` for as long as its error is retryable."""
+    """Retry `attempt` for as long as its error is retriable or NotFound, which a lagging node may return."""
     while True:
         try:
             await attempt()

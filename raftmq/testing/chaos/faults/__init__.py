@@ -1,4 +1,8 @@
-"""The faults, each a class with `inject`, `heal`, `available` and a proof that it fired."""
+"""The faults that an experiment can inject.
+
+Each is a class that injects and heals one fault, and collects a *proof*: evidence that the fault *fired*, which means
+that it really took effect.
+"""
 
 from __future__ import annotations
 

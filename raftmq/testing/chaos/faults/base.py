@@ -23,7 +23,7 @@ class NotAsPlanned(Exception):
 
 @dataclass(slots=True)
 class Proof:
-    """The measured evidence of whether a fault fired."""
+    """The measured evidence of whether a fault took effect (``fired``)."""
 
     fired: bool = False
     evidence: dict[str, Any] = field(default_factory=dict)
@@ -96,7 +96,7 @@ class Fault(ABC, Generic[PlanT]):
 
 
 class Shimmed(Fault[PlanT]):
-    """A fault that the preloaded library injects."""
+    """A fault that is injected by the C library which ``LD_PRELOAD`` loads into the nodes (see ``shim``)."""
 
     means = "preloaded library"
 
@@ -106,7 +106,9 @@ class Shimmed(Fault[PlanT]):
 
 
 class Layered(Fault[PlanT]):
-    """A fault that a layer inside the node injects, around its incoming frames or its writes."""
+    """A fault that is injected inside a node, by a wrapper around its incoming peer messages or its disk writes (see
+    ``wrapped``).
+    """
 
     means = "message layer in the nodes"
 

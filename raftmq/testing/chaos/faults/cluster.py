@@ -1,8 +1,8 @@
 """Faults of the whole cluster: a duplicate node, constant leader transfers, replica moves, and a node that falls behind
 the retained log.
 
-The proof of a move is that the cluster reports its operation as done. The proof of an outlived node is that all other
-logs start after its last entry, and that it logs a fetched snapshot.
+A move has taken effect when the cluster reports its operation as done. A node has fallen behind when the log start
+offsets have passed the end of its own logs, and it then logs that it fetched a snapshot.
 """
 
 from __future__ import annotations
@@ -240,7 +240,10 @@ class OutliveFault(Fault[Outlive]):
         return self.arena.processes.log_file(self.targets[0]).read_text(errors="replace").count(words)
 
     async def _says(self, words: str, before: int) -> int:
-        """Wait until the node logs `words` again. Returns the new count, or 0 on timeout."""
+        """Wait until the node has logged `words` more than `before` times.
+
+        Returns how many times more, or 0 on timeout.
+        """
         await until(lambda: self._said(words) > before, FETCHED_SECONDS, every_s=0.05)
         return self._said(words) - before
 

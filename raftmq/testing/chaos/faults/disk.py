@@ -75,7 +75,7 @@ def _free_bytes(beside: Path) -> int:
 
 
 def _fill_up_to(path: Path, left: int) -> bool:
-    """Write until no more than `left` bytes are free. True where that was reached."""
+    """Write until no more than `left` bytes are free, and return whether that succeeded."""
     with path.open("ab", buffering=0) as file:
         while (free := _free_bytes(path)) > left:
             file.write(bytes(min(1 << 20, free - left)))

@@ -81,7 +81,7 @@ def _apart(shape: str, nodes: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def directions(plan: Cut, target: int, peers: Sequence[int]) -> list[Direction]:
-    """The directions of proxies that carry nothing while `target` is cut off as planned."""
+    """Return the proxies, each with a direction, that must carry no data while `target` is cut off."""
     if plan.shape == "clients":
         return [(link("clients", target), UP), (link("clients", target), DOWN)]
     return [

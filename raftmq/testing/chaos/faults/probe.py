@@ -37,7 +37,7 @@ class Seen:
 
 
 class _Connection:
-    """A TCP connection, with TLS inside where `tls` says so."""
+    """A TCP connection, which uses TLS if `tls` names a certificate file."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tls: Path | None) -> None:
         self._reader = reader
@@ -99,7 +99,10 @@ def _decrypted(secured: ssl.SSLObject) -> bytes:
 
 
 async def look(port: int, seconds: float, *, pings: int = 1, tls: Path | None = None) -> Seen:
-    """Connect to a port of loopback, send pings, and watch until all are answered, it ends, or the time is over."""
+    """Connect to a loopback port and send pings.
+
+    Returns when all are answered, the connection ends, or `seconds` pass.
+    """
     loop = asyncio.get_running_loop()
     began, seen = loop.time(), Seen()
 

@@ -74,7 +74,7 @@ async def stopped(pids: Mapping[str, int | None]) -> dict[str, str]:
 
 
 def _state(pid: int | None) -> str:
-    """The letter that the kernel has for a process's state; "-" for none."""
+    """Return the state letter of a process from ``/proc``, or "-" if the process does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:

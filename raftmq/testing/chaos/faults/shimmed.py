@@ -19,7 +19,10 @@ from raftmq.testing.chaos.plans import ClockJump, ClockRate, DiskFull, ReadError
 
 
 class SyncErrorFault(Shimmed[SyncError]):
-    """Makes a node's syncs fail, and restarts the node when healed. The proof includes that the node stopped itself."""
+    """Makes a node's syncs fail, and restarts the node when healed.
+
+    The proof is that a sync failed. It is a violation if the node keeps running after that.
+    """
 
     words = "fsync EIO on {where}"
 
@@ -48,7 +51,7 @@ AdjustmentT = TypeVar("AdjustmentT", bound=SlowSync | ClockJump | ClockRate)
 
 
 class _Adjustment(Shimmed[AdjustmentT]):
-    """Sets a parameter of the library for the duration of the fault. The proof is that every node used it."""
+    """Sets a parameter of the preloaded library during the fault. The proof is that every affected node used it."""
 
     cell: ClassVar[int]
     counter: ClassVar[int]
@@ -212,7 +215,7 @@ async def _lead(arena: RunContext, node: NodeId) -> int:
 
 
 async def _read_all(arena: RunContext) -> str:
-    """Read everything from the beginning, once. Returns how it ended: an error's reason, or ""."""
+    """Read the whole workload topic once. Returns the number of records as text, or the error that ended the read."""
     try:
         bounds = await arena.admin.list_offsets(TOPIC, timeout_ms=READ_TIMEOUT_MS)
         async with arena.admin.consumer(

@@ -158,7 +158,7 @@ class _Member:
         self.assigned += 1
 
     def _ends(self, *_: object) -> None:
-        """Handle revoked or lost partitions, for which their next owner commits.
+        """Record what was read and forget the uncommitted offsets, because the partitions were revoked or lost.
 
         ``close`` also calls this, when nothing is left to record.
         """

@@ -108,7 +108,10 @@ class _Program:
 
 
 class _Sender(_Program):
-    """A sender. For a FIFO queue, it retries a batch with the same deduplication ids until it gets a response."""
+    """A sender.
+
+    For a FIFO queue, it retries a batch with the same deduplication ids until it succeeds or the load ends.
+    """
 
     async def run(self, is_made: asyncio.Event) -> None:
         await is_made.wait()
@@ -211,7 +214,10 @@ class _Worker(_Program):
         await self._delete(done)
 
     def _take(self, message: _Message) -> bool:
-        """Process a message. Returns False if it may have become visible again."""
+        """Record the delivery of a message, unless its visibility timeout may have expired.
+
+        Returns whether it was recorded.
+        """
         recorder = self.load.recorder
         now = recorder.now_us
         if now < message.until:
@@ -220,7 +226,7 @@ class _Worker(_Program):
         return now < message.until
 
     async def _take_time(self, message: _Message, word: str) -> bool:
-        """Whether the message is deleted."""
+        """Abandon the message, or change its visibility timeout and then process it. Returns whether it was deleted."""
         visibility_s = self.plan.visibility_s
         if word == "desert":
             return False
@@ -248,10 +254,10 @@ class _Worker(_Program):
         return message, self.load.recorder.invoke("verdict", **message.about, verdict="ack")
 
     async def _delete(self, done: list[tuple[_Message, int]]) -> bool:
-        """Delete the messages in `done` and clear it.
+        """Delete the messages in `done`, clear the list, and return whether the node reported success for all of them.
 
-        Returns whether all are certainly deleted, which needs a check because a standard queue does not report a stale
-        handle.
+        A standard queue also reports success for a stale receipt handle. There, a deletion is recorded as certain only
+        if it was answered within the visibility timeout.
         """
         taken, done[:] = done[:], []
         entries = [{"Id": str(op), "ReceiptHandle": message.handle} for message, op in taken]

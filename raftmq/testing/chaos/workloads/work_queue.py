@@ -1,7 +1,8 @@
 """The queue workload.
 
 Most workers process their messages normally. Some fail, some sleep past their lease and then acknowledge, and some
-never settle their messages. When the load ends, all of them work normally until only parked messages are left.
+never settle their messages. When the load ends, all of them work normally until only parked messages are left, which
+are those that the queue has set aside and no longer delivers.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ HANDS = 6
 WORDS = (("ack", 78), ("retry", 8), ("release", 5), ("park", 1), ("extend", 4), ("contradict", 4))
 """The actions that an ordinary worker takes on a message, with their weights in percent."""
 OWN_WORDS = (*WORDS, ("longer", 4), ("shorter", 8), ("at once", 8))
-"""The same, with leases of single messages."""
+"""The same actions, and those that change the lease of a single message."""
 SHORT_MS = 200
 LATE_S = 0.7
 REST_S = 1.0
@@ -106,7 +107,7 @@ class WatchedQueue:
                     return
 
     async def is_drained(self, client: Client) -> bool:
-        """Whether nothing is left but what is parked. Raises RaftmqError."""
+        """Return whether every remaining message is parked, so that workers have nothing to do. Raises RaftmqError."""
         _, counts = await client.queues.describe_group(self.load.topic, self.name)
         return all(partition.backlog == partition.parked for partition in counts)
 
@@ -225,7 +226,10 @@ class _Worker:
         }
 
     async def _say(self, message: QueueMessage, settlement: str, alone_ms: int | None = None) -> None:
-        """Settle the message. `alone_ms` is the length of an extension for this message only."""
+        """Settle the message or extend its lease, and record the call.
+
+        `alone_ms` sets a lease for this message only.
+        """
         recorder = self.load.recorder
         publishes = settlement == "ack" and self.plan.ack_and_publish and RESULT not in message.headers
         # A repeated acknowledgement has a new result, and only one of the two may be published.

@@ -1,5 +1,7 @@
-"""The properties that every history must have: each a pure function of the history, whose docstring states it. Reports
-print these statements. All checks take time linear in the number of events, except for sorting.
+"""The properties that every history must have.
+
+Each is a pure function of the history. Its docstring states the property and is printed in reports, and a code such as
+``L1`` at its start is the property's id. All checks take time linear in the number of events, except for sorting.
 """
 
 from __future__ import annotations

@@ -30,7 +30,8 @@ def availability(history: History, bounds: Bounds) -> Findings:
     """During faults, no partition with pending records goes without an acknowledgement for longer than the experiment
     allows.
 
-    If no node could have acknowledged anything, each partition is unavailable for at least the stated time.
+    If the experiment also sets a minimum, because no node may acknowledge during its faults, each partition is
+    unavailable for at least that long.
     """
     found = Findings()
     most, least = bounds.unavailable_s_max, bounds.unavailable_s_min

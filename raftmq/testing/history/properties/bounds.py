@@ -7,8 +7,10 @@ from raftmq.testing.history.history import History
 from raftmq.testing.history.properties.findings import Findings
 
 STALLS_COUNT = 4
-"""How many times a stall of the machine counts: an election takes several steps on several nodes, and each step may
-wait for a processor."""
+"""The factor by which a stall of the machine extends a time bound.
+
+An election takes several steps on several nodes, and each step may wait for a CPU.
+"""
 
 
 @frozen
@@ -26,8 +28,9 @@ class Bounds:
 
 
 def judge_time(history: History, found: Findings, said: str, begin: int, end: int, bound: float) -> None:
-    """Add a finding, described by `said`, that lasted from `begin` to `end`, which is longer than the `bound` in
-    seconds. It is a violation, unless the machine stalled long enough meanwhile to be the cause: then it is unclear.
+    """Report that something lasted from `begin` to `end`, which is longer than `bound` seconds. `said` is the message.
+
+    This is a violation, unless the machine stalled for long enough to be the cause. It is then recorded as unclear.
     """
     stalled = history.stalled_s(begin, end)
     if (end - begin) / 1e6 > bound + STALLS_COUNT * stalled:

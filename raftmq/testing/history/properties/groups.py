@@ -30,7 +30,7 @@ def _partitions(history: History) -> Iterator[tuple[Group, str]]:
 
 
 def _highest_before(times: Iterable[int], facts: Iterable[Fact], rank: Callable[[Fact], int]) -> Iterator[Fact | None]:
-    """For each of `times`, in their order, the highest of the facts that had returned before."""
+    """For each of the ascending `times`, yield the highest-ranked fact that had returned before it, or None."""
     by_return = deque(sorted(facts, key=attrgetter("returned")))
     highest = None
     for time in times:
@@ -44,10 +44,10 @@ def _highest_before(times: Iterable[int], facts: Iterable[Fact], rank: Callable[
 def group_offsets(history: History) -> Findings:
     """O1.
 
-    The committed offset of a partition is a register. A read returns the offset of a commit that was not certainly
-    rejected, and at least the highest offset accepted before the read. It returns nothing only if nothing was accepted.
-    Reads are compared with commits by time alone, which is weaker than a linearizability search but sufficient for
-    offsets that only grow.
+    Reading the committed offset of a partition never gives a stale or invented value. A read returns the offset of a
+    commit that was not certainly rejected, and at least the highest offset accepted before the read. It returns nothing
+    only if nothing was accepted. Reads are compared with commits by time alone, which is weaker than a linearizability
+    search but sufficient for offsets that only grow.
     """
     found = Findings()
     for group, partition in _partitions(history):
@@ -145,9 +145,9 @@ def group_owners(history: History) -> Findings:
     """O4.
 
     A partition has one owner. No two members own it in the same epoch, and a member that receives its records is its
-    latest assignee (KIP-848). O3 covers commits by other members. Exceptions: with wrong clocks, a member may consider
-    its session valid for longer than its coordinator does; a process that joins with an instance id replaces the
-    previous holder before that one can know.
+    latest assignee (KIP-848). Commits by other members are checked by group-fencing. Exceptions: with wrong clocks, a
+    member may consider its session valid for longer than its coordinator does; a process that joins with an instance id
+    replaces the previous holder before that one can know.
     """
     found = Findings()
     for group, partition in _partitions(history):

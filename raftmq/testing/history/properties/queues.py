@@ -1,4 +1,10 @@
-"""Q1 to Q8 and Q10: the deliveries and settlements of queue groups."""
+"""Checks the deliveries and settlements of queue groups (properties Q1 to Q8 and Q10).
+
+A worker receives a message under a *lease*, which a delivery token identifies. It then *settles* the message: it
+acknowledges, releases, retries or parks it. A *parked* message is set aside and no longer delivered. A message is
+*closed* once it is acknowledged or parked. A *late* acknowledgement is one that is sent after its lease has expired,
+which some groups accept.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +35,10 @@ def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
 def queue_tokens(history: History) -> Findings:
     """Q1.
 
-    A delivery token is exclusive. No token is given to two workers, and at most one kind of settlement is accepted for
-    it. A settlement that is sent while a worker holds the message under a newer token is rejected, unless it repeats an
-    earlier one. Q5 covers late acknowledgements.
+    A delivery token is exclusive. No token is given to two workers, and at most one kind of settlement (acknowledge,
+    release, retry or park) is accepted for it. A settlement that is sent while a worker holds the message under a newer
+    token is rejected, unless it repeats an earlier one. In groups that accept acknowledgements after a lease has
+    expired, queue-leases checks those instead.
     """
     found = Findings()
     for queue, deliveries in _messages(history):
@@ -74,7 +81,8 @@ def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], fo
 def queue_no_redelivery(history: History) -> Findings:
     """Q2.
 
-    A message that was acknowledged or parked is never delivered under a newer lease. Q5 covers late acknowledgements.
+    A message is never delivered again once a worker has acknowledged it or parked it (set it aside). In groups that
+    accept acknowledgements after a lease has expired, queue-leases checks those instead.
     """
     found = Findings()
     for queue, deliveries in _messages(history):
@@ -102,8 +110,9 @@ def queue_no_redelivery(history: History) -> Findings:
 def queue_no_vanish(history: History) -> Findings:
     """Q3.
 
-    No message is lost. In the end, every record that was acknowledged to its producer is acknowledged by a worker,
-    possibly acknowledged, or parked. Messages that are still in flight when the experiment times out are inconclusive.
+    No message is lost. In the end, every record that was acknowledged to its producer was acknowledged by a worker, had
+    an acknowledgement with an unknown outcome, or is parked (set aside, but still stored). Messages that are still in
+    flight when the experiment times out are inconclusive.
     """
     found = Findings()
     stored: dict[Message, int] = {}
@@ -149,8 +158,9 @@ AT_LIMIT = frozenset({"LEASE_EXPIRED", "TOO_MANY_FAILURES"})
 def queue_attempts(history: History) -> Findings:
     """Q4.
 
-    The attempt number of a delivery is the number of grants, and its failures are the accepted retries and expired
-    leases. A message is parked exactly when its failures reach the limit or a worker parks it.
+    A message's attempt number grows with every delivery, and its failure count is the number of its accepted retries
+    and expired leases. The group stops delivering the message (parks it) exactly when its failures reach the limit or a
+    worker asks for that.
     """
     found = Findings()
     for queue in history.queues.values():
@@ -226,8 +236,8 @@ def queue_leases(history: History) -> Findings:
     """Q5.
 
     Leases of one message do not overlap if clocks run at the same rate. No worker receives a message before the
-    previous holder has settled it or its lease has ended by that holder's monotonic clock. A late acknowledgement is
-    never accepted while another worker holds the message or will receive it.
+    previous holder has settled it or its lease has ended by that holder's monotonic clock. An acknowledgement that is
+    sent after its lease has expired is never accepted while another worker holds the message or will receive it.
     """
     found = Findings()
     for queue, deliveries in _messages(history):
@@ -265,8 +275,10 @@ def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found
 
 
 def _until(queue: Queue, delivery: Delivery) -> int:
-    """Until when the worker had the message, by its own clock. Any settlement except an extension ends this time when
-    the worker sends it; an extension of this message alone may shorten it."""
+    """Return until when the worker held the message, by its own clock.
+
+    Sending any settlement other than an extension ends this time. An extension of this message alone may shorten it.
+    """
     until = delivery.until
     for settlement in queue.said(delivery):
         if settlement.kind != "extend":
@@ -326,10 +338,10 @@ def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Find
 def queue_key_order(history: History) -> Findings:
     """Q7.
 
-    A group that is ordered by key delivers a key's next message only after the previous one is acknowledged or parked.
-    The offsets of a key never decrease along the leases of a partition, and an earlier message is closed, or has failed
-    for the last time, before a later one is delivered. Workers that lease several messages of a key at once may go back
-    to an earlier one, but not after a later one is closed.
+    A group that is ordered by key delivers the messages of each key in offset order, and delivers the next one only
+    when it is finished with the previous one. It is finished with a message that is acknowledged, set aside (parked),
+    dropped, or has failed for the last time. If workers lease several messages of a key at once, an earlier one may be
+    delivered again, but not once a later one is acknowledged or parked.
     """
     found = Findings()
     for queue in history.queues.values():
@@ -342,7 +354,7 @@ def _key_order(queue: Queue, found: Findings) -> None:
     closed = _closed(queue)
     last: dict[tuple[str, str], Delivery] = {}
     furthest: dict[tuple[str, str], tuple[int, int]] = {}
-    """The highest offset of each key that is surely closed, and since when."""
+    """For each key, the highest offset that is certainly acknowledged or parked, and since when."""
     for delivery in sorted(
         queue.deliveries, key=lambda delivery: (delivery.partition, delivery.lease, delivery.offset)
     ):
@@ -369,7 +381,9 @@ def _key_order(queue: Queue, found: Findings) -> None:
 
 
 def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
-    """When its worker was told that it had closed the message, within the lease that it began with; None: never."""
+    """Return when the worker got the confirmation of an acknowledgement or park that it sent within the original lease,
+    or None if it got none.
+    """
     for settlement in queue.said(delivery):
         if settlement.kind in CLOSING and settlement.outcome == Outcome.OK and settlement.invoked < delivery.until:
             return settlement.returned
@@ -377,8 +391,9 @@ def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
 
 
 def _closed(queue: Queue) -> dict[Message, int]:
-    """The earliest time at which each delivered message can have been closed. Messages that reached a final state
-    otherwise are left out: only the group knows when the last lease of such a message expired.
+    """Return the earliest time at which a worker may have acknowledged or parked each delivered message.
+
+    Messages that ended up parked or dropped are left out, because only the group knows when their last lease expired.
     """
     closed = {delivery.message: delivery.time + 2**62 for delivery in queue.deliveries}
     for message, left in queue.left.items():
@@ -394,8 +409,9 @@ def _closed(queue: Queue) -> dict[Message, int]:
 def queue_effectively_once(history: History) -> Findings:
     """Q8.
 
-    Acknowledging and publishing is atomic. The log has at most one result per message, and a message with a result is
-    done and is not redelivered. A done message whose acknowledgements all had results has one in the log.
+    Acknowledging and publishing is atomic. A result is the output that a worker publishes together with an
+    acknowledgement. The log has at most one result per message, and a message with a result is done and is not
+    redelivered. A done message whose acknowledgements all had results has one in the log.
     """
     found = Findings()
     wanted = {

@@ -143,7 +143,10 @@ def delivered(history: History) -> Findings:
 
 
 def read_whole(history: History) -> Findings:
-    """Check the final read only. This half of L4 also holds if consumers stopped early."""
+    """Check that the final read has every offset up to the highest acknowledged one.
+
+    Unlike the rest of `delivered`, this also holds if consumers stopped early.
+    """
     found, sends = Findings(), history.sends
     ends: dict[int, int] = {}
     for partition, offset, outcome in zip(sends.partition, sends.offset, sends.outcome, strict=True):

@@ -32,7 +32,7 @@ def transaction_atomicity(history: History) -> Findings:
 
 
 def _is_trimmed(history: History, transaction: Transaction) -> bool:
-    """Some of its records may have been removed since."""
+    """Return whether retention may have removed some of the transaction's records."""
     rows = [history.sent_row(value) for value in (*transaction.stored, *transaction.in_doubt)]
     logs = [history.final.get(history.sends.partition[row]) for row in rows if row >= 0]
     return any(log is None or log.start > 0 for log in logs)

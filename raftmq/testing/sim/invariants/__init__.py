@@ -1,7 +1,8 @@
 """The invariants of the simulation, with one module per area.
 
 Their ids start with ``R`` for consensus, ``L`` for the log as clients see it, ``C`` for the controller, ``Q`` for queue
-deliveries, ``O`` for consumer groups and their offsets, ``T`` for transactions and ``K`` for compacted topics.
+deliveries, ``O`` for consumer groups and their offsets, ``T`` for transactions and ``K`` for compacted topics. The
+class docstrings state what must hold.
 """
 
 from __future__ import annotations

@@ -47,11 +47,11 @@ class ReplicaObservation:
     commit: LogIndex = field(init=False)
     is_suspect: bool = field(init=False)
     start: LogIndex = field(init=False)
-    """First entry that is on its disk; ``chains`` and ``terms`` go back to the beginning all the same."""
+    """The index of the first entry on the replica's disk. ``chains`` and ``terms`` also cover the removed ones."""
     generation: Generation = field(init=False)
     log_start: Offset = field(init=False)
     applied: tuple[object, LogIndex] = field(init=False)
-    """The state machine, and up to where it has applied the log."""
+    """The state machine and its applied index."""
 
     def __post_init__(self) -> None:
         replica, raft = self.group, self.group.node
@@ -92,7 +92,7 @@ class Final:
     queues: list[QueueOutcome] = field(default_factory=list)
     """The outcome of every queue group."""
     lives: History = field(default_factory=History)
-    """The histories of the queue groups, split by message life (see ``queue_truth``)."""
+    """The histories of the queue groups, split wherever a reset or a redrive allows a message to be delivered again."""
     letters: dict[LetterOf, list[Letter]] = field(default_factory=dict)
     """The contents of the dead-letter topic."""
     depth: DepthPlan | None = None
@@ -135,7 +135,7 @@ class Invariant:
         """Called when a node sends a message."""
 
     def ended(self, operation: Operation) -> None:
-        """Called when a client operation has ended."""
+        """Called when a send or a rejected read has ended, and both when a topic change starts and when it ends."""
 
     def final(self, final: Final) -> None:
         """Called at the end of the run."""

@@ -1,6 +1,6 @@
 """Checks the history of client requests and of served metadata against the same properties as a chaos experiment.
 
-These are L1 to L14, C1 to C3, C6 and O1 to O5 of ``raftmq.testing.history.properties``.
+``raftmq.testing.history.properties`` states them. They cover records, metadata, consumer groups and transactions.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftmq.testing.sim.world.node import NodeProcess
 NOT_HERE = {"delivered", "resources", "availability", "elections", "liveness"}
 """Properties that are skipped: simulated consumers stop before the end of the log, and the others need real time."""
 BOUNDS = Bounds(retention_bytes=1)
-"""Allows any removal here, because L13 of this package checks removals against the log itself."""
+"""These bounds allow any removal by retention, because ``log.LogStart`` checks removals against the log itself."""
 
 
 class ClientHistory(Invariant):

@@ -1,6 +1,6 @@
 """Compares what readers receive from a compacted topic with its full log.
 
-``compacting`` checks K2, which says that all replicas serve the same records in the end.
+``compacting`` checks that all replicas serve the same records in the end (K2).
 """
 
 from __future__ import annotations

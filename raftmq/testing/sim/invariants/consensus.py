@@ -47,11 +47,12 @@ class LeaderAppendOnly(Invariant):
 
 
 class LogMatching(Invariant):
-    """R3: two logs that have an entry with the same index and term are equal up to it (Raft, section 5.3: Log
-    Matching).
+    """R3: if two logs have an entry with the same index and term, they are equal up to that entry (Raft, section 5.3:
+    Log Matching).
 
-    Entries carry a chain hash over everything before them, so it is enough that (index, term) determines the hash. No
-    exception."""
+    Each entry carries a chain hash of all entries before it, so it is enough to check that index and term determine the
+    hash. No exception.
+    """
 
     name = "R3 log matching"
 
@@ -101,8 +102,11 @@ class LeaderCompleteness(Invariant):
 
 class StateMachineSafety(Invariant):
     """R5: no two replicas commit different entries at one index (Raft, section 5.4.3: State Machine Safety), and
-    replicas that have applied the same entries have the same state: a few numbers of it are compared all the time;
-    producers, message ids and queues now and then, and in the end. (Metadata: C1; consumer groups: O6.) No exception.
+    replicas that have applied the same entries have the same state.
+
+    The end offset, log start offset and log clock are compared after every change. Producers, message ids and queues
+    are compared periodically and at the end. ``EqualImages`` checks the metadata, and ``EqualGroups`` the consumer
+    groups. No exception.
     """
 
     name = "R5 state machine safety"
@@ -147,20 +151,23 @@ class StateMachineSafety(Invariant):
 
 
 def _is_own(machine: PartitionMachine, row: tuple[StateKind, bytes, bytes]) -> bool:
-    """Whether it is of an aborted transaction that only this replica may still have in its log: others may have
-    compacted it (``PartitionMachine.log_begins``)."""
+    """Return whether replicas may differ in this row, because it describes an aborted transaction that others may
+    already have compacted away (see ``PartitionMachine.log_begins``).
+    """
     kind, key, _ = row
     return kind is StateKind.ABORTED and int.from_bytes(key, "big") < machine.whole_from
 
 
 class Commit(Invariant):
-    """R6: commit and applied indexes never fall while a process lives; applied <= commit <= last; and what a leader
-    commits is durable on a majority of the voters at that moment (Raft, figure 2; section 5.3), of both halves where
-    their configuration is joint. A leader counts by the newest configuration in its log, committed or not (section 6):
-    by the one in force at the index that is committed, then, or by one that it has appended since.
+    """R6: a leader commits only entries that are durable on a majority of the voters (Raft, figure 2 and section 5.3).
 
-    Exception: a disk that loses what it synced may take an entry away again, also one that it has acknowledged and that
-    is not committed yet. It counts until then: the suspect does not vote before it has everything again."""
+    A joint configuration needs a majority of both halves. A leader uses the newest configuration in its log, committed
+    or not (section 6), so the majority may be that of the configuration at the committed index or of any later one. In
+    addition, applied <= commit <= last holds for every replica, and its commit index never decreases within a process.
+
+    Exception: a disk that loses synced data may lose an entry that it has acknowledged, even before that is committed.
+    The replica still counts as holding the entry, because it does not vote until it has recovered all entries.
+    """
 
     name = "R6 commit"
 
@@ -209,10 +216,12 @@ def _holds(node: SimNode | None, sight: ReplicaObservation, index: LogIndex) -> 
 
 
 class OneVote(Invariant):
-    """R7: a replica gives at most one vote a term, over all its processes (Raft, section 5.2). A pre-vote is no vote.
+    """R7: a replica casts at most one vote per term, even across restarts (Raft, section 5.2).
 
-    A candidate's vote for itself counts: it asked for the others'. No exception: a disk that lost its vote is suspect,
-    and comes back in a term above every one in which it can have voted."""
+    Pre-votes do not count, and a vote request counts as the candidate's vote for itself. There is no exception: a
+    replica whose disk lost its vote is marked as suspect, and rejoins in a higher term than any in which it may have
+    voted.
+    """
 
     name = "R7 one vote a term"
 
@@ -234,8 +243,11 @@ class OneVote(Invariant):
 
 
 class TermsNeverFall(Invariant):
-    """R8: a replica's term never falls: not in a process, and not over a restart below what other replicas have heard
-    of it (Raft, figure 2). No exception: a disk that lost it is suspect, and comes back above it."""
+    """R8: a replica's term never decreases within a process, and after a restart it is at least the highest term that
+    the replica has sent in a vote, vote request or append reply (Raft, figure 2).
+
+    There is no exception: a replica whose disk lost its term is marked as suspect, and rejoins in a higher term.
+    """
 
     name = "R8 terms never fall"
 
@@ -268,9 +280,9 @@ class DurableFirst(Invariant):
     A vote is on disk before it is sent, and so is every entry that an append reply claims (Raft, figure 2: "persistent
     state, updated before responding").
 
-    No exception. A snapshot makes a new generation of the log, and a replica that comes back to a disk is one, too:
-    what is durable is kept by generation, and the row says which one counts, so that what one of them held never
-    answers for another."""
+    No exception. Installing a snapshot, or recreating a replica on the same disk, starts a new generation of its log.
+    Durable entries are tracked per generation, and only those of the replica's current generation count.
+    """
 
     name = "R9 durable before answered"
 
@@ -310,8 +322,10 @@ class DurableFirst(Invariant):
 
 
 class OwnTerm(Invariant):
-    """R10: a leader commits by counting only when the entry counted is of its own term (Raft, section 5.4.2, figure 8).
-    Entries of earlier terms are committed along with it. No exception."""
+    """R10: a leader advances its commit index only to an entry of its own term (Raft, section 5.4.2, figure 8).
+
+    Entries of earlier terms are committed along with that one, and never by counting their replicas. No exception.
+    """
 
     name = "R10 commit by counting"
 
@@ -327,13 +341,14 @@ class OwnTerm(Invariant):
 
 
 class Configurations(Invariant):
-    """R11: any majority of a configuration and any majority of the next one have a member in common, so that two
-    leaders cannot be elected past each other (dissertation, sections 4.1 and 4.3). A joint configuration needs both
-    majorities.
+    """R11: every majority of a configuration overlaps every majority of the next one, so that the two cannot elect
+    separate leaders (Raft dissertation, sections 4.1 and 4.3).
 
-    Exceptions: the configuration in which a replica goes on alone, where the majority was lost for good
-    (``raft.forcing``); and a replica that was damaged and starts over knows a configuration from before, and then reads
-    the log from its beginning. The first one that it finds there is older, and no successor of the one that it knew.
+    A joint configuration needs both of its majorities.
+
+    There are two exceptions. A forced recovery after the permanent loss of a majority lets one replica continue alone
+    (``raft.forcing``). A damaged replica that starts over keeps its last configuration and then reads the log from the
+    beginning, so the first configuration that it finds there is older than the one that it kept.
     """
 
     name = "R11 configurations overlap"

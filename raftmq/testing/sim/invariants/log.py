@@ -18,8 +18,10 @@ from raftmq.v1 import types_pb2
 
 
 class ReceiptedEntry(Invariant):
-    """L3: the entry that a receipt names is committed, and holds the offset. (That the record is there in the end is
-    judged by the history of the clients.)"""
+    """L3: the committed log entry that a producer's receipt names contains the offset in that receipt.
+
+    The client history checks that the record is still there at the end.
+    """
 
     name = "L3 receipted entry"
 
@@ -72,7 +74,7 @@ class ProducerSequences(Invariant):
 
 
 class CommittedEpochs(Invariant):
-    """L11: along the committed entries of a group the term never falls. No exception."""
+    """L11: terms never decrease along the committed entries of a partition. No exception."""
 
     name = "L11 committed epochs"
 
@@ -89,8 +91,11 @@ class CommittedEpochs(Invariant):
 
 
 class BatchesWhole(Invariant):
-    """L12: a batch is stored whole: as many records as its header says, at consecutive offsets, behind the batch
-    before. No exception while nothing is compacted."""
+    """L12: a stored batch has as many records as its header says, at consecutive offsets that directly follow the
+    previous batch.
+
+    This holds for every entry as it is committed, before any compaction.
+    """
 
     name = "L12 batches whole"
 
@@ -121,10 +126,11 @@ class LogStart(Invariant):
     or its records are readable. Records are removed by a trim entry, which is checked against the entries before it: a
     topic without limits keeps everything, one with an age limit keeps all younger records, and one with a size limit
     keeps that many bytes. Any other removal must have been requested by an operator. A read below the start returns
-    both bounds and never other records (L8).
+    both bounds and never other records.
 
-    Exceptions: a snapshot may bring back entries that were removed from a disk, but not for readers. L16 and Q3 decide
-    what may be removed when a full partition drops its oldest records or queue groups remove acknowledged ones.
+    Exceptions: a snapshot may bring back entries that were removed from a disk, but not for readers. When a full
+    partition drops its oldest records, or queue groups remove acknowledged ones, ``WithinDepth`` and
+    ``queues.NoVanish`` check the removal instead.
     """
 
     name = "L13 log start"
@@ -224,8 +230,9 @@ class Receipts(Invariant):
 
     This is why a record "survives the loss of all but one of its holders".
 
-    Exception: a disk that has lost what it synced since, or was replaced, and the receipt of a duplicate too old to be
-    known."""
+    Exceptions: a node whose disk has lost synced data or was replaced, and the receipt of a duplicate that is so old
+    that its log index is no longer known.
+    """
 
     name = "L15 receipts"
 
@@ -268,9 +275,10 @@ class WithinDepth(Invariant):
     """L16: a partition stays within its topic's depth limit, measured by what its leader had applied when it accepted a
     batch.
 
-    Records that are rejected or dropped because of the limit are counted by the nodes that did so. (L5 checks that a
-    rejected record is never read.) Exceptions: when the oldest records are dropped, those that workers hold are kept;
-    when records are sampled, twice the limit applies; a blocked producer that times out is not counted.
+    Records that are rejected or dropped because of the limit are counted by the nodes that did so. (The property
+    no-phantom checks that a rejected record is never read.) Exceptions: when the oldest records are dropped, those that
+    workers hold are kept; when records are sampled, twice the limit applies; a blocked producer that times out is not
+    counted.
     """
 
     name = "L16 depth"

@@ -1,4 +1,9 @@
-"""Q1 to Q9 and Q11 to Q13: invariants of queue deliveries, checked against the workers' responses and the log."""
+"""The invariants of queue groups (Q1 to Q9 and Q11 to Q13), checked against the workers' responses and the log.
+
+A worker *settles* a message by acknowledging, releasing, retrying or parking it. A *parked* message is set aside and
+not delivered again unless an operator *redrives* it, which puts it back into the queue. A *reset* moves a group to
+another offset.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +38,9 @@ class ExclusiveToken(Invariant):
     """Q1: a delivery token is exclusive.
 
     It is given to one worker. At most one kind of settlement is accepted for it, and none once a worker holds the
-    message under a newer token. The response to a settlement agrees with the log. Exceptions: acknowledgements may be
-    late (Q13); a repeated settlement gets the same response; a message counts as a new one after its group is reset or
-    it is redriven.
+    message under a newer token. The response to a settlement agrees with the log. Exceptions: some groups accept an
+    acknowledgement after its lease has expired (see ``OwnLeases``); a repeated settlement gets the same response; a
+    message counts as a new one after its group is reset or it is redriven.
     """
 
     name = "Q1 exclusive token"
@@ -61,8 +66,9 @@ class ExclusiveToken(Invariant):
 
 
 class NoRedelivery(Invariant):
-    """Q2: a completed message is not redelivered (see ``queue_no_redelivery``), unless its group is reset or it is
-    redriven.
+    """Q2: once a worker has acknowledged a message or set it aside (parked it), the message is not delivered again.
+
+    The exceptions are a reset of the group and a redrive of the message. See ``queue_no_redelivery``.
     """
 
     name = "Q2 no redelivery"
@@ -72,13 +78,15 @@ class NoRedelivery(Invariant):
 
 
 class NoVanish(Invariant):
-    """Q3: no message is lost. In the end, every record from the group's start on is acknowledged, possibly
-    acknowledged, or parked.
+    """Q3: no message is lost.
+
+    In the end, every record from the group's start on was acknowledged by a worker, had an acknowledgement with an
+    unknown outcome, or is still held by the group as a parked message.
 
     Exceptions: the group drops messages that expire, fail too often or exceed its limit; the message was purged, or
-    cancelled before it was due; a transaction acknowledged it; it was moved to the dead-letter topic (Q9); it is not
-    due yet; the retention of the topic or of another group removed it first, unless it was scheduled. A redriven
-    message is always available again.
+    cancelled before it was due; a transaction acknowledged it; it was moved to the dead-letter topic; it is not due
+    yet; the retention of the topic or of another group removed it first, unless it was scheduled. A redriven message is
+    always available again.
     """
 
     name = "Q3 no vanish"
@@ -118,9 +126,9 @@ class Attempts(Invariant):
     """Q4: the attempt and failure counts of a delivery agree with the log.
 
     The attempt number is the number of grants of the message, less those that were returned unseen. Failures are
-    accepted retries and expired leases. A message is parked when its failures reach the limit or a worker parks it, and
-    earlier only under Q11. Exceptions: some groups drop such messages, and some do not count an expired lease as a
-    failure.
+    accepted retries and expired leases. The group stops delivering a message (parks it) when its failures reach the
+    limit or a worker asks for that, and earlier only because of a limit on age, depth or deliveries (see ``Limits``).
+    Exceptions: some groups drop such messages, and some do not count an expired lease as a failure.
     """
 
     name = "Q4 attempts"
@@ -139,8 +147,11 @@ class Attempts(Invariant):
 
 
 class LeasesApart(Invariant):
-    """Q5: leases of one message do not overlap, as ``queue_leases`` has it. Exception: where a node's clock runs faster
-    than the workers' do, leases end early; only Q1 is promised then."""
+    """Q5: no two workers hold a lease on one message at the same time (see ``queue_leases``).
+
+    Exception: if a node's clock runs faster than those of the workers, leases end early. The only guarantee is then
+    that an outdated token cannot settle the message (see ``ExclusiveToken``).
+    """
 
     name = "Q5 lease overlap"
 
@@ -154,11 +165,15 @@ WHOLE_EVERY = 4
 
 
 class OnePlace(Invariant):
-    """Q6: every record that a queue group knows is closed, or in exactly one place, and the numbers add up; replicas
-    that have applied the same entries have the same delivery state, and would write the same rows. No exception.
+    """Q6: every message that a queue group has seen is either finished or in exactly one state, such as ready, leased,
+    delayed or parked, and the group's counts add up.
 
-    To look at all of it costs as much as there are open records: that is done at every fourth index, and at the end.
-    What differs once goes on to differ, and a record that is lost is still lost. In between the numbers have to add up.
+    Replicas that have applied the same entries have the same delivery state and would write the same rows. No
+    exception.
+
+    A full check takes time linear in the number of unfinished messages, so it runs only at every fourth log index and
+    at the end. That is enough, because a difference or a lost message persists. In between, only the counts are
+    checked.
     """
 
     name = "Q6 one place for each record"
@@ -204,10 +219,11 @@ class OnePlace(Invariant):
 
 
 class KeyOrder(Invariant):
-    """Q7: messages with the same key keep their order (see ``queue_key_order``).
+    """Q7: a group that is ordered by key delivers the messages of each key in offset order, and delivers the next one
+    only when it is finished with the previous one (see ``queue_key_order``).
 
-    In the log, no message is acknowledged while an earlier one with its key awaits redelivery. Exceptions: the group is
-    reset, or a message is redriven.
+    In the log, no message is acknowledged while an earlier one with its key still awaits delivery. Exceptions: the
+    group is reset, or a message is redriven.
     """
 
     name = "Q7 key order"
@@ -332,10 +348,11 @@ class EffectivelyOnce(Invariant):
 class DeadLetters(Invariant):
     """Q9: parked messages reach the dead-letter topic.
 
-    Every message that is parked in the end has a copy there, and as many copies as leaders have recorded, each with its
-    key, its value and a reason. A message that is removed after being copied is therefore always in one of the two
-    places. A message has no more copies than the number of times that it was parked. If a leader dies while copying,
-    the message id of the copy deduplicates it. Exception: copies that share a request with others may be duplicated.
+    Every message that is still set aside (parked) at the end has a copy there. A message has at least as many copies as
+    leaders have recorded, each with its key, its value and a reason. A message that is removed after being copied is
+    therefore always in one of the two places. A message has no more copies than the number of times that it was parked.
+    If a leader dies while copying, the message id of the copy deduplicates it. Exception: copies that share a request
+    with others may be duplicated.
     """
 
     name = "Q9 dead letters"
@@ -424,8 +441,8 @@ class OneActiveWorker(Invariant):
 
 
 class OwnLeases(Invariant):
-    """Q13: by log ticks, a worker holds a message exactly until its latest deadline, whether that was set for the
-    message or for its whole lease.
+    """Q13: measured by the clock in the log's entries, a worker holds a message exactly until its latest deadline,
+    whether that was set for the message or for its whole lease.
 
     No other worker is granted the message before the deadline, and no settlement counts after it. The worker learns
     when the message was first delivered. Exception: with ``late_acks``, a later acknowledgement may count while no

@@ -1,7 +1,8 @@
 """Invariants of the decisions of transaction coordinators, and of the transactions in partitions.
 
-T1 of ``raftmq.testing.history.properties`` checks what clients see. T2 and T3 of ``transaction_history`` check who may
-use a transactional id.
+``raftmq.testing.history.properties`` checks that clients see transactions as atomic (T1). ``transaction_history``
+checks that no two processes get the same producer id and epoch (T2), and that a process is fenced when another takes
+over its transactional id (T3).
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """A workload that uses several features on one topic, and one model that judges every combination of them.
 
+A run of this workload is called a *pair run*, because its seed draws at least one pair of features.
+
 ``features``    the list of features, and the pairs that raftmq rejects
 ``plan``        draws the features of a seed
 ``journal``     what clients asked for, and what they were told

@@ -195,7 +195,7 @@ class SimCluster:
         return [node.node_core for node in self.nodes.values() if node.node_core is not None]
 
     def serving(self, group_id: int) -> list[SimNode]:
-        """The nodes whose replicas serve as the group's leader; none that is stopped."""
+        """Return the nodes that currently serve as the group's leader, except paused ones."""
         return [
             node
             for node in self.nodes.values()
@@ -238,7 +238,7 @@ class SimCluster:
         self.trace.note(self.agenda.now, who, what)
 
     def check_loop(self, process: Process) -> None:
-        """A callback that raised is a bug of the process."""
+        """Raise Failure if a callback of the process has raised an exception, which is always a bug."""
         if process.loop.failures:
             raise Failure(f"{process.name} raised") from process.loop.failures[0]
 

@@ -59,7 +59,10 @@ class DiskSpeed:
 
 
 class SimDriver:
-    """Runs the rounds of a simulated node, and implements ``LogReader``."""
+    """Writes and syncs the rounds of a simulated node, and implements ``LogReader``.
+
+    A round is the set of writes that the node's replicas have pending at one moment.
+    """
 
     def __init__(self, process: NodeProcess, rng: Random) -> None:
         self._process = process
@@ -81,7 +84,7 @@ class SimDriver:
         self.syncs = 0
         self.reads = 0
         self.catch_ups = 0
-        """Reads for followers that are behind what is in memory."""
+        """The number of reads for followers that need entries which are no longer in memory."""
 
     def start(self, replicas: ReplicaManager) -> None:
         self._replicas = replicas
@@ -94,7 +97,7 @@ class SimDriver:
             self._process.loop.call_soon(self._run_round)
 
     async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
-        """Batches for a reader. Raises DataLoss where what is stored cannot be read."""
+        """Read batches for a consumer. Raises DataLoss if the stored data cannot be read."""
         return await self._for_reader(partial(self._store.read_batches, generation, offset, end, max_bytes))
 
     async def read_entries(
@@ -104,7 +107,7 @@ class SimDriver:
         return await self._for_reader(partial(self._store.read_entries, generation, first, last, max_bytes))
 
     async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
-        """What `work` finds in the store. Raises DataLoss where what is stored cannot be read."""
+        """Call `work` with the store and return its result. Raises DataLoss if the stored data cannot be read."""
         return await self._for_reader(partial(work, self._store))
 
     async def _for_reader(self, work: Callable[[], T]) -> T:

@@ -131,7 +131,7 @@ class Links:
         return node in self._dialers and self._dialers[node][Channel.RAFT].stream is not None
 
     def set_peers(self, peers: Mapping[NodeId, tuple[str, int]]) -> None:
-        """Keep streams to exactly these nodes. A changed address means new ones."""
+        """Keep streams open to exactly these nodes, and reconnect to a node whose port has changed."""
         for node, dialers in sorted(self._dialers.items()):
             if node not in peers or peers[node][1] != dialers[Channel.RAFT].port:
                 for dialer in self._dialers.pop(node).values():

@@ -175,7 +175,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return asyncio.Task(coro, loop=self, name=name or "task", context=context)
 
     def run_in_executor(self, executor: object, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
-        """Run `func` in zero virtual time. The loop gets the result in its next turn."""
+        """Run `func` in zero virtual time. It runs as an ordinary callback of this loop."""
         answer: asyncio.Future[T] = self.create_future()
 
         def work() -> None:

@@ -141,7 +141,7 @@ class Network:
                 self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._keepalive, stream, how)
 
     def heal(self, source: int, target: int) -> None:
-        """End the cut of one link: what was held arrives, a stream that has lost something ends."""
+        """Restore one link. Held frames are delivered, and the streams of a link that dropped data are closed."""
         how = self._cuts.pop((source, target), None)
         streams = list(self._streams.get((source, target), []))
         for stream in [*self._limbo.pop((source, target), []), *streams]:
@@ -152,7 +152,7 @@ class Network:
                 self._send(stream, frame)
 
     def heal_all(self) -> None:
-        """Every link is whole again, and connections on which something was lost are reset."""
+        """Restore every link, and reset the connections on which something was lost."""
         for source, target in sorted(self._cuts):
             self.heal(source, target)
         for call in list(self.unanswered):
@@ -189,7 +189,7 @@ class Network:
                     streams.remove(stream)  # what it sent before is on its way; its end needs no notice
 
     def stopped(self, process: NodeProcess) -> None:
-        """`process` was stopped: pings to it stay unanswered."""
+        """Report that `process` was paused, so that the streams to it break when their keepalive expires."""
         for (_, target), streams in sorted(self._streams.items()):
             for stream in streams:
                 if target == process.number:
@@ -244,7 +244,7 @@ class Network:
             self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._keepalive, stream, how)
 
     def end(self, stream: Stream) -> None:
-        """The connection breaks, and the dialer hears of it."""
+        """Break the connection. Its dialer notices after a one-way latency."""
         self.later(self._end, stream)
 
     def _end(self, stream: Stream) -> None:
@@ -381,7 +381,7 @@ class Call:
         return self._rng.random() < self._network.conditions.call_loss
 
     def lost(self) -> None:
-        """Lose the call. The caller does not find out until all faults are healed."""
+        """Lose the request or its response. The caller notices only at its deadline, or when all links are healed."""
         if not self._answer.done():
             self._network.unanswered[self] = None
 
@@ -448,7 +448,9 @@ class Call:
             self.lost()
 
     def broken(self) -> None:
-        """Handle the death of the process that serves the call."""
+        """Reset the call's connection, because the serving process died or the network was healed after losing the
+        call.
+        """
         if self._network.is_cut(*self._link) is None:
             reset = grpc_status.decode("UNAVAILABLE", "the connection was reset", ())
             self._network.later(self._source.post, self._end, reset)

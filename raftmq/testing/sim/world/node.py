@@ -134,8 +134,10 @@ class SimNode:
         self.process.start()
 
     def kill(self, *, silently: bool = False) -> None:
-        """End the process, now. ``silently``: the machine goes with it, and its connections are not closed. The disk is
-        left as it is: the caller decides what becomes of it."""
+        """Kill the process immediately. The disk is unchanged, and the caller decides what happens to it.
+
+        With `silently`, the whole machine goes down, so its connections are not closed.
+        """
         process = self.process
         assert process is not None, f"node {self.number} does not run"
         process.kill()
@@ -207,7 +209,7 @@ class SimNode:
 
     @property
     def is_missed(self) -> bool:
-        """Whether a replica is still suspect or missing since the disk lost synced data."""
+        """Whether a replica is still missing or recovering after the disk lost synced data."""
         rows, node_core = self.durable.rows, self.node_core
         if not self._has_started_since or any(group not in rows or rows[group].suspect for group in self._held):
             return True

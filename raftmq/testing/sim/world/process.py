@@ -2,7 +2,7 @@
 
 Agenda       everything that will happen, by (time, order of scheduling); time jumps from one thing to the next
 SimClock     one machine's monotonic and wall clock: its rate may differ, its wall clock may jump
-Process      an event loop that gets the processor now and then: it can be stopped, and killed
+Process      an event loop that gets CPU time in turns, and can be paused or killed
 Trace        a rolling hash over every event, and the last of them in words; equal for two runs of one seed, in one
              process or two, under any hash seed of Python
 """
@@ -59,7 +59,7 @@ class Agenda:
 
 
 class SimClock:
-    """``interfaces.Clock`` of one machine. It goes on while a process is stopped or dead, like the real ones."""
+    """The monotonic and wall clocks of one machine. They keep running while its process is paused or dead."""
 
     def __init__(self, agenda: Agenda, offset_micros: int) -> None:
         self._agenda = agenda
@@ -97,7 +97,10 @@ class SimClock:
 
 
 class Process:
-    """A simulated process with its own event loop. ``after_turn`` is called each time that the loop has run."""
+    """A simulated process with its own event loop.
+
+    A *turn* is one run of that loop until no callback is ready. ``after_turn`` is called after each one.
+    """
 
     number = 0
     """The number that identifies the process on the network."""
@@ -149,7 +152,7 @@ class Process:
         return self.loop.create_task(work)  # which schedules its first step, and so asks for a turn
 
     def on_thread(self, call: Callable[..., Any], *args: Any) -> None:
-        """Run `call` as another thread of the process would, which is not while it is paused."""
+        """Run `call` as another thread of the process would: now, or on resuming if the process is paused."""
         if not self.is_alive:
             return
         if self.is_paused:
@@ -158,7 +161,7 @@ class Process:
             call(*args)
 
     def after_turn(self) -> None:
-        """The loop has run. The default does nothing."""
+        """Called after each turn of the event loop. The default does nothing."""
 
     # -- the processor -----------------------------------------------------------------------------------------------
 
