@@ -112,7 +112,7 @@ verify: $(STAMP) $(WEB_STAMP) ## Check style, types, layers, protocol files and 
 	$(BIN)/buf lint proto
 	cd $(WEB) && npm run --silent check
 
-fix: $(STAMP) ## Format, and fix what can be fixed by itself
+fix: $(STAMP) ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 

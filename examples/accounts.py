@@ -90,7 +90,7 @@ async def main(address: str) -> tuple[dict[str, int], bool]:
         async with client.queue(TOPIC, GROUP, lease_ms=300, prefetch=1) as sleepy:
             late = await anext(sleepy)
             tellers = [asyncio.create_task(serve(client)) for _ in range(2)]
-            while not await is_done(client):  # noqa: ASYNC110  the cluster tells nobody by itself
+            while not await is_done(client):  # noqa: ASYNC110  the cluster sends no notification
                 await asyncio.sleep(0.1)
             try:
                 await late.ack_and_publish([event(late.key or b"", 1_000_000)])

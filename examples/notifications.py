@@ -1,4 +1,4 @@
-"""Notification fan-out: who is told of what is a matter of bindings, and the shop that tells it knows nobody.
+"""Notification fan-out: bindings decide who is notified of each event, so the shop need not know the receivers.
 
     orders ──> exchange "shop" (topic)
                   ├── orders.*.created   ──> exchange "everybody" (fanout) ──> topic "mails", topic "texts"

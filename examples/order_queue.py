@@ -38,7 +38,7 @@ async def main(address: str) -> tuple[list[bytes], list[bytes]]:
 
         async with client.queue("orders-to-bill", "billing", worker="worker-1") as worker:
             working = asyncio.create_task(worker.run(charge, concurrency=4))
-            # The cluster tells nobody by itself.
+            # The cluster sends no notification, so poll.
             while len(charged) < 2 or not (letters := await dead_letters(client)):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
             first = sorted(charged)

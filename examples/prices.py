@@ -2,7 +2,7 @@
 
     office ──> "prices", which keeps the newest record of each key ──> a table in each till
 
-No till asks anybody when a customer waits. One that starts anew, or was away, has today's prices and not their history.
+A till makes no request while a customer waits. After a restart or an outage it loads only the current prices.
 
 Run it against a cluster: python examples/prices.py 127.0.0.1:9401
 """

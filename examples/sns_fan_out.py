@@ -3,7 +3,7 @@
     Publish ──> topic "shop" ──┬──────────────────────> queue "billing", as it was published
                                └── weight above 0 ────> queue "shipping", in SNS's envelope
 
-Run it against an open cluster: python examples/sns_fan_out.py http://127.0.0.1:9901
+Run it against an unsecured cluster: python examples/sns_fan_out.py http://127.0.0.1:9901
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SUBSCRIPTIONS = {
 
 def main(endpoint: str) -> dict[str, list[str]]:
     """Publishes two orders; returns what each queue has got."""
-    session = boto3.Session("any", "thing", region_name="us-east-1")  # a closed cluster asks for an access key
+    session = boto3.Session("any", "thing", region_name="us-east-1")  # a secured cluster needs an access key
     sns, sqs = (session.client(service, endpoint_url=endpoint) for service in ("sns", "sqs"))
     topic = sns.create_topic(Name="shop")["TopicArn"]
     urls = {name: sqs.create_queue(QueueName=name)["QueueUrl"] for name in SUBSCRIPTIONS}

@@ -24,7 +24,7 @@ def pack_next(orders: Any, stock: set[str]) -> None:
 
 
 def main(endpoint: str) -> None:
-    sqs = boto3.resource(  # an open cluster takes any key
+    sqs = boto3.resource(  # an unsecured cluster accepts any key
         "sqs", endpoint_url=endpoint, region_name="us-east-1", aws_access_key_id="any", aws_secret_access_key="any"
     )
     failed = sqs.create_queue(QueueName="sock-orders-failed")

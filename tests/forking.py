@@ -34,8 +34,8 @@ LINE_BYTES = 4096
 READ_AT_START = ("PYTHON", "LD_", "MALLOC_", "GLIBC_", "GRPC_", "PROTOCOL_BUFFERS_", "LANG", "LC_", "TZ")
 OF_COVERAGE = ("COV_CORE_", "COVERAGE_PROCESS_")
 _PR_SET_CHILD_SUBREAPER = 36
-_start_anew = subprocess.Popen._execute_child
-_PARAMETERS = inspect.signature(_start_anew)
+_execute_child = subprocess.Popen._execute_child
+_PARAMETERS = inspect.signature(_execute_child)
 _UNUSUAL = ("executable", "preexec_fn", "pass_fds", "shell", "gid", "gids", "uid")
 _STREAMS = ("p2cread", "c2pwrite", "errwrite")
 _PIPES = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
@@ -90,7 +90,7 @@ class Forks:
         """In place of the method by which a ``Popen`` gets its child."""
         given = _PARAMETERS.bind(process, *arguments).arguments
         if (wanted := self._wanted(given)) is None:
-            return _start_anew(process, *arguments)
+            return _execute_child(process, *arguments)
         streams = [number if given[name] == -1 else given[name] for number, name in enumerate(_STREAMS)]
         line = wanted["line"]
         node = line[line.index("--node") + 1] if "--node" in line[:-1] else ""

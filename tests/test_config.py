@@ -128,7 +128,7 @@ def test_the_seed_digest_covers_initial_voters_only() -> None:
     assert many_nodes(6).seed_digest == many_nodes(5).seed_digest != many_nodes(4).seed_digest
 
 
-# -- refusals ----------------------------------------------------------------------------------------------------
+# -- rejections --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -261,7 +261,7 @@ def test_a_mistake_is_named_by_its_path(text: str, problem: str) -> None:
     assert problems(text) == (problem,)
 
 
-def test_a_cluster_is_closed_where_strangers_can_do_nothing() -> None:
+def test_a_cluster_is_secured_if_unauthenticated_clients_can_do_nothing() -> None:
     for text, is_closed in (
         ("", False),
         ("tls:", True),

@@ -165,7 +165,7 @@ def _limits(limits: Limits) -> Iterator[str]:
 def _access(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
     if config.accepts_both:
         yield (
-            "tls.allow_plain_text: the first of two steps from an open cluster to a closed one: nodes accept both. "
+            "tls.allow_plain_text: step one of two in securing a cluster: nodes accept both TLS and plain text. "
             "'raftmq cluster status' says when this line can be removed"
         )
         if config.permissions is not None:

@@ -254,7 +254,7 @@ class Node:
             self._closers.push_async_callback(listener.close, CLIENT_GRACE_S)
 
     async def _renew_listeners(self, pages: HttpPort) -> None:
-        """Take new certificates into use where gRPC does not do so by itself."""
+        """Load renewed certificates in the places where gRPC does not reload them automatically."""
         await pages.renew()
         for listener in self._listeners:
             await listener.renew()

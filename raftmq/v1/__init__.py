@@ -1,1 +1,1 @@
-"""Generated: the public API. Never edited; `make proto` makes it anew."""
+"""Generated code of the public API. Do not edit it: run `make proto`."""

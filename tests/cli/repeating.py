@@ -9,7 +9,7 @@ from raftmq.cli.commands.bench.workers import Signals
 
 @dataclass(frozen=True)
 class Repeat:
-    """Returns `word` so many times when it is told to end, or fails."""
+    """Repeats `word` and returns the result when it is asked to stop, or fails."""
 
     word: str
     fails: bool = False

@@ -354,7 +354,7 @@ async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(
 
 
 @pytest.mark.parametrize(
-    ("refusal", "told"),
+    ("rejection", "told"),
     [
         (
             QueueFull("11 records, 10 allowed", retry_after_ms=1_100),
@@ -364,10 +364,10 @@ async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(
     ],
 )
 async def test_whoever_waits_is_told_once_why_nothing_happens(
-    client_command: Command, cluster: FakeCluster, refusal: RaftmqError, told: str
+    client_command: Command, cluster: FakeCluster, rejection: RaftmqError, told: str
 ) -> None:
     cluster.create("orders")
-    cluster.script("Produce", *[Fault(refuse=refusal)] * 3)
+    cluster.script("Produce", *[Fault(refuse=rejection)] * 3)
     produced = await client_command("produce", "orders", stdin=b"one\n")
     assert (produced.code, produced.out) == (OK, "")
     first, *rest = produced.err.splitlines()

@@ -36,7 +36,7 @@ def test_the_demo_takes_ports_racks_and_times_of_the_file_but_neither_its_hosts_
     assert (demo.cluster, demo.insecure) == ("demo", False)
 
 
-def test_if_a_port_is_taken_all_are_chosen_anew(tmp_path: Path) -> None:
+def test_all_ports_are_chosen_again_if_one_is_taken(tmp_path: Path) -> None:
     real = pattern(3)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", real.nodes[1].peer_port))

@@ -1,4 +1,4 @@
-"""What ``raftmq cluster status`` says on the way from an open cluster to a closed one."""
+"""Tests what ``raftmq cluster status`` reports while a running cluster is being secured."""
 
 from __future__ import annotations
 

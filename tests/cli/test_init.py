@@ -109,7 +109,7 @@ def test_at_a_terminal_it_asks(tmp_path: Path, answer: bytes, code: int) -> None
     script = (
         "from pathlib import Path; from raftmq.cli import exits; from raftmq.cli.commands import init\n"
         "try: init.offer(Path('cluster.yml'))\n"
-        "except exits.CommandError as refusal: raise SystemExit(refusal.code)\n"
+        "except exits.CommandError as rejection: raise SystemExit(rejection.code)\n"
     )
     terminal, end = pty.openpty()
     try:

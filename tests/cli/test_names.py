@@ -1,4 +1,4 @@
-"""A host name that nobody knows is told apart from a node that does not run."""
+"""An unknown host name is reported differently from a node that is down."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a person and a program are told where scheduled records are."""
+"""Tests how the positions of scheduled records are reported to people and to programs."""
 
 from __future__ import annotations
 

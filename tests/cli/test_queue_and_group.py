@@ -200,7 +200,7 @@ async def test_work_is_known_by_the_key_that_it_was_acknowledged_with(command: C
 
 
 @pytest.mark.integration
-async def test_lines_are_sent_with_a_priority_for_later_or_not_for_ever(command: Command) -> None:
+async def test_lines_are_sent_with_a_priority_a_delay_or_an_expiry(command: Command) -> None:
     send = ("produce", "jobs", "-p", "1")
     assert (await command(*send, "-H", "tenant=a", stdin=b"plain\n")).code == OK
     assert (await command(*send, "--priority", "9", stdin=b"urgent\n")).code == OK

@@ -1,4 +1,4 @@
-"""``raftmq cluster recover`` says what it would do, and does it only when it is told so by the plan's own id."""
+"""``raftmq cluster recover`` prints a plan, and carries it out only when it is given that plan's id."""
 
 from __future__ import annotations
 

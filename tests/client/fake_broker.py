@@ -47,7 +47,7 @@ class FakeCluster:
         self.cluster_id = "c1"
         self.topics: dict[str, list[FakePartition]] = {}
         self.topic_ids: dict[str, int] = {}
-        """A topic that is made anew gets another one."""
+        """A recreated topic gets a new id."""
         self.quotas: dict[str, admin_pb2.Quota] = {}
         self.kept_from: dict[tuple[str, int], int] = {}
         """Before which offsets records were deleted."""
@@ -149,7 +149,7 @@ class FakeCluster:
         self._servers[node_id] = server
 
     async def stop_node(self, node_id: int) -> None:
-        """Connections drop, calls under way with them."""
+        """Drop all connections, and with them the calls in flight."""
         await self._servers.pop(node_id).stop(grace=None)
 
     async def stop(self) -> None:

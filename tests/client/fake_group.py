@@ -89,7 +89,7 @@ class Fetcher:
 
 
 class Told:
-    """What the program is told."""
+    """Records the notifications that the application receives."""
 
     def __init__(self) -> None:
         self.lost: list[Sequence[Partition]] = []

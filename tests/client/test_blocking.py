@@ -207,7 +207,7 @@ async def test_a_callback_may_be_asynchronous(cluster: FakeCluster) -> None:
 
 
 async def test_a_callback_may_end_the_program(cluster: FakeCluster) -> None:
-    """The program once waited for ever, as only the client's own thread had ended."""
+    """The program must not hang when only the client's own thread has ended."""
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))

@@ -1,4 +1,4 @@
-"""What programs without an event loop do in callbacks, and with what they are given: anything but wait for ever."""
+"""Tests that the callbacks of the blocking client, and the objects passed to them, never hang."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_what_was_done_is_committed_when_partitions_go(thread: LoopThread) -> No
 
 @pytest.mark.parametrize("is_async", [True, False])
 def test_a_callback_may_end_the_program(thread: LoopThread, is_async: bool) -> None:
-    """Its consumer waited for ever."""
+    """Its consumer must not hang."""
 
     def leave(_partitions: Sequence[Partition]) -> None:
         sys.exit(3)

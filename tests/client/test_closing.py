@@ -1,4 +1,4 @@
-"""A client that is closed before what uses it: nobody waits for ever, or for answers that cannot come."""
+"""Closing a client before the objects that use it leaves no caller waiting for a response that cannot come."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ async def test_it_may_name_a_record() -> None:
 
 
 async def test_who_reads_is_told_that_a_callback_was_cancelled() -> None:
-    """By somebody else: no partition was ever taken up then, and the program waited for ever."""
+    """If another task cancels the callback, no partition is started, so the reader would otherwise hang."""
     member, loading = consumer(Ledger(), Told()), asyncio.get_running_loop().create_future()
     loading.cancel()
 

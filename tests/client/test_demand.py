@@ -8,7 +8,7 @@ from raftmq.client._queue.demand import IDLE_S, PREFETCH_MAX, Demand
 
 
 def worked(work_s: float, messages: int = 50) -> Demand:
-    """After so many messages, each of which took so long."""
+    """Return the demand after `messages` messages that took `work_s` seconds each."""
     demand, now = Demand(None), 0.0
     for _ in range(messages):
         demand.ask(now)

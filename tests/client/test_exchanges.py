@@ -142,7 +142,7 @@ async def test_the_time_is_over_and_the_topics_that_have_it_are_told(
     assert values(cluster) == ([b"v"], [])
 
 
-async def test_a_refusal_does_not_hide_that_an_attempt_before_it_may_have_got_through(
+async def test_a_rejection_does_not_hide_that_an_earlier_attempt_may_have_succeeded(
     cluster: FakeCluster, client: Client, clock: LoopClock
 ) -> None:
     await routes(cluster, client)
@@ -159,7 +159,7 @@ async def test_a_refusal_does_not_hide_that_an_attempt_before_it_may_have_got_th
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_a_refusal_does_not_hide_that_an_attempt_after_it_may_have_got_through(
+async def test_a_rejection_does_not_hide_that_a_later_attempt_may_have_succeeded(
     cluster: FakeCluster, client: Client, clock: LoopClock
 ) -> None:
     await routes(cluster, client)

@@ -1,4 +1,4 @@
-"""A member of a consumer group that a commit is told of first that it is none any more."""
+"""Tests a consumer group member that first learns from a commit that it has been removed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.client.fake_group import HOUR_MS, KEY, Coordinator, Told, consumer
 pytestmark = pytest.mark.usefixtures("records")
 
 
-async def test_it_stops_reading_and_joins_anew_at_once() -> None:
+async def test_it_stops_reading_and_rejoins_immediately() -> None:
     coordinator, told = Coordinator(), Told()
     async with consumer(coordinator, told) as member:
         await anext(member)
@@ -46,7 +46,7 @@ async def test_a_commit_in_the_background_tells_it_as_well() -> None:
 
 
 async def test_whose_instance_id_is_another_s_does_not_take_its_place_back() -> None:
-    """Commits do not name the instance id: only a heartbeat is told who has it now."""
+    """Commits do not carry the instance id, so only a heartbeat reveals that another member has it now."""
     coordinator, told = Coordinator(), Told()
     coordinator.is_fenced = True
     async with consumer(coordinator, told, instance_id="till-1") as member:

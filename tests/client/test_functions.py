@@ -62,7 +62,7 @@ KINDS: dict[str, Callable[[Any], object]] = {
 
 
 class Settled(Partition):
-    """Keeps what failed; `refusal` is the answer to the next wish to park a message."""
+    """Records failed messages. `rejection` is the response to the next request to park a message."""
 
     def __init__(self, messages: int) -> None:
         super().__init__(messages)
@@ -84,7 +84,7 @@ class Settled(Partition):
 
 
 async def work(worker: QueueWorker, handle: Callable[[QueueMessage], object], messages: int = 1) -> None:
-    """Until so many messages are settled."""
+    """Run the worker until `messages` messages are settled."""
     settled, stop, count = worker._forget, asyncio.Event(), 0
 
     def forget(delivery: Any) -> None:
@@ -197,7 +197,7 @@ async def test_what_fails_is_logged_with_its_place(caplog: pytest.LogCaptureFixt
 
 
 async def test_a_function_fails_if_somebody_cancels_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
-    """The message came again at once, for ever, and nobody was told."""
+    """Otherwise the message would be redelivered immediately and endlessly, with no error reported."""
     partition, prices = Settled(1), asyncio.get_running_loop().create_future()
     prices.cancel()
 
@@ -228,7 +228,7 @@ async def test_who_is_told_of_waits_may_be_asynchronous() -> None:
 
 @pytest.mark.parametrize(("attempt", "fails"), [(3, False), (12, True)])
 async def test_work_that_is_always_cancelled_fails_at_last(attempt: int, fails: bool) -> None:
-    """As with ``asyncio.timeout`` around the block of a message: it came again for ever."""
+    """This happens with ``asyncio.timeout`` around a message's block. The message must not be redelivered forever."""
     partition = Settled(1)
     async with partition.worker() as worker:
         message = await anext(worker)
@@ -256,7 +256,7 @@ async def test_a_function_may_end_the_program(is_async: bool) -> None:
 
 @pytest.mark.parametrize("is_async", [True, False])
 def test_so_may_one_without_an_event_loop(is_async: bool) -> None:
-    """Its worker waited for ever."""
+    """Its worker must not hang."""
 
     def leave(_: object) -> None:
         sys.exit(3)

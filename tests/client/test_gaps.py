@@ -79,7 +79,7 @@ async def test_a_partition_that_does_not_answer_is_tried_again_while_others_are_
 
 
 @pytest.mark.parametrize(("error", "others_answer"), [(NoLeader("no quorum"), False), (CorruptBatch("rotten"), True)])
-async def test_what_waiting_does_not_mend_is_raised(
+async def test_errors_that_waiting_cannot_fix_are_raised(
     both: GroupConsumer, monkeypatch: pytest.MonkeyPatch, error: RaftmqError, others_answer: bool
 ) -> None:
     monkeypatch.setattr(Failing, "error", error)

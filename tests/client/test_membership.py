@@ -1,4 +1,4 @@
-"""What a member believes of what it is told late."""
+"""Tests how a member handles responses that arrive late."""
 
 from __future__ import annotations
 
@@ -80,8 +80,8 @@ class Silent(CoordinatorCalls):
         return groups_pb2.HeartbeatResponse(member_epoch=1, assigned=assigned)
 
 
-async def test_who_was_not_heard_for_a_session_asks_what_it_is_before_it_joins_anew() -> None:
-    """Who joins anew for nothing leaves a member behind, with its partitions; or takes the place of its successor."""
+async def test_a_member_silent_for_a_session_checks_its_state_before_it_rejoins() -> None:
+    """A needless rejoin leaves a stale member that holds partitions, or displaces the member's successor."""
     for is_fenced in (False, True):
         clock, coordinator, owner = LoopClock(), Silent(is_fenced), Owner()
         ended: asyncio.Future[RaftmqError] = asyncio.get_running_loop().create_future()
@@ -102,7 +102,7 @@ async def test_who_was_not_heard_for_a_session_asks_what_it_is_before_it_joins_a
 
 
 class Joining(CoordinatorCalls):
-    """Its member is asked whether it wants to stay while its joining is under way."""
+    """Its member is asked whether it wants to stay while the join is in progress."""
 
     def __init__(self) -> None:
         super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy())), "billing")

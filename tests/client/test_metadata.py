@@ -50,7 +50,7 @@ def test_within_an_epoch_a_leader_becomes_known_and_is_not_forgotten() -> None:
     assert image.leader("t", 0) == Leader(None, 4)
 
 
-def test_a_topic_made_anew_counts_its_epochs_from_the_start() -> None:
+def test_a_recreated_topic_restarts_its_epochs() -> None:
     image = ClusterImage()
     image.merge(answer(1, leader=1, epoch=9))
     image.merge(answer(2, leader=2, epoch=1, topic_id=2))

@@ -1,4 +1,4 @@
-"""A topic gets more partitions while clients use it: none of them is opened anew, and no record is missed."""
+"""Partitions are added to a topic that is in use. No client has to be reopened, and no record is missed."""
 
 from __future__ import annotations
 

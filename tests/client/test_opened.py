@@ -1,4 +1,4 @@
-"""Consumers, members of groups and workers that are used where they cannot work: whoever forgot to open one is told."""
+"""Using a consumer, group member or worker where it cannot work, such as before it is opened, raises an error."""
 
 from __future__ import annotations
 

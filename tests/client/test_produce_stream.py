@@ -71,7 +71,7 @@ async def test_a_batch_that_is_refused_fails_alone(cluster: FakeCluster, client:
     assert cluster.count("ProduceStream") == 1
 
 
-async def test_what_was_under_way_when_a_stream_broke_is_sent_again_and_stored_once(
+async def test_batches_in_flight_on_a_broken_stream_are_resent_and_stored_once(
     cluster: FakeCluster, client: Client
 ) -> None:
     (partition,) = cluster.create("t")

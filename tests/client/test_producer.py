@@ -157,7 +157,7 @@ async def test_records_of_all_forms_share_a_batch_in_their_order(cluster: FakeCl
     assert (batch.header.first_timestamp_ms, batch.header.last_timestamp_ms) == (0, 0)
 
 
-async def test_while_a_batch_is_under_way_records_gather(cluster: FakeCluster, client: Client) -> None:
+async def test_records_accumulate_while_a_batch_is_in_flight(cluster: FakeCluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", linger_ms=60_000) as producer:
         await producer.send(b"0")  # Idle: it leaves at once, whatever the linger.
@@ -202,7 +202,7 @@ async def test_batches_are_full_by_bytes_and_by_records(cluster: FakeCluster, cl
 async def test_a_limit_that_is_lowered_meanwhile_costs_nobody_a_record(
     cluster: FakeCluster, client: Client, idempotent: bool, compression: Literal["none", "zstd"]
 ) -> None:
-    """What is under way and what waits is divided; what is made from then on is small. Nothing is lost or doubled."""
+    """In-flight and queued batches are split, and later batches are small. No record is lost or duplicated."""
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", None, Fault(gate=gate))
@@ -268,7 +268,7 @@ async def test_a_lost_answer_is_no_duplicate(cluster: FakeCluster, client: Clien
     assert (receipt.offset, receipt.duplicate, receipt.batch.attempts) == (0, True, 3)
 
 
-async def test_go_back_n_after_a_refusal_in_the_middle(cluster: FakeCluster, client: Client) -> None:
+async def test_go_back_n_after_a_rejection_in_the_middle(cluster: FakeCluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     # The first is accepted alone and opens the window; of the next eight the second is refused, so that the six
     # behind it meet a gap.
@@ -346,7 +346,7 @@ async def test_every_outcome_is_true_when_the_delivery_time_is_short(
             if rng.random() < 0.3:
                 await asyncio.wait(receipts, return_when=asyncio.FIRST_COMPLETED)
                 await asyncio.wait([rng.choice(receipts)])
-    for _ in range(40):  # What is still under way arrives.
+    for _ in range(40):  # Let the requests in flight arrive.
         await client.cluster.nodes()
     stored = [int(value) for value in partition.values()]
     assert stored == sorted(set(stored)), "a duplicate, or one overtook another"
@@ -462,9 +462,7 @@ async def test_a_batch_of_unknown_outcome_is_raised_and_the_rest_goes_on_under_a
     assert cluster.count("InitProducer") == 2
 
 
-async def test_what_was_under_way_behind_it_is_raised_too(
-    cluster: FakeCluster, client: Client, clock: LoopClock
-) -> None:
+async def test_batches_in_flight_behind_it_fail_too(cluster: FakeCluster, client: Client, clock: LoopClock) -> None:
     (partition,) = cluster.create("t")
     lost = Fault(refuse=errors.LeadershipLost("gone"), first=clock.at_call(4, 61))
     cluster.script("Produce", None, *[lost] * 4)  # Two together, and two of the first of them alone.

@@ -1,4 +1,4 @@
-"""Partitions that a member of a consumer group takes up: when it is told of them, and what it tells of them."""
+"""Tests when a consumer group member is notified of newly assigned partitions, and what it reports about them."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_who_could_not_get_ready_is_asked_once_more() -> None:
     def load(partitions: Sequence[Partition]) -> None:
         told.append(partitions)
         if len(told) == 1:
-            raise Unavailable("what it needs is away")
+            raise Unavailable("a dependency is down")
 
     member._settings = replace(member._settings, on_assigned=load)
     async with member:
@@ -174,7 +174,7 @@ async def test_what_is_taken_back_before_it_was_taken_up_is_given_up_at_once() -
 
 
 class Parting(Coordinator):
-    """Takes everything back when it is told to."""
+    """Revokes all partitions on request."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Records to be delivered after a while: counted by the cluster's clock, and settled when they are handed in."""
+"""Tests delayed records. The delay uses the cluster's clock, and the delivery time is fixed when they are sent."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_where_no_node_tells_the_time_it_is_that_of_this_machine() -> None:
 
 
 def test_time_is_never_told_earlier_than_it_is() -> None:
-    clock, asked_ms = ClusterClock(), elapsed_ms() - 500  # so long the answer was under way
+    clock, asked_ms = ClusterClock(), elapsed_ms() - 500  # the response took 500 ms
     clock.synchronize(NOW_MS, asked_ms)
     assert clock.time_ms() >= NOW_MS + 500
 

@@ -139,7 +139,7 @@ class SlowRouter:
         self.breaks = 0
         """So many answers are lost, with the connection."""
         self.pauses: list[Callable[[], object]] = []
-        """So many calls are told that the group is paused; what is to happen once the worker has heard it."""
+        """Each entry makes one call report a paused group, and runs once the worker has received that response."""
         self._answers = list(answers)
         self._given: dict[str, queue_pb2.ReceiveResponse] = {}
 
@@ -209,7 +209,7 @@ class Broker:
 
 @pytest.mark.parametrize("text", ["half of a character: \ud83d", "誤り" * 500], ids=["half a character", "long"])
 async def test_whatever_an_exception_says_its_message_is_retried(text: str) -> None:
-    """JSON may hold halves of characters. The worker once waited for ever to tell of one, and the next one after it."""
+    """JSON may contain lone surrogates. Reporting one must not block the worker or the next message."""
     broker = Broker()
     with pytest.raises(ValueError, match=text[:9]):
         async with broker.message(7):

@@ -1,4 +1,4 @@
-"""A busy line is not taken for a dead one, and a dead one is found; what is under way follows the line's pace."""
+"""A busy link is not mistaken for a dead one, a dead link is detected, and the data in flight adapts to its speed."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ async def test_very_many_calls_are_spread_over_several_connections(
 
 
 @given(per_s=st.integers(1_000, 10**9), sizes=st.lists(st.integers(SMALL_BYTES, 8 * MIB), min_size=1, max_size=8))
-def test_what_is_under_way_has_the_time_that_the_line_needs(per_s: int, sizes: list[int]) -> None:
+def test_data_in_flight_gets_the_time_that_the_link_needs(per_s: int, sizes: list[int]) -> None:
     pace = ThroughputEstimator()
     for _ in range(100):
         pace.carried(SMALL_BYTES, SMALL_BYTES / per_s)
@@ -165,7 +165,7 @@ async def test_over_a_slow_line_each_partition_asks_for_less(clock: LoopClock, s
     assert (len(asked), asked[0], asked[-1]) == (10, fetcher.FIRST_BYTES, last)
 
 
-async def test_where_acknowledgements_are_slow_less_is_under_way(
+async def test_less_is_in_flight_when_acknowledgements_are_slow(
     cluster: FakeCluster, client: Client, clock: LoopClock
 ) -> None:
     """The first batch takes 30 s of the client's clock, the others none until it has been seen how many are sent."""

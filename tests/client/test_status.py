@@ -1,4 +1,4 @@
-"""Every error survives the wire; what is not raftmq's own is told apart."""
+"""Every error survives serialization, and errors from other sources are distinguished from raftmq's own."""
 
 from __future__ import annotations
 

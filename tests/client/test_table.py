@@ -1,4 +1,4 @@
-"""A topic as a mapping: always the newest of each key, whatever happens to partitions and leaders."""
+"""A table always holds the latest value per key of its topic, whatever happens to partitions and leaders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Consume, transform, produce: what is read and what is written count together."""
+"""Tests consume-transform-produce, in which consumed offsets and produced records are committed atomically."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class TestConsumer:
     async def test_records_may_be_taken_in_the_block(
         self, cluster: FakeCluster, client: Client, ledger: Ledger, clock: LoopClock
     ) -> None:
-        """Though they are done by then, the consumer does not commit them by itself."""
+        """The consumer does not commit them automatically, although they have been processed by then."""
         (bills,) = cluster.create("bills")
         async with consumer(ledger, Told(), commit="after") as orders:
             for is_good in (False, True):
@@ -110,7 +110,7 @@ class TestConsumer:
     async def test_a_partition_that_is_lost_while_its_offset_is_committed_aborts(
         self, cluster: FakeCluster, client: Client, ledger: Ledger
     ) -> None:
-        """It may have been begun anew by then, before these records: they were billed twice."""
+        """The transaction may have been restarted before these records, which would then be billed twice."""
         (bills,) = cluster.create("bills")
         ledger.before_commit = lambda: orders._lose()
         async with consumer(ledger, Told()) as orders:

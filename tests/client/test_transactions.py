@@ -87,7 +87,7 @@ async def test_a_cancelled_block_aborts(cluster: FakeCluster, client: Client) ->
     assert (cluster.transactions.values(bills), cluster.transactions.open) == ([], set())
 
 
-async def test_whoever_is_cancelled_while_it_commits_begins_anew(cluster: FakeCluster, client: Client) -> None:
+async def test_a_caller_that_is_cancelled_during_a_commit_starts_over(cluster: FakeCluster, client: Client) -> None:
     """Whether it was committed is found out before the next one."""
     (bills,) = cluster.create("bills")
     gate = asyncio.Event()
@@ -257,7 +257,7 @@ async def test_a_wrong_topic_is_told_at_once(cluster: FakeCluster, client: Clien
             await transaction.send("bills", "a")  # type: ignore[arg-type]
 
 
-async def test_an_id_that_was_forgotten_is_begun_anew(
+async def test_a_forgotten_id_is_initialized_again(
     cluster: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a week without a transaction."""

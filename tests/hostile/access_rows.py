@@ -43,7 +43,7 @@ def _keys() -> Iterator[Row]:
     create, delete = access_pb2.CreateAccessKeyRequest, access_pb2.DeleteAccessKeyRequest
     for what, name in {"nobody": "", "everybody": "*", "a mebibyte": "x" * 2**20}.items():
         yield row(f"{ACCESS}/CreateAccessKey", what, create(user=name), "INVALID_ARGUMENT", "user")
-    yield row(f"{ACCESS}/CreateAccessKey", "an open cluster", create(user="u"), "PRECONDITION_FAILED", "")
+    yield row(f"{ACCESS}/CreateAccessKey", "an unsecured cluster", create(user="u"), "PRECONDITION_FAILED", "")
     yield row(f"{ACCESS}/DeleteAccessKey", "no id", delete(), "INVALID_ARGUMENT", "key_id")
     yield row(f"{ACCESS}/DeleteAccessKey", "a mebibyte", delete(key_id="x" * 2**20), "NOT_FOUND", "key_id")
 

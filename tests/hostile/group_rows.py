@@ -71,8 +71,8 @@ def _heartbeats() -> Iterator[Row]:
         "owned",
         owned=[groups_pb2.TopicPartitions(topic=TOPIC, partitions=[0] * 10_001)],
     )
-    yield beat("of a stranger", "member_id", "UNKNOWN_MEMBER", member_epoch=FAR)
-    yield beat("a stranger's farewell", "member_id", "UNKNOWN_MEMBER", leave=True)
+    yield beat("a non-member", "member_id", "UNKNOWN_MEMBER", member_epoch=FAR)
+    yield beat("a non-member that leaves", "member_id", "UNKNOWN_MEMBER", leave=True)
 
 
 def _polls() -> Iterator[Row]:
@@ -82,7 +82,7 @@ def _polls() -> Iterator[Row]:
 
     yield poll("no member", "member_id", member_id="")
     yield poll("no epoch", "member_epoch", member_epoch=0)
-    yield poll("a stranger", "member_id", "UNKNOWN_MEMBER", member_epoch=FAR)
+    yield poll("a non-member", "member_id", "UNKNOWN_MEMBER", member_epoch=FAR)
     yield poll("4 GiB", "max_bytes", max_bytes=2**32 - 1)
     yield poll("a wait backwards", "max_wait", max_wait=Duration(seconds=-1))
     far = groups_pb2.OffsetToCommit(topic=TOPIC, offset=2**63)
@@ -98,7 +98,7 @@ def _commits() -> Iterator[Row]:
 
     yield row(f"{GROUPS}/CommitOffsets", "nothing", groups_pb2.CommitOffsetsRequest(group=GROUP), INVALID, "offsets")
     yield commit("a bad member", "member_id", member="a b")
-    yield commit("a stranger", "member_id", "UNKNOWN_MEMBER", member="m", epoch=1)
+    yield commit("a non-member", "member_id", "UNKNOWN_MEMBER", member="m", epoch=1)
     yield commit("an epoch of nobody", "member_epoch", epoch=1)
     yield commit("an offset of 2^63", "offsets[0].offset", offset=2**63)
     yield commit("long metadata", "offsets[0].metadata", metadata="x" * 4097)
@@ -125,7 +125,7 @@ def _others() -> Iterator[Row]:
     fetch = groups_pb2.FetchOffsetsRequest(group=GROUP, topics=[other])
     yield row(f"{GROUPS}/FetchOffsets", "another topic's id", fetch, "UNKNOWN_TOPIC", "topics[0].topic_id")
     fetch = groups_pb2.FetchOffsetsRequest(group=GROUP, member_id="m")
-    yield row(f"{GROUPS}/FetchOffsets", "a stranger", fetch, "UNKNOWN_MEMBER", "member_id")
+    yield row(f"{GROUPS}/FetchOffsets", "a non-member", fetch, "UNKNOWN_MEMBER", "member_id")
     far = groups_pb2.ListConsumerGroupsRequest(coordinator=2**32 - 1)
     yield row(f"{GROUPS}/ListConsumerGroups", "of no coordinator", far, INVALID, "coordinator")
     for method, kind in (

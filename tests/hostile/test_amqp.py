@@ -96,7 +96,7 @@ async def test_another_protocol_is_told_this_one(node: LocalCluster, greeting: b
         assert await client.reader.read() == methods.PROTOCOL
 
 
-async def test_a_stranger_gets_no_room_and_no_channel(node: LocalCluster) -> None:
+async def test_an_unauthenticated_client_gets_no_large_frames_and_no_channel(node: LocalCluster) -> None:
     for data, code in ((b"\1\0\0\0\1\0\0", 501), (method("channel.open"), 505), (method("connection.open", 0), 503)):
         async with dialled(node.config.nodes[0].amqp_port) as client:
             client.writer.write(methods.PROTOCOL + data)

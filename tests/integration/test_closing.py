@@ -60,7 +60,7 @@ class Programs:
             task.cancel()
         for ended in await asyncio.gather(*self._reading, return_exceptions=True):
             if not isinstance(ended, asyncio.CancelledError):
-                raise AssertionError("a reader has ended by itself") from ended
+                raise AssertionError("a reader ended unexpectedly") from ended
 
     async def abandon(self) -> None:
         """Let no thread go on, whatever has happened."""

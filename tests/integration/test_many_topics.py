@@ -49,7 +49,7 @@ async def test_labels_are_kept_and_those_who_know_none_can_unbind(cluster: Local
         assert (await client.exchanges.unbind("all", topic="bound")).bindings == ()
 
 
-async def test_python_makes_queues_that_end_when_unused_and_can_make_them_anew_at_once(cluster: LocalCluster) -> None:
+async def test_python_creates_queues_that_expire_when_unused_and_can_recreate_them(cluster: LocalCluster) -> None:
     groups = {"work": raftmq.QueueSettings(start="latest")}
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topics(raftmq.NewTopic(name, 1, queue_groups=groups) for name in ("kept", "again"))

@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 METHODS = {f"{service.name}.{method.name}": method for service in services() for method in service.methods}
 WITHOUT = {operation: f"no-{operation}" for operation in OPERATIONS}
 """For each operation a user who may do everything else."""
-USERS = ("stranger", "everything", "billing", "other", *WITHOUT.values())
+USERS = ("outsider", "everything", "billing", "other", *WITHOUT.values())
 
 
 class Closed:
@@ -165,7 +165,7 @@ async def test_every_method_asks_for_what_it_needs(closed: Closed) -> None:
             await admin.admin.add_rules(AccessRule(user, *of, allow=OPERATIONS, deny=[operation]) for of in everywhere)
     for user in ("everything", *WITHOUT.values()):
         await closed.known(user, len(RESOURCES))
-    channels = {user: closed.channel(user) for user in ("stranger", "everything", *WITHOUT.values())}
+    channels = {user: closed.channel(user) for user in ("outsider", "everything", *WITHOUT.values())}
 
     async def wrong(method: str) -> list[str]:
         needs = NEEDS[method]
@@ -173,8 +173,8 @@ async def test_every_method_asks_for_what_it_needs(closed: Closed) -> None:
         if _is_rejection(error := await _error(channels["everything"], method)):
             found.append(f"{method} refuses who may do everything: {error}")
         missing = {*_missing(needs or ()), *([STREAMS[method]] if method in STREAMS else [])}
-        if missing and not _is_rejection(error := await _error(channels["stranger"], method)):
-            found.append(f"{method} answers a stranger: {error}")
+        if missing and not _is_rejection(error := await _error(channels["outsider"], method)):
+            found.append(f"{method} answers a user without permissions: {error}")
         errors = {operation: await _error(channels[WITHOUT[operation]], method) for operation in missing}
         return found + [
             f"{method} needs no {one}: {error}" for one, error in errors.items() if not _is_rejection(error)
@@ -192,7 +192,7 @@ async def test_every_method_asks_for_what_it_needs(closed: Closed) -> None:
     async with asyncio.timeout(20):
         while not expected <= logged():  # noqa: ASYNC110  written by another thread
             await asyncio.sleep(0.01)
-    assert any(caller == "stranger" and outcome == "PERMISSION_DENIED" for caller, _, outcome in logged())
+    assert any(caller == "outsider" and outcome == "PERMISSION_DENIED" for caller, _, outcome in logged())
 
 
 # -- while calls last --------------------------------------------------------------------------------------------------

@@ -334,7 +334,7 @@ async def a_paused_group_gives_nothing_and_goes_on(client: Client) -> None:
     assert paused.value.retry_after_ms > 0
     await ack(client, "pauses", held)
     async with client.queue("pauses", GROUP, prefetch=1, unavailable_timeout_ms=8_000) as worker:
-        assert await worker.get(9_500) is None, "no node is away, however long the group is paused"
+        assert await worker.get(9_500) is None, "no node is down, however long the group is paused"
         waiting = asyncio.create_task(get(worker))
         await alter(client, "pauses", paused=False)
         message = await waiting

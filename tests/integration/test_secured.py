@@ -103,7 +103,7 @@ async def test_a_cluster_with_certificates(tmp_path: Path) -> None:
         first = cluster.bootstrap.split(",")[0]
         assert "the node speaks TLS" in await _rejection(first, None)
         assert "asks for a client certificate" in await _rejection(first, certs / "ca.pem")
-        outsider = write_client(tmp_path / "stranger.pem", Authority.create("other"))
+        outsider = write_client(tmp_path / "outsider.pem", Authority.create("other"))
         assert "the node's certificate is refused" in await _rejection(first, outsider)
         own = raftmq.Tls(ca=certs / "ca.pem", certificate=outsider)
         assert "does not accept this client's certificate" in await _rejection(first, own)

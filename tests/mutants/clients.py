@@ -38,7 +38,7 @@ def repeat_what_is_unknown(patch: Patch) -> None:
 
 @mutant(AREA)
 def failure_told_for_certain(patch: Patch) -> None:
-    """Whatever became of a batch, its owner is told that it was not stored."""
+    """A failed batch is reported as not stored, even if its outcome is unknown."""
     patch.setattr(sender, "with_outcome", lambda error, outcome: with_outcome(error, Outcome.NOT_APPLIED))
 
 
@@ -54,8 +54,8 @@ def window_taken_back_in_reverse(patch: Patch) -> None:
     patch.setattr(PartitionSender, "_take_back", take_back)
 
 
-@mutant(AREA, "tests/client/test_producer.py", "test_what_was_under_way_behind_it_is_raised_too")
-def doubtful_batch_numbered_anew(patch: Patch) -> None:
+@mutant(AREA, "tests/client/test_producer.py", "test_batches_in_flight_behind_it_fail_too")
+def doubtful_batch_renumbered(patch: Patch) -> None:
     """After a failure a batch that may have been stored goes on under another epoch."""
 
     def unnumber(self: ProducerBatch) -> None:

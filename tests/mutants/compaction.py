@@ -22,13 +22,13 @@ READING = "tests/node/replica/test_compacted_reading.py"
 
 @mutant(AREA)
 def deletions_go_at_once(patch: Patch) -> None:
-    """A deletion goes with the next compaction, however long its topic keeps them"""
+    """A tombstone is removed by the next compaction, regardless of its retention time"""
     patch.setattr(policy, "old_deletions", lambda target, *times: target.before)
 
 
 @mutant(AREA)
 def aborted_records_replace(patch: Patch) -> None:
-    """Records of a transaction that was aborted are taken for the newest of their keys"""
+    """Records of an aborted transaction count as the latest values of their keys"""
 
     @instead(patch, CompactionState, "_moving")
     def moving(order: Any, *rest: Any) -> CompactionStep:

@@ -131,7 +131,7 @@ def match_index_from_an_older_term(patch: Patch) -> None:
 
 
 @mutant(AREA, REPLICATION, "test_5_3_figure_7_every_follower_is_brought_to_the_leaders_log")
-def refusal_counts_as_match(patch: Patch) -> None:
+def rejection_counts_as_match(patch: Patch) -> None:
     """Where a follower's log may agree is taken for where it does."""
     take = Leader.on_append_reply
 
@@ -158,9 +158,7 @@ def leader_rewrites_its_log(patch: Patch) -> None:
         start(self)
 
 
-@mutant(
-    AREA, "tests/core/raft/test_durability.py", "test_a_late_mark_does_not_vouch_for_entries_that_were_written_anew"
-)
+@mutant(AREA, "tests/core/raft/test_durability.py", "test_a_late_mark_does_not_cover_rewritten_entries")
 def old_mark_speaks_for_new_entries(patch: Patch) -> None:
     """A sync that was begun before a truncation vouches for what was appended after it."""
 
@@ -254,7 +252,7 @@ def cut_what_is_committed(patch: Patch) -> None:
     AREA, "tests/core/raft/test_checklist.py", "test_item_39_a_transfer_stops_proposals_catches_up_and_gives_up_in_time"
 )
 def transfer_never_given_up(patch: Patch) -> None:
-    """A leader whose successor never takes over refuses records for ever."""
+    """A leader rejects records forever if the target of a leadership transfer never takes over."""
 
     @instead(patch, Leader, "transfer_leadership")
     def transferring(begin: Any, self: Leader, target: Any) -> None:

@@ -196,7 +196,7 @@ class Unfit(Exception):
 
 
 def _expect_fitting(error: str, details: str) -> None:
-    """Raises Unfit where the mutant broke down by itself: every seed fails then, and proves nothing."""
+    """Raise Unfit if the mutant's own code crashed, because every seed then fails and proves nothing."""
     places = [line for line in details.splitlines() if line.startswith('  File "')]
     is_own = bool(places) and f"{os.sep}tests{os.sep}mutants{os.sep}" in places[-1]
     if is_own and error.startswith(("TypeError", "AttributeError", "NameError")):

@@ -50,7 +50,7 @@ def partition_not_waited_for(patch: Patch) -> None:
 
 @mutant(AREA)
 def revocation_not_written(patch: Patch) -> None:
-    """That an owner has to give a partition up is lost when its coordinator starts anew."""
+    """A pending revocation of a partition is lost when the coordinator restarts."""
 
     @instead(patch, rows, "decode_group")
     def decoding(decode: Any, key: bytes, value: bytes) -> ConsumerGroup:
@@ -71,7 +71,7 @@ def record_in_hand_committed(patch: Patch) -> None:
 
 @mutant(AREA, "tests/client/test_commits.py", "test_nobody_knows_of_a_commit_that_is_refused_only_when_it_is_repeated")
 def commit_surely_failed(patch: Patch) -> None:
-    """A commit that is refused is told to have failed for sure, whatever became of the attempts before it."""
+    """A rejected commit is reported as definitely failed, although an earlier attempt may have succeeded."""
     patch.setattr(OutcomeTracker, "of", lambda self, error: error)
 
 
@@ -90,7 +90,7 @@ def groups_never_trimmed(patch: Patch) -> None:
 
 @mutant(AREA, REBALANCING, "test_where_a_group_begins_is_committed_before_it_is_given_anything")
 def start_uncommitted(patch: Patch) -> None:
-    """Where a group begins is asked anew by each member that takes a partition over, until something is done."""
+    """A group's start offset is not committed, so each new owner looks it up again until a record is processed."""
 
     @instead(patch, Commits, "commit")
     async def committing(

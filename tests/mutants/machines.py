@@ -121,7 +121,7 @@ def log_start_falls(patch: Patch) -> None:
 
 @mutant(AREA)
 def forget_message_ids(patch: Patch) -> None:
-    """A message id leads to nothing, neither in the table nor in what is under way."""
+    """Message ids are ignored, both in the deduplication table and among the batches in flight."""
 
     def remember(self: MessageIdTable, batch: SentBatch, placement: LogPosition) -> NamedBatch:
         remembered = self._batches[batch.message_id] = NamedBatch.of(self.total, batch, placement)

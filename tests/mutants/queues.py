@@ -99,7 +99,7 @@ def acked_redelivered_after_restore(patch: Patch) -> None:
 
 @mutant(AREA, ORDER, "test_a_keys_next_record_waits_for_the_one_before_and_other_keys_flow_past")
 def key_order_ignored(patch: Patch) -> None:
-    """A key's next record is handed out while the one before is under way."""
+    """A key's next record is delivered while the previous one is in flight."""
     patch.setattr(QueueGroup, "_key", lambda self, offset: 0)
 
 
@@ -160,7 +160,7 @@ def retries_cancelled(patch: Patch) -> None:
 
 @mutant(AREA, LEASES, "test_the_same_verdict_again_is_a_duplicate_and_another_one_is_late")
 def another_verdict_is_a_duplicate(patch: Patch) -> None:
-    """A worker that says one thing, and then another, is told that all is well."""
+    """A second settlement that contradicts the first one is reported as successful."""
     patch.setattr(Lease, "is_settled", lambda self, position, kind: True)
 
 
@@ -205,7 +205,7 @@ def doubtful_verdict_told_refused(patch: Patch) -> None:
 
 @mutant(AREA)
 def leases_never_run_out(patch: Patch) -> None:
-    """What a worker took that died stays with it for ever."""
+    """Messages that are leased to a dead worker are never redelivered."""
     patch.setattr(Leases, "expire", lambda self, log_tick, most: [])
     patch.setattr(Leases, "next_deadline", lambda self: None)
 
@@ -271,7 +271,7 @@ def only_one_lease_of_several(patch: Patch) -> None:
 
 @mutant(AREA)
 def work_done_before_not_acknowledged(patch: Patch) -> None:
-    """A worker is told that its work was done before, and the message stays with it."""
+    """A worker learns that its work was already done, but the message is not acknowledged."""
 
     @instead(patch, QueueGroupLeader, "publish")
     async def publishing(publish: Any, self: QueueGroupLeader, request: PublishRequest) -> Any:
@@ -478,7 +478,7 @@ def record_ids_forgotten(patch: Patch) -> None:
     patch.setattr(MessageIdTable, "remember_records", lambda *_: [])
 
 
-@mutant(AREA, IDS, "test_calls_that_are_under_way_together_know_of_each_other")
+@mutant(AREA, IDS, "test_concurrent_calls_know_of_each_other")
 def record_ids_in_flight_unknown(patch: Patch) -> None:
     """A leader knows the id of a record only once it is committed."""
     patch.setattr(MessageIdOverlay, "note_records", lambda *_: None)

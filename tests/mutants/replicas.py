@@ -59,7 +59,7 @@ def trim_what_is_kept_for_ever(patch: Patch) -> None:
         return propose(self, hosted, retention or Retention(size_bytes=300), now, wall_ms)
 
 
-@mutant(AREA, "tests/node/replica/test_depth.py", "test_what_is_under_way_counts_and_what_is_refused_is_not_in_the_log")
+@mutant(AREA, "tests/node/replica/test_depth.py", "test_records_in_flight_count_and_rejected_ones_are_not_in_the_log")
 def depth_ignored(patch: Patch) -> None:
     """Records are taken however deep the partition is."""
     patch.setattr(DepthLimiter, "admit", lambda self, *judged: None)
@@ -107,7 +107,9 @@ def dead_replica_waited_for(patch: Patch) -> None:
     patch.setattr(NodeHeartbeats, "is_dead", lambda self, member: False)
 
 
-@mutant(AREA, "tests/node/replica/test_manager.py", "test_frames_of_an_earlier_process_and_of_strangers_are_dropped")
+@mutant(
+    AREA, "tests/node/replica/test_manager.py", "test_frames_from_an_earlier_process_and_from_unknown_peers_are_dropped"
+)
 def frames_of_an_old_process(patch: Patch) -> None:
     """What a node's process before this one sent is taken for its own."""
 
@@ -156,7 +158,7 @@ def receipt_names_everybody(patch: Patch) -> None:
 
 @mutant(AREA)
 def unknown_told_as_not_applied(patch: Patch) -> None:
-    """A producer whose leader was deposed is told that nothing happened."""
+    """A deposed leader reports a batch with an unknown outcome as not stored."""
     patch.setattr(LeadershipLost, "default_outcome", Outcome.NOT_APPLIED)
 
     @instead(patch, LeadershipLost, "__init__")
@@ -167,7 +169,7 @@ def unknown_told_as_not_applied(patch: Patch) -> None:
 
 @mutant(AREA, "tests/node/replica/test_host.py", "test_a_deposed_leader_answers_at_once_and_says_unknown")
 def unknown_told_as_applied(patch: Patch) -> None:
-    """A producer whose leader was deposed is told that its batch is committed."""
+    """A deposed leader reports a batch with an unknown outcome as committed."""
 
     @instead(patch, LeadershipLost, "__init__")
     def init(begin: Any, self: Any, message: str, **more: Any) -> None:

@@ -79,7 +79,7 @@ def end_decided_twice(patch: Patch) -> None:
 
 @mutant(AREA, DECIDING, "test_a_former_user_that_ends_once_more_is_not_told_who_the_new_one_is")
 def former_user_told_the_new_one(patch: Patch) -> None:
-    """A former user that repeats its last end is told the producer and epoch of the present one"""
+    """A fenced producer that repeats its last commit or abort receives its successor's producer id and epoch"""
 
     @instead(patch, transaction, "take_over")
     def taking(take_over: Any, known: Transaction | None, *rest: Any) -> Transaction:

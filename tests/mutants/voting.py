@@ -144,7 +144,7 @@ def believe_answers_of_a_removed_replica(patch: Patch) -> None:
             progress.admission = 0
 
 
-@mutant(AREA, "tests/core/raft/test_checklist.py", "test_item_10_election_timeouts_are_random_and_drawn_anew_each_time")
+@mutant(AREA, "tests/core/raft/test_checklist.py", "test_item_10_election_timeouts_are_randomized_each_time")
 def election_timeouts_alike(patch: Patch) -> None:
     """All replicas wait equally long before they ask for votes, and so split them again and again."""
 

@@ -55,7 +55,7 @@ async def backup(
     'raftmq restore' and 'raftmq verify' reject a backup that was interrupted. If some partitions cannot be read because
     their disks are lost, the others are backed up and the exit code is 1.
     """
-    with refusals(), output.notices.status(escape(f"backing up to {directory}")) as status:
+    with command_errors(), output.notices.status(escape(f"backing up to {directory}")) as status:
         # Imported here: the other commands start sooner without the storage.
         from raftmq.node.backup.contents import open_backup
         from raftmq.node.backup.job import BackupJob
@@ -124,15 +124,15 @@ def missing_lines(missing: Sequence[MissingPartition]) -> list[str]:
 
 
 @contextmanager
-def refusals() -> Iterator[None]:
+def command_errors() -> Iterator[None]:
     """Convert backup and storage errors that are raised in this context to CommandError."""
     from raftmq.node.backup.files import DamagedBackup, NoBackup
     from raftmq.node.interfaces import StorageError, StorageRefused
 
     try:
         yield
-    except (NoBackup, StorageRefused) as refusal:
-        raise CommandError(str(refusal), code=ExitCode.USAGE) from refusal
+    except (NoBackup, StorageRefused) as rejection:
+        raise CommandError(str(rejection), code=ExitCode.USAGE) from rejection
     except DamagedBackup as damage:
         raise CommandError(f"the backup is damaged: {damage}", hint="take another backup, or another copy") from damage
     except StorageError as failure:
@@ -144,7 +144,7 @@ def verify(directory: Path, *, as_json: bool) -> None:
     from raftmq.node.backup.contents import check, open_backup
     from raftmq.node.backup.outcomes import Outcomes, resolve
 
-    with refusals(), output.notices.status(escape(f"reading {directory}")) as status:
+    with command_errors(), output.notices.status(escape(f"reading {directory}")) as status:
         checked = check(directory, lambda done: status.update(escape(f"reading {directory}: {output.size(done)}")))
         outcomes = Outcomes() if checked.is_damaged else resolve(open_backup(directory))
     is_sound = checked.is_sound and not outcomes.partial

@@ -12,7 +12,7 @@ import typer
 from rich.markup import escape
 
 from raftmq.cli import output
-from raftmq.cli.commands.backup import missing_lines, refusals, transaction_lines, transactions_document, when
+from raftmq.cli.commands.backup import command_errors, missing_lines, transaction_lines, transactions_document, when
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
 from raftmq.cli.times import span
@@ -55,7 +55,7 @@ def restore(
     overwritten: the data directories must be empty or not exist yet.
     """
     cluster = load(config)
-    with refusals(), output.notices.status(escape(f"reading {backup}")) as status:
+    with command_errors(), output.notices.status(escape(f"reading {backup}")) as status:
         # Imported here: the other commands start sooner without the storage.
         from raftmq.node.backup.contents import open_backup
         from raftmq.node.backup.restoring import (

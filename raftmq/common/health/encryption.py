@@ -23,7 +23,7 @@ class Progress:
     state: str
     next: str
     back: str = ""
-    """What to do in place of `next`, on the way back to an open cluster."""
+    """The step to take instead of `next` when the cluster is being switched back to plain text."""
     commands: tuple[str, ...] = ()
     """The commands that carry out `next`."""
 

@@ -294,10 +294,10 @@ def _outside(snapshot: Snapshot) -> Iterator[Finding]:
 
 def _restrained(snapshot: Snapshot) -> Iterator[Finding]:
     for view in snapshot.views.values():
-        for restraint in view.restraints:
-            whose = f"producers of {restraint.topic}" if restraint.topic else "producers"
-            text = f"{whose} {'are' if restraint.refuses else 'may soon be'} held back: {restraint.cause}"
-            yield Finding(text, topic=restraint.topic, is_urgent=restraint.refuses)
+        for throttle in view.restraints:
+            whose = f"producers of {throttle.topic}" if throttle.topic else "producers"
+            text = f"{whose} {'are' if throttle.refuses else 'may soon be'} held back: {throttle.cause}"
+            yield Finding(text, topic=throttle.topic, is_urgent=throttle.refuses)
 
 
 def openness(snapshot: Snapshot) -> list[str]:

@@ -197,15 +197,15 @@ class NodeTls:
             self._configuration(), fetcher, require_client_authentication=client_certificates
         )
 
-    def context(self, *, for_strangers: bool = False) -> ssl.SSLContext:
+    def context(self, *, allow_anonymous: bool = False) -> ssl.SSLContext:
         """Return a context with the current certificates for a listener that asyncio serves.
 
-        `for_strangers` also admits clients without a certificate, for example for health checks. The listener must then
-        check the caller's identity before it does anything else.
+        `allow_anonymous` also admits clients without a certificate, for example for health checks. The listener must
+        then check the caller's identity before it does anything else.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        is_asked = self._knows_by_certificate and not for_strangers
+        is_asked = self._knows_by_certificate and not allow_anonymous
         context.verify_mode = ssl.CERT_REQUIRED if is_asked else ssl.CERT_OPTIONAL
         context.load_cert_chain(self._files.certificate, self._files.key)
         context.load_verify_locations(cadata=_authorities(self._pems))

@@ -1,1 +1,1 @@
-"""Generated: messages between nodes and on disk. Never edited; `make proto` makes it anew."""
+"""Generated messages that nodes exchange and store. Do not edit them: run `make proto`."""

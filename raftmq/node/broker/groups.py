@@ -339,7 +339,7 @@ class GroupService:
         for (key, _), error in zip(wanted, errors, strict=True):
             if error is not None:
                 refused.append(refused_offset(names.get(key.topic_id, ""), key.partition, error))
-        if len(refused) == len(request.offsets) and len({refusal_of.error.reason for refusal_of in refused}) == 1:
+        if len(refused) == len(request.offsets) and len({rejected.error.reason for rejected in refused}) == 1:
             raise grpc_status.from_message(refused[0].error)
         return groups_pb2.CommitOffsetsResponse(header=self._view.header(at), refused=refused)
 

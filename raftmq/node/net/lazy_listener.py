@@ -58,7 +58,7 @@ class LazyPort(Generic[SiteT]):
         connections_max: int,
         plain_text: PlainTextClients | None = None,
         *,
-        for_strangers: bool = False,
+        allow_anonymous: bool = False,
         on_rejected: Callable[[str], None] | None = None,
     ) -> None:
         self._load = load
@@ -69,7 +69,7 @@ class LazyPort(Generic[SiteT]):
             security,
             connections_max,
             plain_text,
-            for_strangers=for_strangers,
+            allow_anonymous=allow_anonymous,
             on_rejected=on_rejected,
         )
 

@@ -34,7 +34,7 @@ ServedT = TypeVar("ServedT", bound=Served)
 class ClientPort(Generic[ServedT]):
     """One port with a server for TLS, a server for plain text, or both.
 
-    `serve` creates a server from a factory of TLS contexts, or from None for plain text. For `for_strangers`, see
+    `serve` creates a server from a factory of TLS contexts, or from None for plain text. For `allow_anonymous`, see
     ``NodeTls.context``. The other arguments apply only while both are accepted: `plain_text` records the clients
     without TLS, and `on_rejected` gets the address of each client beyond `connections_max`.
     """
@@ -46,10 +46,10 @@ class ClientPort(Generic[ServedT]):
         connections_max: int,
         plain_text: PlainTextClients | None = None,
         *,
-        for_strangers: bool = False,
+        allow_anonymous: bool = False,
         on_rejected: Callable[[str], None] | None = None,
     ) -> None:
-        tls = partial(security.context, for_strangers=for_strangers) if isinstance(security, NodeTls) else None
+        tls = partial(security.context, allow_anonymous=allow_anonymous) if isinstance(security, NodeTls) else None
         self.servers = [serve(context) for context in ((tls, None) if security.accepts_both else (tls,))]
         self._connections_max = connections_max
         self._plain_text = plain_text

@@ -28,13 +28,13 @@ class HttpPort:
         further: Callable[[], AddRoutes] | None = None,
         plain_text: PlainTextClients | None = None,
     ) -> None:
-        """Strangers get no more than load balancers need. `further`: loads other pages, on a thread, and returns what
-        adds their routes. `plain_text`: see `ClientPort`."""
+        """Unauthenticated clients see only what load balancers need. `further` runs on a thread, loads additional
+        pages and returns a function that adds their routes. For `plain_text`, see `ClientPort`."""
         self._observed = observed
         self._further = further
         self._port = LazyPort(
             lambda: asyncio.to_thread(self._load), observed.security, 2 * CONNECTIONS_MAX, plain_text,
-            for_strangers=True,
+            allow_anonymous=True,
         )  # fmt: skip
 
     async def start(self) -> int:

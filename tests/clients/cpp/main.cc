@@ -28,7 +28,7 @@ std::string unique_id() {
   return id;
 }
 
-// One call a record, several under way: records of one key may change places.
+// Sends one call per record with several in flight, so records of one key may be reordered.
 void produce(Cluster& cluster, const std::string& topic, const Values& values) {
   std::atomic<int> next = 0;
   const auto send = [&] {

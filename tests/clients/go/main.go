@@ -91,7 +91,7 @@ func run(ctx context.Context, conn *grpc.ClientConn, topic string, count int) (*
 	if found.Read, err = subscribe(ctx, broker, topic, offsets.Partitions[0].HighWatermark); err != nil {
 		return nil, fmt.Errorf("subscribe: %w", err)
 	}
-	if found.Refused, err = refusal(ctx, broker); err != nil {
+	if found.Refused, err = rejection(ctx, broker); err != nil {
 		return nil, err
 	}
 	values := map[string]bool{}
@@ -128,7 +128,7 @@ func produceKeyed(ctx context.Context, broker pb.BrokerClient, topic string, cou
 	return perPartition, nil
 }
 
-// One record a batch, all under way at once; results come as they are settled.
+// Sends one batch per record, all in flight at once. Results arrive as the batches complete.
 func produceStream(ctx context.Context, broker pb.BrokerClient, topic string, count int) ([]uint64, error) {
 	producer, err := broker.InitProducer(ctx, &pb.InitProducerRequest{})
 	if err != nil {
@@ -222,7 +222,7 @@ func subscribe(ctx context.Context, broker pb.BrokerClient, topic string, end ui
 }
 
 // What is wrong and what became of the call stand in two plain trailers.
-func refusal(ctx context.Context, broker pb.BrokerClient) (string, error) {
+func rejection(ctx context.Context, broker pb.BrokerClient) (string, error) {
 	var trailer metadata.MD
 	_, err := broker.Produce(ctx, &pb.ProduceRequest{Topic: "no-such-topic"}, grpc.Trailer(&trailer))
 	if err == nil {

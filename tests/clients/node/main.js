@@ -26,7 +26,7 @@ async function produceKeyed(call, topic, count) {
   return perPartition;
 }
 
-// One record a batch, all under way at once; results come as they are settled.
+// Sends one batch per record, all in flight at once. Results arrive as the batches complete.
 async function produceStream({ call, stubs, codecs }, topic, count) {
   const producer = await call("Broker.InitProducer", {});
   const stream = stubs.Broker.ProduceStream();
@@ -61,13 +61,13 @@ async function subscribe({ stubs, codecs }, topic, end) {
     if (values.length >= end) break;
     stream.write({ records, bytes });
   }
-  stream.on("error", () => {}); // it is told that it was cancelled
+  stream.on("error", () => {}); // cancelling the stream raises an error
   stream.cancel();
   return values;
 }
 
 // What is wrong and what became of the call stand in two plain trailers.
-async function refusal(call) {
+async function rejection(call) {
   try {
     await call("Broker.Produce", { topic: "no-such-topic" });
   } catch (error) {
@@ -84,6 +84,6 @@ run(async (raftmq, topic, count) => {
   const streamed = await produceStream(raftmq, topic, Number(count));
   const { partitions } = await call("Broker.ListOffsets", { topic, partitions: [0] });
   const read = await subscribe(raftmq, topic, Number(partitions[0].high_watermark));
-  const refused = await refusal(call);
+  const refused = await rejection(call);
   return { cluster_id: created.header.cluster_id, keyed, streamed, read, refused };
 });

@@ -33,8 +33,8 @@ async function settle(call, topic, message, handle) {
   for (const { error } of failures) console.error(`${message.record.value} will be packed again: ${error.message}`);
 }
 
-// A message is a worker's until its lease is over (`Extend` makes it longer). Then the next one gets it, and only the
-// verdict of that one counts. Returns what both are told.
+// A worker owns a message until its lease expires (`Extend` renews it). Then another worker receives it, and only
+// that worker can settle it. Returns the responses that both workers get.
 async function tooLate(call, topic) {
   const request = { topic, group: GROUP, max_wait: { seconds: 20 } };
   const slow = await call("Queue.Receive", { ...request, lease: { nanos: 100e6 } });

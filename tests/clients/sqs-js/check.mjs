@@ -25,5 +25,5 @@ while (groups.flat().length < 300) {
   for (const message of Messages) groups[message.Attributes.MessageGroupId].push(Number(message.Body))
   await second.deleteMessageBatch({ QueueUrl, Entries: Messages.map(({ ReceiptHandle }, at) => ({ Id: `${at}`, ReceiptHandle })) })
 }
-const error = await second.getQueueUrl({ QueueName: 'nowhere' }).catch(refusal => refusal.name)
+const error = await second.getQueueUrl({ QueueName: 'nowhere' }).catch(rejection => rejection.name)
 console.log(JSON.stringify({ groups, error }))

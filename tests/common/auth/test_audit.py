@@ -69,7 +69,7 @@ def test_no_name_forges_a_line(tmp_path: Path, clock: Clock) -> None:
     assert len(line["resources"][0]) == audit.NAME_CHARACTERS
 
 
-def test_a_flood_of_refusals_becomes_a_few_lines(tmp_path: Path, clock: Clock) -> None:
+def test_a_flood_of_denials_becomes_a_few_lines(tmp_path: Path, clock: Clock) -> None:
     log = AuditLog(tmp_path, 1, now=clock)
     for _ in range(1_000):
         log.refused(rejection("billing"))

@@ -176,7 +176,7 @@ def test_a_node_under_the_number_of_a_removed_one_counts_once_it_has_registered(
     assert features.standing(again, [*MEMBERS, NEW_DISK]) == VersionStatus(1, 3, (NodeId(3),), ())
 
 
-def test_a_disk_that_was_replaced_is_asked_anew() -> None:
+def test_a_replaced_disk_is_queried_again() -> None:
     """What its node understood before says nothing of the process that runs there now."""
     image = nodes(3, 3, 3).replay(started(OperationKind.REPAIR_NODE, 3, NEW_DISK))
     assert not features.common(image, MEMBERS)

@@ -142,7 +142,7 @@ def test_points_stay_few_and_only_ever_keep_deletions_longer() -> None:
         assert old_deletions(present, wall_ms + retention_ms, retention_ms) == before
 
 
-def test_deletions_wait_anew_after_a_restore() -> None:
+def test_tombstone_retention_restarts_after_a_restore() -> None:
     present = following(None, Offset(5), LogIndex(6), Offset(0), 1_000)
     assert old_deletions(present, 3_000, 1_000) == 5
     assert old_deletions(present, 3_000, 1_000, restored_ms=2_500) == 0

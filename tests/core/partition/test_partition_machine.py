@@ -94,7 +94,7 @@ def test_time_passes_with_every_kind_of_entry_and_producers_expire_by_it() -> No
     machine.apply(log.data(1, producer=(1, 0, 0)))
 
 
-def test_a_producer_whose_time_is_over_begins_anew_in_the_same_entry() -> None:
+def test_an_expired_producer_starts_over_in_the_same_entry() -> None:
     log, machine = LogBuilder(), PartitionMachine(EXPIRY_MS)
     machine.apply(log.data(2, producer=(1, 5, 0)))
     machine.apply(log.data(2, producer=(1, 0, 0), elapsed=EXPIRY_MS))

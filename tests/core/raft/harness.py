@@ -341,7 +341,7 @@ class Cluster:
         self.now = Tick(self.now + 2 * ELECTION)
         for member in (number, *voters):
             self[member].leader_lost(self.now)
-        for _ in ("learns the newest term from refusals", "wins"):
+        for _ in ("learns the newest term from rejections", "wins"):
             self[number].campaign(self.now)
             self.settle()
             for _ in ("pre-votes", "answers", "votes", "answers"):

@@ -172,7 +172,7 @@ def test_item_8_hard_state_truncation_and_entries_come_in_one_ready() -> None:
     assert not solo.node.has_ready()
 
 
-def test_item_10_election_timeouts_are_random_and_drawn_anew_each_time() -> None:
+def test_item_10_election_timeouts_are_randomized_each_time() -> None:
     drawn = set()
     solo = Solo(term=1)
     for _ in range(30):
@@ -358,7 +358,7 @@ def test_item_23_one_entry_is_taken_however_large_when_nothing_waits() -> None:
     assert solo.node.propose(EntryKind.DATA, "x", 1000) == 2
 
 
-def test_item_23_patience_counts_from_when_an_append_leaves_however_long_the_group_was_idle() -> None:
+def test_item_23_the_timeout_starts_when_an_append_is_sent_however_long_the_group_was_idle() -> None:
     """An append to an idle group was taken for overdue as soon as it had left, and sent twice."""
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False))
     solo.lead(2)

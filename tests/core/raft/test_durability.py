@@ -9,7 +9,7 @@ from raftmq.common.ids import LogIndex, Term
 from raftmq.core.raft.log_terms import Durability
 
 
-def test_a_late_mark_does_not_vouch_for_entries_that_were_written_anew() -> None:
+def test_a_late_mark_does_not_cover_rewritten_entries() -> None:
     """Cut and brought back with the very same index and term (A, B, A): in the log, not yet on disk again."""
     marks = Durability(Term(1), LogIndex(5))
     marks.issue(Term(3), LogIndex(10))

@@ -69,7 +69,7 @@ async def test_what_is_acknowledged_while_it_is_made_may_be_missing_and_harms_no
     assert [partition.next_offset for partition in verdict.partitions] == [1]
 
 
-async def test_a_log_that_loses_its_beginning_meanwhile_is_taken_anew(tmp_path: Path) -> None:
+async def test_a_log_that_is_trimmed_during_the_backup_is_copied_again(tmp_path: Path) -> None:
     source = running()
     for _ in range(30):
         produce(source, bytes(1_000))

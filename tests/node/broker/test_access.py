@@ -149,7 +149,7 @@ async def test_whoever_has_a_token_ends_its_session(node: Node) -> None:
             for given in (token, token, "none at all"):
                 await channel.call(channel.access.Logout, access_pb2.LogoutRequest(token=given), timeout_ms=5_000)
             assert await billing.users.who_am_i() == "billing"
-            assert session.metadata != shown, "it has signed in anew"
+            assert session.metadata != shown, "the session has logged in again"
 
 
 async def test_a_quota_is_that_of_the_user_whatever_the_client_id(node: Node) -> None:

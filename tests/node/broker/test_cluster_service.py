@@ -219,7 +219,7 @@ async def test_each_node_tells_what_only_it_can_know() -> None:
         assert list(answer.removed_node_ids) == [3]
 
 
-async def test_a_view_is_handed_on_once_and_not_to_strangers() -> None:
+async def test_a_view_is_forwarded_once_and_not_to_unknown_nodes() -> None:
     async with running(1, 2) as nodes:
         request = cluster_pb2.DescribeClusterRequest(node_id=9)
         error = await rejection(nodes[0].operators.DescribeCluster(request))

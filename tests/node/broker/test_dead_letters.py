@@ -201,7 +201,7 @@ async def test_a_topic_that_does_not_answer_keeps_no_other_group() -> None:
     node.was_routed.clear()
     node.letters.wake(PARTITION, QueueId(5))
     await asyncio.sleep(0)
-    assert node.looked == [5, 7], "what is under way is not begun again"
+    assert node.looked == [5, 7], "work in progress is not started again"
     node.silent["letters"].set()
     await node.was_routed.wait()
     running.cancel()
@@ -248,7 +248,7 @@ async def test_what_was_copied_before_it_was_to_be_removed_is_parked_no_longer()
     node.copied_before = [letter(3, parked_tick=7), letter(4, parked_tick=8)]
     node.image.cluster_version = PARKINGS_NAMED - 1
     await node.look()
-    assert node.ops == [], "a letter that is parked anew cannot be told from one that was copied"
+    assert node.ops == [], "a message that is parked again looks like one that was copied"
     node.image.cluster_version = PARKINGS_NAMED
     await node.look()
     assert [(list(op.offsets), op.remove, list(op.parked_ticks)) for op in node.ops] == [([3, 4], True, [7, 8])]

@@ -38,7 +38,7 @@ async def test_answers_are_merged_in_the_order_of_the_requests() -> None:
     assert (request, type(error), other) == (-2, Unavailable, (1, 2))
 
 
-async def test_a_decisive_answer_cancels_the_requests_that_are_under_way() -> None:
+async def test_a_decisive_response_cancels_the_requests_in_flight() -> None:
     assert await fan_out([0, 4, 0], double, answers, until=lambda answer: answer == 8) == [(4, 8)]
     with pytest.raises(Unavailable):
         await fan_out([0, -1], double, complete, until=is_error)
@@ -59,14 +59,16 @@ async def test_where_all_fail_the_outcome_covers_all(requests: list[int], outcom
     assert caught.value.outcome is outcome
 
 
-async def test_every_request_comes_through_one_door(pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_request_passes_through_one_entry_point(
+    pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What refuses a request there refuses it everywhere: as a call, forwarded, in a stream, and of the node itself."""
     first, second = pair
     find = CallDispatcher._responders
 
     def refuse(dispatcher: CallDispatcher, name: str, request: Message) -> object:
         if getattr(request, "topic", "") == "orders":
-            raise PreconditionFailed("refused at the door")
+            raise PreconditionFailed("rejected on entry")
         return find(dispatcher, name, request)
 
     monkeypatch.setattr(CallDispatcher, "_responders", refuse)
@@ -83,9 +85,9 @@ async def test_every_request_comes_through_one_door(pair: tuple[Node, Node], mon
     with pytest.raises(PreconditionFailed) as caught:
         await first.calls.serve("/raftmq.v1.Broker/Fetch", fetch.SerializeToString(), None, ANONYMOUS, forwarded=True)
     refused.append(caught.value)
-    assert {error.message for error in refused} == {"refused at the door"}
+    assert {error.message for error in refused} == {"rejected on entry"}
     batches = first.broker.ProduceStream(stream_of(broker_pb2.ProduceStreamRequest(correlation_id=1, produce=produce)))
-    assert [result.error.message async for result in batches] == ["refused at the door"]
+    assert [result.error.message async for result in batches] == ["rejected on entry"]
     assert (first.host.produced, first.host.asked, second.hops) == ([], [], [])
 
 

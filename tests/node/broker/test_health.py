@@ -56,7 +56,7 @@ async def test_a_watcher_sees_the_node_leave_and_its_stream_ends_with_the_listen
     assert await watched.read() is END
 
 
-async def test_a_watcher_of_a_stranger_waits(node: Node, health: Any) -> None:
+async def test_a_watcher_of_an_unknown_service_waits(node: Node, health: Any) -> None:
     watched = health.Watch(asked("raftmq.v1.Nothing"))
     assert (await watched.read()).status == SERVICE_UNKNOWN
     await node.server.stop(10_000)

@@ -241,7 +241,7 @@ async def test_a_taken_port_is_an_error(node: Node) -> None:
         await first.stop(0)
 
 
-async def test_a_call_under_way_may_end_while_the_listener_stops(node: Node) -> None:
+async def test_a_call_in_flight_may_finish_while_the_listener_stops(node: Node) -> None:
     entered, leave = asyncio.Event(), asyncio.Event()
     original = node.host.append
 

@@ -86,7 +86,7 @@ async def test_every_batch_has_its_receipt_and_partitions_keep_the_order(node: N
         assert (receipt.partition, receipt.base_offset, receipt.count) == (n % 2 * 2, n // 2, 1)
 
 
-async def test_what_is_under_way_counts_as_memory_until_it_is_answered(node: Node) -> None:
+async def test_requests_in_flight_count_as_memory_until_they_are_answered(node: Node) -> None:
     """Also where another node leads, which hangs: nothing else counts it then."""
     budget = MemoryBudget(1_000_000)
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES, budget=budget)
@@ -362,7 +362,7 @@ async def test_bytes_that_are_no_message_end_the_stream_after_the_results_of_wha
     assert node.server.counts.snapshot() == {(METHOD, "INVALID_ARGUMENT"): 1, (METHOD, "OK"): 1}
 
 
-async def test_a_node_that_stops_settles_what_is_under_way_and_ends_the_stream(node: Node) -> None:
+async def test_a_stopping_node_settles_requests_in_flight_and_ends_the_stream(node: Node) -> None:
     original = node.host.append
     entered, leave = asyncio.Event(), asyncio.Event()
 

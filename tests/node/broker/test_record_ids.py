@@ -46,7 +46,7 @@ def test_the_first_record_under_an_id_wins_whatever_later_ones_hold(queues: Queu
     assert values(queues.take()) == [0, 1, 10, 12]
 
 
-def test_calls_that_are_under_way_together_know_of_each_other(queues: Queues) -> None:
+def test_concurrent_calls_know_of_each_other(queues: Queues) -> None:
     async def both() -> Any:
         return await asyncio.gather(*(queues.calling("Broker/Produce", named(ids)) for ids in ("ab", "bc", "ca")))
 

@@ -105,7 +105,7 @@ async def test_records_are_published_with_an_acknowledgement_through_any_node(
     assert await call.read() is EOF
 
 
-async def test_a_refusal_is_a_result_and_the_stream_goes_on(nodes: list[Node], queues: Queues) -> None:
+async def test_a_rejection_is_a_result_and_the_stream_continues(nodes: list[Node], queues: Queues) -> None:
     queues.let_go.set()
     call = await opened(nodes[0])
     for error in (LeaseExpired("it is over"), QueueFull("no room"), ValueError("a bug")):

@@ -68,7 +68,7 @@ def test_what_one_node_does_not_understand_is_refused_until_it_is_upgraded(old: 
         cluster.stop(OLD)
         cluster.until(lambda: cluster.image(1).nodes[NodeId(OLD)].fenced)
         cluster.pass_time(2)
-        assert cluster.image(1).cluster_version == 1, "a node that is away holds it back"
+        assert cluster.image(1).cluster_version == 1, "a node that is down blocks the upgrade"
         cluster.nodes[OLD].boot()
         cluster.until(lambda: not cluster.image(1).nodes[NodeId(OLD)].fenced)
         for wanted in (declare, _queue_group, _validated, _consumer_groups):
@@ -134,7 +134,7 @@ def test_after_an_upgrade_nodes_are_put_back_until_the_version_rises(monkeypatch
         assert cluster.image(1).cluster_version == CLUSTER_VERSION - 1
         restarted(cluster, 3, CLUSTER_VERSION)
         cluster.pass_time(10)
-        assert cluster.image(1).cluster_version == CLUSTER_VERSION - 1, "the time begins anew"
+        assert cluster.image(1).cluster_version == CLUSTER_VERSION - 1, "the timer restarts"
         cluster.until(lambda: cluster.image(1).cluster_version == CLUSTER_VERSION)
 
 

@@ -50,7 +50,7 @@ def test_topics_that_are_asked_for_together_share_entries(cluster: Nodes) -> Non
     assert {load.leaders for load in cluster.image(leader).loads.values()} == {13, 14}
 
 
-def test_a_refusal_that_relies_on_an_entry_which_fails_is_not_told(cluster: Nodes) -> None:
+def test_a_rejection_that_relies_on_a_failed_entry_is_not_reported(cluster: Nodes) -> None:
     leader = cluster.leader()
     controller = cluster.at(leader)
 
@@ -81,7 +81,7 @@ def test_nodes_look_only_at_the_partitions_that_have_changed(cluster: Nodes, mon
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
-def test_a_topic_is_deleted_and_made_anew_at_once_through_any_node(cluster: Nodes, node: int) -> None:
+def test_a_topic_is_deleted_and_immediately_recreated_through_any_node(cluster: Nodes, node: int) -> None:
     """Its group begins with the latest record, and still has the one that comes at once."""
     create = admin_pb2.CreateTopicRequest(name="t", partitions=1)
     create.queue_groups.add(name="work").settings.start = queue_pb2.QUEUE_START_LATEST

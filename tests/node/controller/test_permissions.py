@@ -45,10 +45,10 @@ def cluster() -> Iterator[Guarded]:
 
 
 @pytest.mark.parametrize(
-    ("caller", "refusal"), [(Caller.user("billing"), PermissionDenied), (ANONYMOUS, Unauthenticated)]
+    ("caller", "rejection"), [(Caller.user("billing"), PermissionDenied), (ANONYMOUS, Unauthenticated)]
 )
-def test_who_may_not_is_refused_by_the_next_node(cluster: Guarded, caller: Caller, refusal: type[Exception]) -> None:
-    with pytest.raises(refusal):
+def test_who_may_not_is_refused_by_the_next_node(cluster: Guarded, caller: Caller, rejection: type[Exception]) -> None:
+    with pytest.raises(rejection):
         cluster.add_rule_through_another(caller)
 
 

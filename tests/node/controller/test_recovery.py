@@ -157,7 +157,7 @@ def test_partitions_without_a_majority_are_recovered_though_the_metadata_have_on
         five.do(asked, five.node_core(asked).recovery.carry_out(made.id))
 
 
-def test_a_partition_of_which_nothing_is_left_begins_anew(five: Nodes) -> None:
+def test_a_completely_lost_partition_starts_over(five: Nodes) -> None:
     topic = five.create_topic("orders")
     group = topic.partitions[0].group
     produce(five, 3)

@@ -84,7 +84,7 @@ def test_a_log_that_cannot_be_read_is_nobody_to_go_on_with() -> None:
     assert (lost.best.replica, lost.left) == (disk(1), (disk(1),))
 
 
-def test_the_metadata_come_first_and_partitions_of_which_nothing_is_left_begin_anew() -> None:
+def test_the_metadata_comes_first_and_completely_lost_partitions_start_over() -> None:
     group = members(1, 2, 3)
     gone = {GroupId(7): [disk(2), disk(3)], GroupId(1): [disk(1)], GroupId(8): [ReplicaId(NodeId(2), VACANT)]}
     made = plan([1], [held(1, group), held(1, group, group=CONTROLLER_GROUP)], gone)

@@ -160,7 +160,7 @@ async def test_who_does_not_give_up_keeps_what_it_was_told_for_as_long_as_it_may
     assert await setting.beat(AT, "b", 2) == (3, [0, 1])
 
 
-async def test_who_joins_anew_behind_its_expiry_stays(setting: Setting) -> None:
+async def test_a_member_that_rejoins_right_after_its_expiry_stays(setting: Setting) -> None:
     await setting.beat(AT, "a")
     await setting.look()
     setting.host.stuck = AT

@@ -39,9 +39,9 @@ def test_a_partition_is_as_deep_as_its_slowest_consumer_group_is_behind(cluster:
     with pytest.raises(QueueFull, match="consumer group slow is furthest behind") as caught:
         cluster.produce(1)
     assert caught.value.metadata["behind"] == "consumer group slow"
-    [restraint] = cluster.restraints()
-    assert (restraint.topic, list(restraint.partitions), restraint.group) == ("orders", [0], "slow")
-    assert "refused" in restraint.cause
+    [throttle] = cluster.restraints()
+    assert (throttle.topic, list(throttle.partitions), throttle.group) == ("orders", [0], "slow")
+    assert "refused" in throttle.cause
     cluster.change("slow", DeleteGroup())
     cluster.pass_time(NEWS_S)
     cluster.produce(3)

@@ -171,7 +171,7 @@ def test_an_aborted_transaction_leaves_room_in_a_partition_under_any_leader(clus
         cluster.produce("four")
 
 
-def test_sequences_begin_anew_with_each_transaction(cluster: Cluster) -> None:
+def test_sequences_restart_with_each_transaction(cluster: Cluster) -> None:
     transaction = cluster.take_over()
     for _ in range(3):
         for sequence in range(3):

@@ -62,7 +62,7 @@ async def test_what_is_not_known_to_be_committed_is_not_given(world: World, monk
             await anext(copies(world, 1).state(group, index))
 
 
-async def test_damage_that_is_met_is_told_and_mended(world: World) -> None:
+async def test_detected_damage_is_reported_and_repaired(world: World) -> None:
     leader = world.elect()
     group = world.group(leader)
     world.nodes[NodeId(leader)].store.damage(group.generation, LogIndex(3))

@@ -174,7 +174,7 @@ def test_what_a_queue_group_keeps_is_not_dropped() -> None:
     assert full.admit(batch()) == 3
 
 
-def test_bytes_under_way_count() -> None:
+def test_bytes_in_flight_count() -> None:
     full = Full(Overflow.REJECT, max_records=0, max_bytes=10 * 172 + 300)
     first = batch()
     assert full.admit(first) is None
@@ -290,7 +290,7 @@ def trim(partition: Partition, to: int) -> None:
     partition.do(lead, partition.host(lead).command(GROUP, Proposal(commands.VERSION, 0, body), 5_000))
 
 
-def test_what_is_under_way_counts_and_what_is_refused_is_not_in_the_log(partition: Partition) -> None:
+def test_records_in_flight_count_and_rejected_ones_are_not_in_the_log(partition: Partition) -> None:
     limit = DepthLimit(max_records=3)
     lead = partition.lead
     host = partition.host(lead)

@@ -277,7 +277,7 @@ async def test_reading_without_a_descriptor_to_spare_finds_no_damage() -> None:
         bench.driver.wake()
         await bench.failed.wait()
         assert bench.failures == [bench.disk.read_error]
-        assert bench.pump.told == [], "a replica that is told so starts over with nothing"
+        assert bench.pump.told == [], "a replica that received this error would discard its data"
 
 
 @pytest.mark.parametrize("where", ["write_error", "sync_error"])

@@ -186,7 +186,7 @@ def test_others_leave_the_first_word_to_the_replica_that_should_lead(seed: int) 
 
 
 @pytest.mark.parametrize("is_there", [True, False])
-def test_others_do_not_wait_for_ever_for_the_replica_that_should_lead(is_there: bool) -> None:
+def test_others_do_not_wait_forever_for_the_preferred_leader(is_there: bool) -> None:
     world = World()
     world.run(500)
     for number in (2, 3):

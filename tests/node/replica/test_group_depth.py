@@ -200,7 +200,7 @@ def test_who_refuses_keeps_nobody_waiting_because_another_group_would(limited: L
     assert limited.agenda.now - began < 1_000_000
 
 
-def test_work_under_way_comes_to_its_end_whatever_is_too_much(limited: Limited) -> None:
+def test_work_in_progress_completes_whichever_limit_is_exceeded(limited: Limited) -> None:
     """Else the workers of a group that is over its limit, who publish to its own topic, would wait for themselves; and
     those of two such groups for each other."""
     limited.limit_to(DepthLimit(max_records=2))

@@ -82,7 +82,7 @@ def test_a_removed_replica_leaves_the_disk_with_all_its_rows(world: World) -> No
     assert list(store.scan_headers(generation, world.group(follower_of(leader)).row.raft_start)) == []
 
 
-def test_a_replica_that_is_created_anew_does_not_answer_for_the_one_before(world: World) -> None:
+def test_a_recreated_replica_does_not_answer_for_its_predecessor(world: World) -> None:
     """Its predecessor's answers wait for the disk. They vouch for a log that is gone by then."""
     leader = world.elect()
     world.run(1_000)
@@ -251,7 +251,7 @@ def test_the_death_of_an_earlier_process_says_nothing_of_this_one(world: World) 
     assert follower.replica in world.leadership(leader).in_sync.members(world.time.tick())
 
 
-def test_frames_of_an_earlier_process_and_of_strangers_are_dropped(world: World) -> None:
+def test_frames_from_an_earlier_process_and_from_unknown_peers_are_dropped(world: World) -> None:
     leader = world.elect()
     follower = node(world, follower_of(leader))
     old = follower.info

@@ -107,7 +107,7 @@ def test_a_long_poll_is_ended_at_once_and_nothing_is_leased_for_it_later(queue: 
     assert queue.leased == 0
 
 
-def test_what_a_cancelled_call_gave_back_is_not_leased_anew_by_who_asks_what_it_got(queue: Asked) -> None:
+def test_messages_released_by_a_cancelled_call_are_not_leased_again_by_a_query_for_its_result(queue: Asked) -> None:
     first = queue.call("a", wait_ms=60_000)
     first.cancel()
     queue.pass_time(0.1)
@@ -128,7 +128,7 @@ def test_a_call_that_was_cancelled_gives_nothing_back_that_another_has_taken_ove
     assert queue.leased == 1
 
 
-def test_a_call_that_failed_is_served_anew(queue: Asked) -> None:
+def test_a_failed_call_is_served_again(queue: Asked) -> None:
     first = queue.call("a", wait_ms=60_000)
     controller = queue.leader()
     for paused in (True, False):
@@ -150,7 +150,7 @@ def test_the_next_leader_knows_nothing_of_it(queue: Asked) -> None:
     assert [delivery.offset for delivery in queue.ask("a", wait_ms=20_000).deliveries] == [1]
 
 
-def test_only_so_many_calls_are_remembered_and_not_for_ever(queue: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remembered_calls_are_limited_in_number_and_age(queue: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pending_receives, "REMEMBERED_MAX", 3)
     for value in (b"0", b"1"):
         queue.produce(queue.lead, value)

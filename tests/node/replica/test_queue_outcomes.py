@@ -43,13 +43,13 @@ def redrive(group: QueueGroupLeader) -> asyncio.Task[RedriveCount]:
 
 
 @pytest.mark.parametrize(
-    ("refusal", "expected"), [(NotLeader("gone"), LeadershipLost), (Overloaded("full", retry_after_ms=7), Overloaded)]
+    ("rejection", "expected"), [(NotLeader("gone"), LeadershipLost), (Overloaded("full", retry_after_ms=7), Overloaded)]
 )
 async def test_part_of_a_call_that_was_done_is_not_told_as_nothing(
-    refusal: RaftmqError, expected: type[RaftmqError]
+    rejection: RaftmqError, expected: type[RaftmqError]
 ) -> None:
     group = group_of(leased())
-    answers: list[QueueAnswer | RaftmqError] = [Extended(1), refusal]
+    answers: list[QueueAnswer | RaftmqError] = [Extended(1), rejection]
 
     async def ask(op: QueueOp, enlistment: object = None) -> QueueAnswer:
         assert isinstance(op, Extend)
@@ -63,8 +63,8 @@ async def test_part_of_a_call_that_was_done_is_not_told_as_nothing(
     with pytest.raises(expected) as caught:
         await group.extend(ExtendRequest(claims, 1_000, LIMIT_MS))
     assert caught.value.outcome is Outcome.UNKNOWN
-    answers += [refusal, refusal]
-    with pytest.raises(type(refusal)) as caught:
+    answers += [rejection, rejection]
+    with pytest.raises(type(rejection)) as caught:
         await group.extend(ExtendRequest(claims, 1_000, LIMIT_MS))
     assert caught.value.outcome is Outcome.NOT_APPLIED
 

@@ -23,7 +23,7 @@ def order(read_back: ReadBack) -> RoundOutput:
     return outbox
 
 
-def test_one_order_at_a_time_is_under_way_for_a_reader(read_back: ReadBack) -> None:
+def test_a_reader_has_one_read_in_flight_at_a_time(read_back: ReadBack) -> None:
     assert len(order(read_back).reads) == 1
     assert order(read_back).reads == []
 
@@ -43,7 +43,7 @@ def test_what_was_ordered_before_a_truncation_is_thrown_away_when_it_comes(read_
     read_back.truncated()
     read_back.done(ordered, (log.data(), log.data()))
     assert read_back.range(READER, LogIndex(1), LogIndex(2), 1 << 20) == ()
-    assert len(order(read_back).reads) == 1, "it is asked for anew"
+    assert len(order(read_back).reads) == 1, "the read is requested again"
 
 
 def test_what_cannot_be_read_after_a_truncation_is_no_damage(read_back: ReadBack) -> None:

@@ -112,7 +112,7 @@ def test_a_leader_that_one_of_two_followers_left_goes_on_to_rest_on_the_other(wo
     assert world.run(400, lambda: not world.group(leader).is_leader)
 
 
-def test_a_leader_whose_process_starts_anew_is_missed_from_when_it_was_heard_last(world: World) -> None:
+def test_a_restarted_leader_counts_as_silent_since_its_last_message(world: World) -> None:
     """The word of the new process is worth nothing for the group; what was heard before it still counts."""
     leader = rested(world)
     before = terms(world)

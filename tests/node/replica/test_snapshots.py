@@ -256,7 +256,7 @@ def test_two_snapshots_in_a_row() -> None:
 
 @pytest.mark.parametrize("parts", [1, 2, 8, 20])
 @pytest.mark.parametrize("keep_unsynced", [False, True])
-def test_a_receiver_that_dies_in_the_middle_begins_anew(parts: int, keep_unsynced: bool) -> None:
+def test_a_receiver_that_dies_midway_starts_over(parts: int, keep_unsynced: bool) -> None:
     world, _leader, down = left_behind()
     world.part_bytes = 1
     world.restart(down)
@@ -418,7 +418,7 @@ def test_nothing_is_flushed_between_two_generations() -> None:
     comes_back(world)
 
 
-def test_a_replica_that_is_made_anew_knows_nothing_of_the_switch_before() -> None:
+def test_a_recreated_replica_knows_nothing_of_the_earlier_switch() -> None:
     world, _leader, follower = switching()
     node = world.nodes[NodeId(follower)]
     membership = world.group(follower).node.membership

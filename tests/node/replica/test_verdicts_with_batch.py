@@ -32,7 +32,7 @@ def test_neither_counts_where_the_lease_does_not() -> None:
     assert world.records(world.elect()) == [[b"work"]]
 
 
-def test_what_is_under_way_is_waited_for() -> None:
+def test_operations_in_progress_are_awaited() -> None:
     world = leased()
     answered = ask(world, ack())
     with pytest.raises(Unavailable):

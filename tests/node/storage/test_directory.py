@@ -254,7 +254,7 @@ def test_a_marker_without_a_database_is_refused(path: Path, tmp_path: Path) -> N
     assert not (path / "db").exists()
 
 
-def test_a_database_without_its_current_file_is_refused_and_not_made_anew(path: Path) -> None:
+def test_a_database_without_its_current_file_is_rejected_and_not_recreated(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     (path / "db" / "CURRENT").unlink()
     with pytest.raises(StorageRefused, match="cannot be opened"):
@@ -304,7 +304,7 @@ def test_the_identity_survives_the_loss_of_the_write_ahead_log(path: Path) -> No
     again.close()
 
 
-def test_a_marker_being_made_is_no_stranger(path: Path) -> None:
+def test_a_partly_written_marker_is_not_a_foreign_file(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     (path / "marker.new").write_bytes(b"half")
     RocksStore(path, node=NODE).close()

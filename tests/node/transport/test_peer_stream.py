@@ -148,7 +148,7 @@ async def test_a_node_that_was_wrongly_reported_lost_is_reported_again_when_it_d
     await link.one.recorder.until(lambda: link.one.recorder.losses == [(TWO, 1), (TWO, 1)])
 
 
-async def test_a_refusal_is_told_in_the_words_of_the_node_that_refuses(link: Link) -> None:
+async def test_a_rejection_carries_the_message_of_the_rejecting_node(link: Link) -> None:
     """And not as a call that this side has cancelled."""
     with capture_logs() as logs:
         link.one.transport.set_peers({NodeId(3): ("127.0.0.1", link.relay.port)})  # it is node 2 that answers there

@@ -94,7 +94,7 @@ async def test_a_stream_that_ends_before_its_hello_is_refused(node: Node, channe
     assert await code(call) is REFUSED
 
 
-async def test_a_refusal_is_logged_once(node: Node, channel: aio.Channel) -> None:
+async def test_a_rejection_is_logged_once(node: Node, channel: aio.Channel) -> None:
     with capture_logs() as logs:
         for _ in range(3):
             call = open_stream(channel)

@@ -1,4 +1,4 @@
-"""A client that does as it is told. It writes and reads by pamqp, so that it shares no code with the port."""
+"""A scripted AMQP client. It encodes and decodes with pamqp, so that it shares no code with the listener."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Message:
 
 
 class Client:
-    """One connection. All is on channel 1, which is opened anew when the node has closed it."""
+    """One connection. It uses only channel 1, and reopens it after the node has closed it."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer

@@ -1,4 +1,4 @@
-"""Frames, tables and properties: the same as pamqp makes of them, and a refusal for whatever else may come."""
+"""Frames, tables and properties are encoded and decoded as pamqp does it, and any other input is rejected."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ def test_a_copy_is_always_the_original_of_some_moment_and_never_goes_back(seed: 
     assert newest > 100
 
 
-def test_a_new_process_begins_anew_and_a_node_that_is_gone_leaves_nothing() -> None:
+def test_a_new_process_starts_over_and_a_lost_node_leaves_nothing() -> None:
     original, copy, told = Directory(THERE), Directory(HERE), []
     original.set_queue("a", Home(THERE, 5, Declaration("a")))
     original.set_binding("a", binding_text("events", Binding(routing_key="#")), is_bound=True)

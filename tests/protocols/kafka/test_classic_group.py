@@ -83,7 +83,7 @@ async def test_a_member_that_was_restarted_under_its_instance_id_goes_on():
 
 async def test_what_is_refused():
     group = ClassicGroup()
-    assert rejection(group.join, member("stranger"), "consumer", 0.0) is ErrorCode.UNKNOWN_MEMBER_ID
+    assert rejection(group.join, member("unknown"), "consumer", 0.0) is ErrorCode.UNKNOWN_MEMBER_ID
     now = await settled(group, "a")
     group.promise("b", now, SESSION_S)
     other = member("b", now, roundrobin=b"orders")

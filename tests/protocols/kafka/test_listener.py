@@ -128,7 +128,7 @@ async def closed() -> AsyncIterator[tuple[Node, list[str]]]:
 
 
 @pytest.mark.parametrize("key", [key for key in map(ApiKey, APIS) if key not in (17, 18, 36)])
-async def test_a_stranger_is_asked_to_sign_in_before_a_request_is_read(key: ApiKey) -> None:
+async def test_a_client_must_authenticate_before_a_request_is_read(key: ApiKey) -> None:
     handler = AsyncMock()
     async with closed() as (node, _), listening(node, {key: handler}) as (reader, writer):
         writer.write(request(1, b"x", key, b"\xff" * 100))  # which cannot be read
@@ -136,7 +136,7 @@ async def test_a_stranger_is_asked_to_sign_in_before_a_request_is_read(key: ApiK
     assert not handler.called
 
 
-async def test_a_stranger_has_small_requests() -> None:
+async def test_an_unauthenticated_client_is_limited_to_small_requests() -> None:
     async with closed() as (node, _), listening(node, {}) as (reader, writer):
         writer.write(struct.pack(">i", UNAUTHENTICATED_BYTES + 1))
         assert await reader.read() == b""

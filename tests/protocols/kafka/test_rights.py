@@ -1,5 +1,4 @@
-"""What users without rights are told at the port for Kafka's clients: the same of what there is and of what there is
-not."""
+"""The Kafka listener gives users without permissions the same response whether or not a resource exists."""
 
 from __future__ import annotations
 
@@ -60,7 +59,7 @@ async def asked(tmp_path: Path) -> Any:
     """A function that sends a request with a name in it, and returns the answer without that name."""
     async with running(1) as (node,):
         handlers = _handlers(node, tmp_path)
-        admin, outsider = (_session(node, user) for user in ("admin", "stranger"))
+        admin, outsider = (_session(node, user) for user in ("admin", "outsider"))
         await node.cluster.ensure_groups_topic(1_000)
         await admin.call(rpc.HEARTBEAT, groups_pb2.HeartbeatRequest(group=THERE, member_id="m", topics=[THERE]))
         join = _request(APIS[ApiKey.JOIN_GROUP].fields[0], CLASSIC) | {"member_id": "", "group_instance_id": None}
@@ -92,6 +91,6 @@ def _session(node: Node, user: str) -> Session:
 
 
 @pytest.mark.parametrize("key", KEYS, ids=lambda key: key.name)
-async def test_a_stranger_cannot_tell_what_there_is(asked: Any, key: ApiKey) -> None:
+async def test_a_user_without_permissions_cannot_discover_resources(asked: Any, key: ApiKey) -> None:
     answers = {name: await asked(key, name) for name in (THERE, CLASSIC, MISSING)}
     assert answers[THERE] == answers[CLASSIC] == answers[MISSING]

@@ -121,7 +121,7 @@ async def test_records_are_found_among_gaps(seed: int) -> None:
     assert await NewestRecords().find(GroupId(7), read, Offset(0), Offset(200)) == left[-1]
 
 
-async def test_a_newest_record_that_was_replaced_is_looked_for_anew() -> None:
+async def test_a_replaced_newest_record_is_looked_up_again() -> None:
     newest = NewestRecords()
     rows = log_of([10, 90, 20], Random(1), 1)
 

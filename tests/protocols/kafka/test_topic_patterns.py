@@ -37,7 +37,7 @@ def test_names_match_as_they_do_for_python(seed: int) -> None:
             assert pattern.matches(name) == bool(re.fullmatch(text, name)), (text, name)
 
 
-def test_no_expression_takes_for_ever() -> None:
+def test_no_expression_runs_forever() -> None:
     began = time.process_time()
     assert not TopicPattern("(a+)+(a*)*(a|a)*b").matches("a" * 249)
     assert time.process_time() - began < 1

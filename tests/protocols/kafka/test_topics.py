@@ -39,7 +39,7 @@ async def test_a_topic_that_exists_is_called_that_whatever_else_is_wrong(value: 
         session: Any = Controller(bare)
         (answer,) = (await handlers.create_topics(request, 5, session))["topics"]
         assert (answer["error_code"] == ErrorCode.TOPIC_ALREADY_EXISTS) == is_there
-        assert ("no room" in answer["error_message"]) is False, "the first refusal says more"
+        assert ("no room" in answer["error_message"]) is False, "the first error has the details"
 
 
 async def test_who_creates_a_topic_while_nobody_is_the_controller_is_to_ask_again() -> None:

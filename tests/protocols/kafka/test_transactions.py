@@ -83,7 +83,7 @@ HANDLERS: dict[ApiKey, tuple[str, Callable[..., Any]]] = {
         (PermissionDenied("another's"), ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, None),
     ],
 )
-async def test_refusals_have_the_codes_that_clients_act_on(
+async def test_errors_have_the_codes_that_clients_act_on(
     key: ApiKey, error: RaftmqError, older: ErrorCode, newer: ErrorCode | None
 ) -> None:
     method, handler = HANDLERS[key]

@@ -39,7 +39,7 @@ def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
 @pytest.mark.parametrize(
     ("state", "reason"),
     [
-        (replace(WELL, formed=False, waiting="node 3 is away"), "cluster: not in a cluster yet: node 3 is away"),
+        (replace(WELL, formed=False, waiting="node 3 is down"), "cluster: not in a cluster yet: node 3 is down"),
         (
             replace(WELL, removed=True),
             "cluster: this node was removed: stop it, or empty its data directory and add it again",
@@ -48,8 +48,8 @@ def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
         (replace(WELL, replicas_open=False), "replicas: not open yet"),
         (replace(WELL, controller=None), "controller: this node knows no leader of it"),
         (
-            replace(WELL, controller=None, missing="node 2 is away"),
-            "controller: this node knows no leader of it: node 2 is away",
+            replace(WELL, controller=None, missing="node 2 is down"),
+            "controller: this node knows no leader of it: node 2 is down",
         ),
         (replace(WELL, serving=False), "clients: not served yet"),
         (replace(WELL, stopping=True), "clients: the node is stopping"),

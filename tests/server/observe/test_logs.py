@@ -119,7 +119,7 @@ def test_a_reader_that_went_for_good_costs_lines_and_nothing_else(pipe: Pipe) ->
     assert sink.dropped == 10
 
 
-def test_the_end_does_not_wait_for_ever(pipe: Pipe) -> None:
+def test_the_end_does_not_wait_forever(pipe: Pipe) -> None:
     sink = pipe.sink()
     sink.put("x" * 2 * PIPE_BYTES)
     assert not sink.flush(0.01)

@@ -141,7 +141,7 @@ def test_what_another_leader_has_counted_is_not_counted_again(cluster: Cluster) 
         assert acked(cluster) == total
 
 
-def test_what_a_replica_had_counted_stays_in_the_sum_when_it_goes_or_begins_anew() -> None:
+def test_a_replicas_counts_stay_in_the_sum_when_it_is_removed_or_reset() -> None:
     one, two = GroupId(1), GroupId(2)
     total = Sum()
     readings: list[dict[GroupId, int]] = [{one: 3, two: 1}, {one: 4}, {one: 4, two: 0}, {one: 1, two: 2}, {}]

@@ -10,7 +10,7 @@ from raftmq.testing.sim import Cluster
 def disturb(cluster: Cluster, rng: Random) -> None:
     """One node dies, hangs, or is cut off, and comes back."""
     node, seconds = rng.choice([1, 2, 3]), 5 * rng.random()
-    harm, mend = rng.choice(
+    harm, heal = rng.choice(
         [
             (cluster.kill, cluster.restart),
             (cluster.pause, cluster.resume),
@@ -20,4 +20,4 @@ def disturb(cluster: Cluster, rng: Random) -> None:
     cluster.pass_time(rng.random())
     harm(node)
     cluster.pass_time(seconds)
-    mend(node)
+    heal(node)

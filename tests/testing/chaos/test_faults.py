@@ -167,7 +167,7 @@ async def test_the_probe_sees_a_cut() -> None:
     assert seen.ended in ("closed", "reset")
 
 
-async def test_the_probe_sees_a_refusal() -> None:
+async def test_the_probe_sees_a_refused_connection() -> None:
     (port,) = free_ports(1)
     assert (await probe.look(port, 5)).ended == "refused"
 

@@ -123,7 +123,7 @@ def test_l6_a_later_record_before_an_earlier_one() -> None:
     assert found.count == 1
 
 
-def test_l6_records_that_were_under_way_together_may_have_any_order() -> None:
+def test_l6_records_in_flight_together_may_have_any_order() -> None:
     assert run("real-time-order", send(1, 10, t=1, until=4, offset=5), send(2, 11, t=2, until=3, offset=4)).count == 0
 
 
@@ -193,7 +193,7 @@ def test_l10_answers_that_fall() -> None:
     assert run("latest-offset", latest(1, 5, t=1, until=2), latest(2, 4, t=3, until=4)).count == 1
 
 
-def test_l10_a_question_that_was_under_way_owes_nothing_to_what_came_meanwhile() -> None:
+def test_l10_a_query_in_flight_need_not_see_concurrent_writes() -> None:
     assert run("latest-offset", latest(2, 0, t=1, until=9), send(1, 10, t=2, until=3, offset=4)).count == 0
 
 
@@ -211,7 +211,7 @@ def test_l11_two_leaders_in_one_epoch() -> None:
     assert run("epoch-order", observe(1, 5, term=7), observe(2, 6, term=8)).count == 0
 
 
-def test_l11_a_topic_made_anew_counts_its_epochs_from_the_start() -> None:
+def test_l11_a_recreated_topic_restarts_its_epochs() -> None:
     assert run("epoch-order", observe(1, 5, term=1, group=3), observe(2, 6, term=1, group=4)).count == 0
 
 

@@ -90,7 +90,7 @@ def test_q3_one_of_unknown_outcome_may_have_counted() -> None:
     assert violations("queue-no-vanish", STORED, queue(), *told, final(10), counts(done=1, acked=1)) == 0
 
 
-def test_q3_what_is_still_under_way_shows_nothing() -> None:
+def test_q3_operations_still_in_flight_prove_nothing() -> None:
     found = run("queue-no-vanish", STORED, queue(), final(10), left(0, state="ready"), counts(done=0, acked=0, ready=1))
     assert (found.count, len(found.unclear)) == (0, 1)
     assert len(run("queue-no-vanish", STORED, queue(), final(10), counts(done=0, acked=0, unseen=1)).unclear) == 1

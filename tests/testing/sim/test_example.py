@@ -62,7 +62,7 @@ def test_a_test_that_is_a_coroutine_is_told_what_to_do() -> None:
         asyncio.run(place_orders(cluster.client(), range(1)))
 
 
-def test_a_seed_is_the_same_run_for_ever() -> None:
+def test_a_seed_always_gives_the_same_run() -> None:
     def run() -> float:
         with Cluster(seed=3) as cluster:
             cluster.create_topic("orders")

@@ -69,7 +69,7 @@ async def values(client: Client) -> list[bytes | None]:
         return [record.value async for record in consumer]
 
 
-def test_a_producer_goes_on_with_a_topic_made_anew() -> None:
+def test_a_producer_continues_with_a_recreated_topic() -> None:
     """Its leader counts epochs from the start, and must not be mistaken for a leader that was deposed long ago."""
     with Cluster(seed=3) as cluster:
         cluster.create_topic("orders")

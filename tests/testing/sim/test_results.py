@@ -58,7 +58,7 @@ def test_whatever_takes_part_in_a_run_is_part_of_its_source() -> None:
     assert files - set(batch.sources()) == set()
 
 
-def test_another_code_starts_anew(file: Path) -> None:
+def test_changed_code_starts_over(file: Path) -> None:
     old = Results(file, "one")
     old.add(_result(0), 0.25)
     old.write()

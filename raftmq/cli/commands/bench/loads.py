@@ -72,8 +72,7 @@ class Setting:
     acks: Acks
     seconds: float | None
     records: int | None
-    """The total for all producers. With None, the load runs for `seconds` or, without that, until it is told to
-    stop."""
+    """The total for all producers. With None, the load runs for `seconds` or, without that, until it is stopped."""
 
     def __str__(self) -> str:
         how_long = f"{self.records:,} records" if self.records is not None else f"{self.seconds:g} s"

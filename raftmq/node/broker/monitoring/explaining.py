@@ -81,11 +81,11 @@ def explain_partition(snapshot: Snapshot, topic: TopicDescription, partition: Pa
         wait = ("nodes that are up catch up by themselves: look again in a few seconds", again)
         return Explanation(Level.UNAVAILABLE, cause, evidence, [*to_start, wait])
     for view in snapshot.views.values():
-        for restraint in view.restraints:
-            if restraint.topic == topic.name and partition.partition in restraint.partitions and restraint.refuses:
-                look = [("see how far the group is", f"raftmq group describe {quote(restraint.group)}")]
-                cause = f"its producers are held back: {restraint.cause}"
-                return Explanation(Level.DEGRADED, cause, evidence, look if restraint.group else [])
+        for throttle in view.restraints:
+            if throttle.topic == topic.name and partition.partition in throttle.partitions and throttle.refuses:
+                look = [("see how far the group is", f"raftmq group describe {quote(throttle.group)}")]
+                cause = f"its producers are held back: {throttle.cause}"
+                return Explanation(Level.DEGRADED, cause, evidence, look if throttle.group else [])
     disks = {node.info.node_id: node.disk for node in snapshot.cluster.nodes}
     if disks.get(partition.leader) in ("low", "full"):
         cause = f"it takes no records: the disk of its leader, node {partition.leader}, is nearly full"

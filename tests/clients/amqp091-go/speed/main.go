@@ -1,4 +1,4 @@
-// How fast a broker takes messages with 500 confirms under way, and gives them out with a prefetch of 500 and an
+// How fast a broker takes messages with 500 confirms in flight, and gives them out with a prefetch of 500 and an
 // acknowledgement for each. The same for raftmq and RabbitMQ:
 //
 //	go run ./speed HOST:PORT QUEUE publish|consume MESSAGES

@@ -7,7 +7,7 @@ use tonic::transport::{Channel, Endpoint, Error};
 use tonic::{Code, Request, Response, Status};
 
 const DEADLINE: Duration = Duration::from_secs(10); // of one attempt
-const PATIENCE: Duration = Duration::from_secs(60); // with all attempts of a call
+const TIMEOUT: Duration = Duration::from_secs(60); // for a call, retries included
 
 /// A channel to each node. Calls go to one of them, and to the next one after a failure: `Channel::balance_list` would
 /// go on giving a dead node its share.
@@ -38,7 +38,7 @@ impl Cluster {
                 Err(status) => status,
             };
             match retry_after(&status) {
-                Some(pause) if start.elapsed() < PATIENCE => {
+                Some(pause) if start.elapsed() < TIMEOUT => {
                     eprintln!("trying again after {:?}: {}", status.code(), status.message());
                     // Of several calls that fail together, one moves on for all.
                     let _ = self.turn.compare_exchange(turn, turn + 1, Relaxed, Relaxed);

@@ -36,7 +36,7 @@ fn groups(node: Channel) -> GroupsClient<Channel> {
     GroupsClient::new(node).max_decoding_message_size(usize::MAX)
 }
 
-/// One call a record, several under way: records of one key may change places.
+/// Sends one call per record with several in flight, so records of one key may be reordered.
 async fn produce(cluster: &Cluster, topic: &str, values: &[String]) -> Result<(), Status> {
     stream::iter(values.iter().enumerate())
         .map(async |(n, value)| {

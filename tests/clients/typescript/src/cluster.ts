@@ -2,7 +2,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Client, type MethodDefinition, Metadata, type ServiceError, credentials, status } from "@grpc/grpc-js";
 
 const DEADLINE_MS = 10_000; // of one attempt
-const PATIENCE_MS = 60_000; // with all attempts of a call
+const TIMEOUT_MS = 60_000; // for a call, retries included
 const BROKEN = [status.UNAVAILABLE, status.UNKNOWN, status.INTERNAL, status.CANCELLED, status.DEADLINE_EXCEEDED];
 
 /** Calls to a cluster of which any node may die: a channel to each, and the next one after a failure. */
@@ -17,7 +17,7 @@ export class Cluster {
 
   /** The answer of whichever node gives one. Only for calls that are safe to repeat: see `messageId` for Produce. */
   async call<Q, A>(method: MethodDefinition<Q, A>, request: Q): Promise<A> {
-    const end = Date.now() + PATIENCE_MS;
+    const end = Date.now() + TIMEOUT_MS;
     for (;;) {
       const turn = this.turn;
       try {

@@ -13,7 +13,7 @@ import { Cluster, trailer } from "./cluster.js";
 const COUNT = 200;
 const IN_FLIGHT = 8;
 
-/** One call a record, several under way: records of one key may change places. */
+/** Sends one call per record with several in flight, so records of one key may be reordered. */
 async function produce(cluster: Cluster, topic: string, values: string[]): Promise<void> {
   const numbered = values.entries(); // shared by all senders
   const send = async () => {

@@ -106,7 +106,7 @@ def test_a_key_is_remembered_in_the_entry_of_its_acknowledgement_and_the_oldest_
     assert [key for _, key in partition.group.processed.items()] == [b"b", b"c"]
 
 
-def test_a_group_that_seeks_begins_anew_and_old_leases_count_for_nothing() -> None:
+def test_a_seek_resets_the_group_and_invalidates_old_leases() -> None:
     partition = Partition(SETTINGS, 10)
     lease = partition.grant(5).lease
     partition.ack(lease, 0, 1)

@@ -221,7 +221,7 @@ def test_partitions_share_a_drain_rate_exactly(rate: int, parts: int) -> None:
     assert seconds * rate - parts <= handed_out <= seconds * rate + 1
 
 
-def test_a_topic_that_grows_divides_the_drain_rate_anew() -> None:
+def test_adding_partitions_redistributes_the_drain_rate() -> None:
     partition = Partition(QueueSettings(drain_per_s=10, drain_parts=2), 1)
     fewer, more = (QueueSettings(drain_per_s=10, drain_parts=parts) for parts in (1, 3))
     assert partition.ask(Configure(GROUP, fewer, Offset(0))) == Rejected(RejectReason.STALE)

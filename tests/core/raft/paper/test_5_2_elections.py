@@ -74,7 +74,7 @@ def test_5_2_the_same_vote_counts_once() -> None:
     assert solo.node.role is Role.PRE_CANDIDATE
 
 
-def test_5_2_a_majority_of_refusals_ends_the_candidacy() -> None:
+def test_5_2_a_majority_of_rejections_ends_the_candidacy() -> None:
     solo = Solo(term=1)
     solo.tick(2 * ELECTION)
     solo.voted(2, pre_vote=True)

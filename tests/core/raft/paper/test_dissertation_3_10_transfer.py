@@ -51,8 +51,8 @@ def test_3_10_proposals_are_refused_meanwhile_and_taken_again_when_it_fails() ->
     assert node.role is Role.LEADER
 
 
-@pytest.mark.parametrize("target", [1, 4, 9], ids=["itself", "a learner", "a stranger"])
-def test_3_10_never_to_itself_a_learner_or_a_stranger(target: int) -> None:
+@pytest.mark.parametrize("target", [1, 4, 9], ids=["itself", "a learner", "a non-member"])
+def test_3_10_never_to_itself_a_learner_or_a_non_member(target: int) -> None:
     cluster = Cluster(members(1, 2, 3, learners=[4]))
     node = cluster.elect(1)
     before = node.status()

@@ -27,7 +27,7 @@ def test_9_6_a_replica_that_was_cut_off_does_not_raise_the_term() -> None:
     assert cluster[1].role is Role.LEADER
 
 
-def test_9_6_a_pre_candidate_learns_a_newer_term_from_a_refusal() -> None:
+def test_9_6_a_pre_candidate_learns_a_newer_term_from_a_rejection() -> None:
     solo = Solo([1], term=1)
     solo.tick(2 * ELECTION)
     assert solo.step(vote_reply(2, 1, 5, False, True)) == []

@@ -2,7 +2,7 @@ import com.rabbitmq.client.*;
 import java.util.*;
 import java.util.concurrent.*;
 
-/** Java's client 5.38, which connects again by itself: Check HOST:PORT,HOST:PORT QUEUE ['command that kills a node'] */
+/** Java's client 5.38, which reconnects automatically: Check HOST:PORT,HOST:PORT QUEUE ['command that kills a node'] */
 public class Check {
     static final int COUNT = 300;
 

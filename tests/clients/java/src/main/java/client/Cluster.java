@@ -17,7 +17,7 @@ import java.util.function.Function;
 /** Calls to a cluster of which any node may die: a channel to each, and the next one after a failure. */
 final class Cluster implements AutoCloseable {
     private static final Duration DEADLINE = Duration.ofSeconds(10); // of one attempt
-    private static final Duration PATIENCE = Duration.ofSeconds(60); // with all attempts of a call
+    private static final Duration TIMEOUT = Duration.ofSeconds(60); // for a call, retries included
 
     private final List<ManagedChannel> nodes;
     private final AtomicInteger turn = new AtomicInteger();
@@ -35,7 +35,7 @@ final class Cluster implements AutoCloseable {
     /** The answer of whichever node gives one. Only for calls that are safe to repeat: see message_id for Produce. */
     <S extends AbstractBlockingStub<S>, A> A call(Function<ManagedChannel, S> service, Function<S, A> method)
             throws InterruptedException {
-        Instant end = Instant.now().plus(PATIENCE);
+        Instant end = Instant.now().plus(TIMEOUT);
         while (true) {
             int now = turn.get();
             S stub = service.apply(nodes.get(Math.floorMod(now, nodes.size())));

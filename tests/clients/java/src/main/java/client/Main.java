@@ -101,7 +101,7 @@ public final class Main {
         System.out.println("billed " + COUNT);
     }
 
-    /** One call a record, several under way: records of one key may change places. */
+    /** Sends one call per record with several in flight, so records of one key may be reordered. */
     private void produce(List<String> values) throws Exception {
         ExecutorService threads = Executors.newFixedThreadPool(IN_FLIGHT);
         try {

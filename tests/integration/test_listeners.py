@@ -63,7 +63,7 @@ PASSWORD = "correct horse battery"
 LONG = 2**20
 MEMORY_MIB = 400
 CONFIG = """
-cluster: doors
+cluster: listeners
 console: true
 limits: {{memory_bytes: 419430400}}
 nodes: [{{id: 1, client_port: {}, peer_port: {}, http_port: {}, kafka_port: {}, amqp_port: {}, sqs_port: {}, data: n1}}]
@@ -73,7 +73,7 @@ KINDS = {
     "certificates": ("tls:", (OUTSIDER,)),
     "users": ("tls: {client_certificates: false}\npermissions: {administrators: [admin]}", (OUTSIDER, NOBODY)),
 }
-"""How a cluster is closed, and who may do nothing there."""
+"""Each way to secure a cluster, with the users who have no permissions in it."""
 JSON = {"Content-Type": "application/json"}
 REFUSED = ("UNAUTHENTICATED", "PERMISSION_DENIED", "401", "403")
 
@@ -82,8 +82,8 @@ Said = tuple[str, str, str]
 
 
 @dataclass
-class Door:
-    """A port, and who stands before it."""
+class Endpoint:
+    """A listener's port, and the credentials of the client that connects to it."""
 
     port: int
     folder: Path
@@ -120,21 +120,23 @@ def _request(method: MethodDescriptor) -> Any:
     return request
 
 
-async def _grpc(door: Door, size: int) -> AsyncIterator[Said]:
+async def _grpc(endpoint: Endpoint, size: int) -> AsyncIterator[Said]:
     unknown = b"\x82\x7d" + varint(size) + bytes(size)  # a field that no message has
-    async with door.channel() as channel:
+    async with endpoint.channel() as channel:
         for method in _methods():
             try:
                 call = channel.unary_unary(full_name(method))
-                answer = await call(_request(method).SerializeToString() + unknown, metadata=tuple(door.login.items()))
+                answer = await call(
+                    _request(method).SerializeToString() + unknown, metadata=tuple(endpoint.login.items())
+                )
             except aio.AioRpcError as error:
                 yield method.name, error.code().name, ""
             else:
                 yield method.name, "OK", repr(answer)
 
 
-async def _peers(door: Door, size: int) -> AsyncIterator[Said]:
-    async with door.channel() as channel:
+async def _peers(endpoint: Endpoint, size: int) -> AsyncIterator[Said]:
+    async with endpoint.channel() as channel:
         for method in peer_pb2.DESCRIPTOR.services_by_name["Peer"].methods:
             call = channel.stream_stream(full_name(method))(iter([bytes(size)]))
             try:
@@ -161,23 +163,23 @@ def _routes(folder: Path) -> Iterator[tuple[str, str, str]]:
             )
 
 
-async def _http(door: Door, size: int) -> AsyncIterator[Said]:
-    connector = aiohttp.TCPConnector(ssl=door.context())
-    async with aiohttp.ClientSession(f"https://localhost:{door.port}", connector=connector) as session:
-        for method, path, body in _routes(door.folder):
+async def _http(endpoint: Endpoint, size: int) -> AsyncIterator[Said]:
+    connector = aiohttp.TCPConnector(ssl=endpoint.context())
+    async with aiohttp.ClientSession(f"https://localhost:{endpoint.port}", connector=connector) as session:
+        for method, path, body in _routes(endpoint.folder):
             data = io.BytesIO((body + " " * size).encode()) if method == "POST" else None
             try:
-                async with session.request(method, path, data=data, headers=door.login | JSON) as answer:
+                async with session.request(method, path, data=data, headers=endpoint.login | JSON) as answer:
                     yield path, "OK" if answer.status < 400 else str(answer.status), await answer.text()
             except aiohttp.ClientError as error:  # it was refused before all of it was sent
                 yield path, type(error).__name__, ""
 
 
-async def _kafka(door: Door, size: int) -> AsyncIterator[Said]:
+async def _kafka(endpoint: Endpoint, size: int) -> AsyncIterator[Said]:
     for key in map(ApiKey, APIS):
         wants_answer = b"\0\1" if key is ApiKey.PRODUCE else b""
         request = struct.pack(">hhih", key, APIS[key].first, 1, 0) + wants_answer + bytes(64 + size)
-        reader, writer = await asyncio.open_connection("localhost", door.port, ssl=door.context())
+        reader, writer = await asyncio.open_connection("localhost", endpoint.port, ssl=endpoint.context())
         try:
             writer.write(struct.pack(">i", len(request)) + request)
             answer = await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big"))
@@ -190,13 +192,13 @@ async def _kafka(door: Door, size: int) -> AsyncIterator[Said]:
                 await writer.wait_closed()
 
 
-async def _amqp(door: Door, size: int) -> AsyncIterator[Said]:
+async def _amqp(endpoint: Endpoint, size: int) -> AsyncIterator[Said]:
     """Each method that names something, and a message."""
     named = [name for name, method in amqp.METHODS.items() if ("name", "s") in method.fields and "_ok" not in name]
     for name in (*named, "basic.publish"):
         try:
-            async with dialled(door.port, door.context()) as client:
-                await client.open(door.user or "guest", PASSWORD)
+            async with dialled(endpoint.port, endpoint.context()) as client:
+                await client.open(endpoint.user or "guest", PASSWORD)
                 if name == "basic.publish":
                     await client.publish(HIDDEN, bytes(size))
                 else:
@@ -225,11 +227,11 @@ def _sqs_requests(size: int) -> Iterator[tuple[str, dict[str, str], str]]:
         yield f"Action={name}", {}, f"Action={name}&{form}"
 
 
-async def _sqs(door: Door, size: int) -> AsyncIterator[Said]:
+async def _sqs(endpoint: Endpoint, size: int) -> AsyncIterator[Said]:
     """Requests use the user's access key. An unauthenticated client uses an invented one."""
-    address = f"https://localhost:{door.port}/"
-    key = Credentials(door.key.key_id, door.key.secret) if door.key else Credentials("any", "thing")
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=door.context())) as session:
+    address = f"https://localhost:{endpoint.port}/"
+    key = Credentials(endpoint.key.key_id, endpoint.key.secret) if endpoint.key else Credentials("any", "thing")
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=endpoint.context())) as session:
         for name, headers, body in _sqs_requests(size):
             SigV4Auth(key, "sqs", "us-east-1").add_auth(request := AWSRequest("POST", address, headers, body))
             try:
@@ -275,8 +277,10 @@ async def test_whoever_may_not_gets_nothing_at_any_port(tmp_path: Path, kind: st
 
     async def walk(user: str, size: int = 0) -> dict[tuple[str, str], Said]:
         """What was said at all ports, by port and what was asked."""
-        doors = {name: WALKS[name](Door(port, tmp_path, user, keys.get(user)), size) for name, port in ports.items()}
-        return {(name, said[0]): said for name, door in doors.items() async for said in door}
+        endpoints = {
+            name: WALKS[name](Endpoint(port, tmp_path, user, keys.get(user)), size) for name, port in ports.items()
+        }
+        return {(name, said[0]): said for name, endpoint in endpoints.items() async for said in endpoint}
 
     try:
         await cluster.start_all()

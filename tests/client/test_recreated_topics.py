@@ -1,4 +1,4 @@
-"""An open producer or consumer whose topic is deleted, and another one made under its name, by somebody else."""
+"""Tests an open producer or consumer whose topic is deleted and recreated by another client."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.client.fake_broker import FakeCluster, Fault
 
 KEY = b"k1"
 LIMIT_MS = 20_000
-"""What it takes for ever to notice ends then."""
+"""The timeout that ends a test in which the client never notices the new topic."""
 
 
 def recreated(cluster: FakeCluster) -> Fault:
@@ -59,7 +59,7 @@ async def test_a_record_for_a_partition_that_is_no_more_is_told_so(cluster: Fake
     async with client.producer("t", delivery_timeout_ms=LIMIT_MS) as producer:
         await producer.send(b"a", partition=1)
         cluster.script("Produce", recreated(cluster))
-        for value in (b"under way", b"later"):
+        for value in (b"in flight", b"later"):
             with pytest.raises(errors.UnknownPartition):
                 await producer.send(value, partition=1)
         assert [(await producer.send(b"b")).partition for _ in range(2)] == [0, 0]
@@ -68,7 +68,7 @@ async def test_a_record_for_a_partition_that_is_no_more_is_told_so(cluster: Fake
 async def test_it_gets_over_an_unknown_producer_whatever_it_takes_that_for(
     cluster: FakeCluster, client: Client
 ) -> None:
-    """A leader that seems to be deposed is asked until the time of the record is over. The next one begins anew."""
+    """A leader that seems to be deposed is retried until the record times out. The next record starts over."""
     (before,) = cluster.create("t")
     before.epoch = 7
     async with client.producer("t", delivery_timeout_ms=300) as producer:
@@ -83,7 +83,7 @@ async def test_it_gets_over_an_unknown_producer_whatever_it_takes_that_for(
                 assert (await producer.send(b"d")).offset == 2
                 break
         else:
-            raise AssertionError("it never begins anew")
+            raise AssertionError("the producer never starts over")
 
 
 async def test_a_consumer_does_not_go_on_in_the_middle_of_the_new_topic(cluster: FakeCluster, client: Client) -> None:

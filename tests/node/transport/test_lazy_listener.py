@@ -1,4 +1,4 @@
-"""A port whose server is made for its first visitor."""
+"""Tests a listener that creates its server when the first client connects."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ def test_the_port_is_taken_at_once_and_all_who_wait_get_the_one_server(
         return made[-1]
 
     async def run() -> None:
-        door = LazyListener(make)
-        port = await door.start(HOST, 0)
+        listener = LazyListener(make)
+        port = await listener.start(HOST, 0)
         with pytest.raises(OSError, match="in use"):
             await LazyListener(make).start(HOST, port)
-        await door.renew()
+        await listener.renew()
         assert made == []
         assert await asyncio.gather(*(visit(port) for _ in range(5))) == [b"hello"] * 5
         assert (await visit(port), len(made)) == (b"hello", 1)
-        await door.close()
+        await listener.close()
         with pytest.raises(ConnectionRefusedError):
             await visit(port)
 
@@ -71,12 +71,12 @@ async def test_a_server_that_cannot_be_made_turns_its_visitor_away_and_is_tried_
             raise failures.pop()
         return Greeter()
 
-    door = LazyListener(make)
-    port = await door.start(HOST, 0)
+    listener = LazyListener(make)
+    port = await listener.start(HOST, 0)
     with capture_logs() as logs:
         assert [await visit(port), await visit(port)] == [b"", b"hello"]
     assert [(line["event"], line["port"]) for line in logs] == [("a port cannot be served", port)]
-    await door.close()
+    await listener.close()
 
 
 async def test_closing_does_not_wait_for_a_server_that_is_being_made() -> None:
@@ -86,10 +86,10 @@ async def test_closing_does_not_wait_for_a_server_that_is_being_made() -> None:
         asked.set()
         return await asyncio.Future()
 
-    door = LazyListener(make)
-    port = await door.start(HOST, 0)
+    listener = LazyListener(make)
+    port = await listener.start(HOST, 0)
     visitor = asyncio.create_task(visit(port))
     await asked.wait()
-    await door.close()
-    await door.close()
+    await listener.close()
+    await listener.close()
     assert await visitor == b""
