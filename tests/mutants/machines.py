@@ -79,7 +79,7 @@ def no_overlay(patch: Patch) -> None:
 @mutant(AREA, "tests/core/partition/test_overlay.py", "test_overlay_and_table_decide_as_one_table")
 def overlay_kept_after_applying(patch: Patch) -> None:
     """The leader's own view of its producers is never brought up to what was applied."""
-    patch.setattr(ProducerOverlay, "_get", lambda self, producer_id, log_tick: self._states.get(producer_id))
+    patch.setattr(ProducerOverlay, "get", lambda self, producer_id, _: self._states.get(producer_id, (0, None))[1])
 
 
 @mutant(AREA, PARTITION_MACHINE, "test_time_passes_with_every_kind_of_entry_and_producers_expire_by_it")

@@ -42,6 +42,12 @@ def test_there_are_many_and_each_says_what_is_wrong() -> None:
     assert len({mutant.what for mutant in mutants.values()}) == len(mutants)
 
 
+def test_everything_that_a_mutant_patches_exists() -> None:
+    for mutant in all_mutants().values():
+        with pytest.MonkeyPatch.context() as patch:
+            mutant.apply(patch)  # raises AttributeError after a rename
+
+
 def test_every_test_that_a_mutant_names_exists() -> None:
     for mutant in all_mutants().values():
         if mutant.test:
@@ -78,7 +84,7 @@ def test_another_helper_makes_another_mutant(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_the_helpers_of_a_test_are_part_of_it() -> None:
-    files = {str(file.relative_to(ROOT)) for file in files_of(ROOT / "tests" / "testkit" / "test_group_properties.py")}
+    files = {str(file.relative_to(ROOT)) for file in files_of(ROOT / "tests/testing/history/test_group_properties.py")}
     assert {
         "tests/testing/history/test_group_properties.py",
         "tests/testing/history/group_lines.py",

@@ -44,6 +44,10 @@ ADVICE = {
     "the amqp port failed with a bug": (
         "One connection or queue is affected, and the node keeps running. Please report the trace."
     ),
+    "connection rejected": (
+        "The listener is at its connection limit, and rejects new clients. Look for a client that leaks connections, "
+        "or raise the node's limit of open files (ulimit -n), from which the limit is derived."
+    ),
     "the sqs port failed with a bug": (
         "One request or move task is affected, and the node keeps running. Please report the trace."
     ),
