@@ -19,7 +19,7 @@ Apply = Callable[[Patch], None]
 
 MODULES = (
     "consensus", "voting", "pump", "snapshots", "replicas", "machines", "queues", "groups", "transactions",
-    "compaction", "control", "clients",
+    "compaction", "control", "clients", "rpc",
 )  # fmt: skip
 SEEDS = 500
 """How far the simulation is searched for a mutant."""

@@ -1,0 +1,157 @@
+"""Bugs in the links between nodes. The simulator has a network of its own, so tests have to catch these."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftmq.raft.progress import Progress
+from raftmq.rpc import calls, peer_stream, probe, resolver, server
+from raftmq.rpc.transport import GrpcTransport
+from raftmq.rpc.wire import asking, headers
+from raftmq.rpc.wire.call import Call
+from raftmq.rpc.wire.connection import Connection
+from raftmq.rpc.wire.serving import Answering
+from tests.mutants.table import Patch, instead, mutant
+
+AREA = "links"
+PEER_STREAM = "tests/rpc/test_peer_stream.py"
+PROGRESS = "tests/raft/test_progress.py"
+PROXIES = "tests/rpc/test_proxies.py"
+RESOLVER = "tests/rpc/test_resolver.py"
+SLOW_LINKS = "tests/rpc/test_slow_links.py"
+WIRE = "tests/rpc/test_wire.py"
+
+
+@mutant(AREA, WIRE, "test_the_window_of_the_connection_is_replenished")
+def no_connection_credit(patch: Patch) -> None:
+    """The flow-control window of a connection is never replenished, so each link stalls after 2 GiB."""
+
+    @instead(patch, Connection, "_on_data")
+    def on_data(original: Any, self: Connection, *frame: Any) -> None:
+        self._owed = 0
+        original(self, *frame)
+
+
+@mutant(AREA, WIRE, "test_a_large_frame_earns_credit_before_it_is_complete")
+def credit_for_whole_frames_only(patch: Patch) -> None:
+    """A receiver gives no credit until a frame is complete, so a slow link looks dead."""
+
+    @instead(patch, Call, "_give_credit")
+    def give_credit(original: Any, self: Call) -> None:
+        if not self.connection._data_left:
+            original(self)
+
+
+@mutant(AREA, SLOW_LINKS, "test_a_stream_acknowledges_keepalives_and_the_progress_of_a_large_message")
+def no_progress_acks(patch: Patch) -> None:
+    """A stream acknowledges only keepalives, which wait behind the data on a slow link."""
+    patch.setattr(server._Stream, "receive", Call.receive)
+
+
+@mutant(AREA, SLOW_LINKS, "test_a_large_request_may_take_longer_than_the_arrival_timeout")
+def slow_request_times_out(patch: Patch) -> None:
+    """A forwarded request is refused after a fixed time, although its bytes are still arriving."""
+    patch.setattr(Answering, "_check_arrival", lambda self, _received: self.on_silence())
+
+
+@mutant(AREA, PROGRESS, "test_a_stalled_window_is_checked_with_an_empty_append_and_not_sent_again")
+def resend_what_is_in_flight(patch: Patch) -> None:
+    """A leader sends its whole window again when no reply comes within half an election timeout."""
+
+    @instead(patch, Progress, "retry")
+    def retry(original: Any, self: Progress, *when: Any) -> Any:
+        found = original(self, *when)
+        if self._is_loss_check_due:
+            self.restart()
+        return found
+
+
+@mutant(AREA, PROGRESS, "test_a_stalled_window_is_checked_with_an_empty_append_and_not_sent_again")
+def never_check_for_loss(patch: Patch) -> None:
+    """A leader whose window is full waits forever for replies to appends that were lost."""
+
+    @instead(patch, Progress, "retry")
+    def retry(original: Any, self: Progress, *when: Any) -> Any:
+        found = original(self, *when)
+        self._is_loss_check_due = False
+        return found
+
+
+@mutant(AREA, RESOLVER, "test_an_address_outlives_a_server_failure_but_not_the_removal_of_its_name")
+def forget_resolved_addresses(patch: Patch) -> None:
+    """Every dial depends on a lookup of its own, so a slow name server keeps nodes apart."""
+
+    @instead(patch, resolver.Resolver, "resolve")
+    def resolve(original: Any, _self: resolver.Resolver, *address: Any) -> Any:
+        return original(resolver.Resolver(), *address)
+
+
+@mutant(AREA, PROXIES, "test_calls_beyond_the_stream_limit_use_more_connections_until_the_load_falls")
+def one_forward_connection(patch: Patch) -> None:
+    """All forwarded calls share one connection, so long polls use up a proxy's stream limit."""
+    patch.setattr(calls, "FORWARD_CONNECTIONS_MAX", 1)
+
+
+@mutant(AREA, PROXIES, "test_a_black_hole_behind_the_proxy_ends_streams_and_calls")
+def trust_the_ping_of_a_proxy(patch: Patch) -> None:
+    """A stream relies on HTTP/2 pings, which a proxy answers even if the node behind it is unreachable."""
+    patch.setattr(Connection, "use_keepalive", lambda _self, _send: None)
+
+
+@mutant(AREA, PEER_STREAM, "test_a_proxy_that_restarts_is_not_a_lost_node")
+def proxy_restart_is_node_down(patch: Patch) -> None:
+    """A connection that a restarting proxy refuses is taken as proof that the node behind it is down."""
+    patch.setattr(peer_stream._Sending, "is_proxied", False)
+
+
+@mutant(AREA, PROXIES, "test_a_stream_that_the_proxy_cuts_is_not_a_lost_node")
+def probe_a_proxy_with_tls(patch: Patch) -> None:
+    """A plain-text HTTP/2 proxy is probed with a TLS handshake, and its hanging up counts as the node being down."""
+    patch.setattr(probe, "GREETING", probe.client_hello())
+
+
+@mutant(AREA, PEER_STREAM, "test_a_node_that_was_wrongly_reported_lost_is_reported_again_when_it_dies")
+def report_node_down_once(patch: Patch) -> None:
+    """After a false report that a process is gone, its real death is not reported."""
+    reported: set[tuple[Any, ...]] = set()
+
+    @instead(patch, GrpcTransport, "on_peer_lost")
+    def on_peer_lost(original: Any, *report: Any) -> None:
+        if report not in reported:
+            reported.add(report)
+            original(*report)
+
+
+def _refuse(patch: Patch, *, always: bool) -> None:
+    @instead(patch, Call, "fail")
+    def fail(original: Any, self: Call, reason: str, **_: bool) -> None:
+        original(self, reason, is_refused=always)
+
+
+@mutant(AREA, PROXIES, "test_a_call_behind_a_goaway_is_repeated_and_earlier_calls_finish")
+def goaway_outcome_unknown(patch: Patch) -> None:
+    """A call behind a GOAWAY fails with an unknown outcome, although it was not processed."""
+    _refuse(patch, always=False)
+
+
+@mutant(AREA, WIRE, "test_the_outcome_of_a_reset_call_is_unknown")
+def repeat_any_failed_call(patch: Patch) -> None:
+    """Every call that breaks off counts as not processed, so a forwarded write can be applied twice."""
+    _refuse(patch, always=True)
+
+
+@mutant(AREA, WIRE, "test_the_first_header_block_after_a_smaller_table_size_updates_the_size")
+def ignore_header_table_size(patch: Patch) -> None:
+    """A smaller HPACK table size is not confirmed, so a strict peer closes the connection."""
+
+    @instead(patch, Connection, "_on_settings")
+    def on_settings(original: Any, self: Connection, settings: Any) -> None:
+        original(self, settings)
+        self._table_size_update = None
+
+
+@mutant(AREA, WIRE, "test_the_http_status_of_a_proxy_is_mapped_and_shown")
+def hide_http_status(patch: Patch) -> None:
+    """The HTTP status of a proxy's error page is neither mapped nor shown."""
+    for module in (asking, headers):
+        patch.setattr(module, "is_http_error", lambda _headers: False)
