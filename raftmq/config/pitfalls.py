@@ -56,7 +56,7 @@ def _node(path: str, node: NodeEntry) -> Iterator[str]:
             span = f"{OUTGOING_PORTS[0]} to {OUTGOING_PORTS[-1]}"
             yield f"{path}.{key}: Linux gives outgoing connections ports from {span}: {port} may be taken at a start"
     for target, address in node.peer_overrides.items():
-        yield f"{path}.peer_overrides.{target}: node {target} is looked for only at {address}: this is for experiments"
+        yield f"{path}.peer_overrides.{target}: node {target} is looked for only at {address}: use this for a proxy"
 
 
 def _directories(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
