@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 
 from raftmq.backup.files import (
@@ -19,6 +20,7 @@ from raftmq.backup.files import (
 from raftmq.consumer_groups.types import TopicPartition
 from raftmq.frozen import frozen
 from raftmq.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, PartitionId
+from raftmq.machines import LogMachine, new_machine
 from raftmq.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.metadata.machine import MetadataMachine
 from raftmq.partition.machine import PartitionMachine
@@ -37,14 +39,23 @@ from raftmq.records.state import PoisonEntry, TopicKind
 from raftmq.replica.installing import IncomingSnapshot
 
 NOT_THERE = "it was not on the disk that was backed up"
+METADATA_GENERATION = Generation(CONTROLLER_GROUP + 1)
+"""The generation that a restore writes the metadata to."""
 
 
 class MetadataLog:
-    """Replays the controller's log from its first entry."""
+    """Builds the metadata image from the parts of a backup's metadata file.
+
+    If the cluster had truncated its metadata log, the file starts with a snapshot: head, state, end, and the entries up
+    to the index of the state. Otherwise it starts with the first entry of the log. Later entries follow in both cases.
+    """
 
     def __init__(self) -> None:
         self._machine = MetadataMachine()
         self.end: LogEntry | None = None
+        self.snapshot: IncomingSnapshot | None = None
+        """The snapshot that the file starts with, if any."""
+        self._snapshot_end: SnapshotEnd | None = None
 
     @property
     def image(self) -> MetadataImage:
@@ -54,8 +65,30 @@ class MetadataLog:
     def next_index(self) -> LogIndex:
         return LogIndex(self._machine.applied_index + 1)
 
-    def take(self, entries: Iterable[LogEntry]) -> None:
-        """Replay `entries`. Raises CorruptEntry, and PoisonEntry for entries that this version does not understand."""
+    def take(self, part: SnapshotPart) -> None:
+        """Add the next part. Raises CorruptEntry, and PoisonEntry for entries that this version does not understand."""
+        if self.snapshot is not None and not self.snapshot.is_whole:
+            self._continue_snapshot(self.snapshot, part)
+        elif isinstance(part, SnapshotEntries):
+            self._replay(part.entries)
+        elif isinstance(part, SnapshotHead) and self.end is None:
+            self.snapshot = IncomingSnapshot(METADATA_GENERATION, part, None)
+        else:
+            raise CorruptEntry("there is something else among the entries of the log")
+
+    def _continue_snapshot(self, snapshot: IncomingSnapshot, part: SnapshotPart) -> None:
+        if isinstance(part, SnapshotHead):
+            raise CorruptEntry("the snapshot has a second head")
+        if isinstance(part, SnapshotEnd):
+            self._snapshot_end = part  # It can only be checked after the entries.
+        else:
+            snapshot.take(part)
+        if self._snapshot_end is not None and snapshot.next_index > snapshot.meta.index:
+            snapshot.take(self._snapshot_end)
+            assert isinstance(snapshot.machine, MetadataMachine)
+            self._machine, self.end = snapshot.machine, snapshot.end
+
+    def _replay(self, entries: Iterable[LogEntry]) -> None:
         for entry in entries:
             chain = CHAIN_START if self.end is None else self.end.chain
             if entry.index != self.next_index or not chain_follows(chain, entry):
@@ -69,6 +102,15 @@ class Held:
     topic: TopicRecord
     partition: PartitionRecord
     file: FileEntry
+    tail: FileEntry | None = None
+
+    @property
+    def key(self) -> TopicPartition:
+        return TopicPartition(self.topic.topic_id, self.partition.partition)
+
+    @property
+    def name(self) -> str:
+        return f"partition {self.partition.partition} of {self.topic.name}"
 
 
 @frozen
@@ -88,9 +130,7 @@ class Backup:
     def ends(self) -> dict[TopicPartition, Offset]:
         """For every partition with records the offset that the next record will get."""
         ends = {
-            TopicPartition(held.topic.topic_id, held.partition.partition): _end(self.directory, held)
-            for held in self.partitions
-            if held.topic.kind is TopicKind.RECORDS
+            held.key: _end(self.directory, held) for held in self.partitions if held.topic.kind is TopicKind.RECORDS
         }
         return ends | {
             TopicPartition(self.metadata.image.topics[missing.topic].topic_id, PartitionId(missing.partition)): Offset(
@@ -100,7 +140,8 @@ class Backup:
         }
 
     def metadata_entries(self) -> Iterator[SnapshotEntries]:
-        return _entries_of(read_parts(self.directory, self.manifest.files[0]))
+        parts = read_parts(self.directory, self.manifest.files[0])
+        return (part for part in parts if isinstance(part, SnapshotEntries))
 
 
 def open_backup(directory: Path) -> Backup:
@@ -111,13 +152,16 @@ def open_backup(directory: Path) -> Backup:
         raise DamagedBackup("the manifest names no metadata")
     metadata = MetadataLog()
     try:
-        for part in _entries_of(read_parts(directory, manifest.files[0])):
-            metadata.take(part.entries)
+        for part in read_parts(directory, manifest.files[0]):
+            metadata.take(part)
     except CorruptEntry as error:
         raise DamagedBackup(f"the metadata: {error}") from error
     except PoisonEntry as error:
         raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
+    if metadata.end is None:
+        raise DamagedBackup("the metadata is incomplete")
     problems = {GroupId(missing.group): missing.problem for missing in manifest.missing}
+    tails = {GroupId(file.group): file for file in manifest.tails}
     held: list[Held] = []
     missing: list[MissingPartition] = []
     left_out: list[TopicRecord] = []
@@ -127,7 +171,7 @@ def open_backup(directory: Path) -> Backup:
             continue
         for partition in topic.partitions:
             if partition.group in files:
-                held.append(Held(topic, partition, files[partition.group]))
+                held.append(Held(topic, partition, files[partition.group], tails.get(partition.group)))
             else:
                 why = problems.get(partition.group, NOT_THERE)
                 missing.append(MissingPartition(partition.group, topic.name, partition.partition, why))
@@ -138,7 +182,7 @@ class PartitionParts:
     """Reads one partition from a backup. Its methods raise DamagedBackup if the file is damaged or incomplete."""
 
     def __init__(self, directory: Path, held: Held, generation: Generation) -> None:
-        self._name = f"partition {held.partition.partition} of {held.topic.name}"
+        self._name = held.name
         self._parts = read_parts(directory, held.file)
         self._state: list[SnapshotState] = []
         head = next(self._parts, None)
@@ -169,6 +213,58 @@ class PartitionParts:
             for state in self._state:
                 self.snapshot.take(state)
             self.snapshot.take(self._end)
+
+
+def read_tail(directory: Path, held: Held) -> Iterator[tuple[LogEntry, ...]]:
+    """Yield the entries between a partition's state and the cut, part by part. Raises DamagedBackup."""
+    if held.tail is None:
+        return
+    head = next(read_parts(directory, held.file), None)
+    if not isinstance(head, SnapshotHead):
+        raise DamagedBackup(f"{held.name} does not begin with its head")
+    index, chain = head.meta.index, head.chain
+    for part in _entries_of(read_parts(directory, held.tail, is_tail=True)):
+        entries = tuple(entry for entry in part.entries if entry.index <= held.tail.last_index)
+        for entry in entries:
+            if entry.index != index + 1 or not chain_follows(chain, entry):
+                raise DamagedBackup(f"{held.name}: entry {entry.index} does not continue the log")
+            index, chain = entry.index, entry.chain
+        if entries:
+            yield entries
+    if index != held.tail.last_index:
+        raise DamagedBackup(f"{held.name}: the log ends before entry {held.tail.last_index}")
+
+
+def read_entries(directory: Path, held: Held) -> Iterator[LogEntry]:
+    """Yield all log entries of a partition, up to the cut. Raises DamagedBackup."""
+    for part in read_parts(directory, held.file):
+        if isinstance(part, SnapshotEntries):
+            yield from part.entries
+    for entries in read_tail(directory, held):
+        yield from entries
+
+
+def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> LogMachine:
+    """Return the state at the start of a partition's file. Raises DamagedBackup, with `name` in the text."""
+    machine, state = new_machine(kind), takewhile(lambda part: not isinstance(part, SnapshotEnd), parts)
+    try:
+        machine.restore([row for part in state if isinstance(part, SnapshotState) for row in part.rows])
+    except (AssertionError, ValueError) as error:
+        raise DamagedBackup(f"{name}: the state cannot be read: {error}") from error
+    return machine
+
+
+def read_machine(directory: Path, held: Held) -> LogMachine:
+    """Return a partition's state at the cut, without reading the log before its tail. Raises DamagedBackup, and
+    NoBackup if this version does not understand the tail."""
+    machine = read_state(read_parts(directory, held.file), held.topic.kind, held.name)
+    try:
+        for entries in read_tail(directory, held):
+            for entry in entries:
+                machine.apply(entry)
+    except PoisonEntry as error:
+        raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
+    return machine
 
 
 @contextmanager
@@ -225,20 +321,22 @@ def _check(directory: Path, held: Held) -> Checked:
         parts = PartitionParts(directory, held, Generation(1))
         for _ in parts.entries():
             pass
+        machine = parts.snapshot.machine if held.tail is None else read_machine(directory, held)
     except DamagedBackup as damage:
         return Checked(held, problem=str(damage))
-    machine = parts.snapshot.machine
     return Checked(held, machine.log_start_offset, machine.next_offset)
 
 
 def _end(directory: Path, held: Held) -> Offset:
-    """The partition's next offset. It is in the first row of the state; the rest of the file is not read."""
+    """The partition's next offset. It is in the tail or in the first row of the state; the rest is not read."""
+    if held.tail is not None:
+        return max(entries[-1].next_offset for entries in read_tail(directory, held))
     for part in read_parts(directory, held.file):
         if isinstance(part, SnapshotState):
             machine = PartitionMachine()
             machine.restore([row for row in part.rows if row[0] is StateKind.APPLIED])
             return machine.next_offset
-    raise DamagedBackup(f"partition {held.partition.partition} of {held.topic.name} has no state")
+    raise DamagedBackup(f"{held.name} has no state")
 
 
 def _entries_of(parts: Iterator[SnapshotPart]) -> Iterator[SnapshotEntries]:

@@ -18,8 +18,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from raftmq.backup.adapting import Continued, adapt
-from raftmq.backup.contents import Backup, PartitionParts
+from raftmq.backup.contents import METADATA_GENERATION, Backup, PartitionParts, read_machine, read_tail
 from raftmq.backup.files import NoBackup
+from raftmq.backup.outcomes import resolve
 from raftmq.backup.planning import Plan, plan
 from raftmq.config import ClusterConfig
 from raftmq.controller.formation import FORMATION_KEY
@@ -91,10 +92,11 @@ def _began(restore_id: str) -> datetime:
 
 
 def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> Plan:
-    """Plan the new cluster. Every host comes to the same plan."""
-    manifest, began = backup.manifest, _began(restore_id)
-    planned = plan(manifest.backup_id, restore_id, backup.metadata.image, backup.left_out, cluster, manifest.ended_ms)
-    return replace(planned, formation=replace(planned.formation, restored_ms=int(began.timestamp() * 1000)))
+    """Plan the new cluster. Every host comes to the same plan. Raises DamagedBackup, NoBackup."""
+    manifest, image = backup.manifest, backup.metadata.image
+    began_ms = int(_began(restore_id).timestamp() * 1000)
+    planned = plan(manifest.backup_id, restore_id, image, backup.left_out, cluster, manifest.ended_ms, began_ms)
+    return replace(planned, transactions=resolve(backup))
 
 
 # -- one node ----------------------------------------------------------------------------------------------------------
@@ -169,10 +171,14 @@ def fill(
         parts = PartitionParts(backup.directory, partition, Generation(group + 1))
         for ops in parts.entries():
             writer.write(ops)
-        snapshot = parts.snapshot
-        log = Continued(snapshot.end)
+        snapshot, end = parts.snapshot, parts.snapshot.end
+        for entries in read_tail(backup.directory, partition):  # The node applies them when it starts.
+            writer.write([PutEntries(snapshot.generation, entries)])
+            end = entries[-1]
+        machine = snapshot.machine if partition.tail is None else read_machine(backup.directory, partition)
+        log = Continued(end)
         configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(members))
-        adapt(log, snapshot.machine, ends)
+        adapt(log, machine, ends, plan.transactions, partition.key)
         old = ReplicaRow(group, snapshot.generation, HardState(), (), kind=partition.topic.kind)
         row = _row(snapshot.row(old), configured, members, log)
         writer.write([PutEntries(snapshot.generation, tuple(log.added)), *snapshot.state_ops(), PutReplica(row)])
@@ -194,7 +200,7 @@ def _write_empty(writer: _Writer, backup: Backup, plan: Plan, me: ReplicaId) -> 
 
 
 def _write_metadata(writer: _Writer, backup: Backup, plan: Plan) -> None:
-    generation = Generation(CONTROLLER_GROUP + 1)
+    generation = METADATA_GENERATION
     for part in backup.metadata_entries():
         writer.write([PutEntries(generation, part.entries)])
     end = backup.metadata.end
@@ -203,8 +209,11 @@ def _write_metadata(writer: _Writer, backup: Backup, plan: Plan) -> None:
     configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(plan.controller))
     for first in range(0, len(plan.events), EVENTS_AT_ONCE):
         log.add(EntryKind.COMMAND, events.VERSION, events.encode(plan.events[first : first + EVENTS_AT_ONCE]))
-    empty = ReplicaRow(CONTROLLER_GROUP, generation, HardState(), (), kind=TopicKind.RECORDS)
-    writer.write([PutEntries(generation, tuple(log.added)), PutReplica(_row(empty, configured, plan.controller, log))])
+    row = ReplicaRow(CONTROLLER_GROUP, generation, HardState(), (), kind=TopicKind.RECORDS)
+    if (snapshot := backup.metadata.snapshot) is not None:
+        row = snapshot.row(row)
+        writer.write(snapshot.state_ops())
+    writer.write([PutEntries(generation, tuple(log.added)), PutReplica(_row(row, configured, plan.controller, log))])
 
 
 def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: Continued) -> ReplicaRow:

@@ -6,7 +6,8 @@ appended. Pure.
 
 The depth is what lies between *low* and the end of the leader's log, committed or not. Low is the log's start, or where
 the slowest group is (``ConsumedPositions``). So without groups a limit bounds what is kept, like retention, but at the
-moment of each append; with groups it bounds how far consumers may fall behind.
+moment of each append; with groups it bounds how far consumers may fall behind. Transaction markers and aborted records
+do not count (``hidden``), nor does the compacted part of the log.
 
 A queue group may have a limit of its own, on what it has before it (``group_depth``): a batch needs room there, too.
 
@@ -37,79 +38,15 @@ from raftmq.partition.queues.ops import SWEPT_TO_PARK_MAX
 from raftmq.records.batch import PRIORITY_MAX, CheckedBatch
 from raftmq.records.entry import ROW_BYTES
 from raftmq.replica.log import Extents
+from raftmq.replica.measuring import SPARE, Depth, measured, start_that_fits
 from raftmq.replica.replica import Replica
 from raftmq.settings import DepthLimit, Overflow
 
 RETRY_AFTER_MS = 100
-SPARE = 32
-"""Where the oldest are dropped, a 32nd of the limit more goes than has to: a trim need not come with every batch."""
 _SHARE_BASE, _SHARE_WHOLE = PRIORITY_MAX + 2, 2 * (PRIORITY_MAX + 1)
 """Priority p is taken up to (p + 11) / 20 of the limit; where nothing waits, up to all of it."""
 SAMPLED_UP_TO = 2
 """Samples are taken up to twice the limit."""
-
-
-@frozen
-class Depth:
-    records: int
-    bytes: int
-    """Of entries with records, as they are stored. Of one that is partly read, the share of its unread records."""
-    age_ms: int
-    """Since the oldest of them was appended, or the last of its extent: nothing is taken for older than it is. 0 if
-    there are none."""
-
-    def with_batch(self, count: int, size: int) -> Depth:
-        return Depth(self.records + count, self.bytes + size, self.age_ms)
-
-    def beyond(self, limit: DepthLimit, part: int = 1, whole: int = 1) -> tuple[str, int, int] | None:
-        """(measure, depth, limit) where the depth is more than `part` / `whole` of `limit`; None: it is not."""
-        for measure, depth, most in (
-            ("records", self.records, limit.max_records),
-            ("bytes", self.bytes, limit.max_bytes),
-            ("age_ms", self.age_ms, limit.max_age_ms),
-        ):
-            if most and depth * whole > most * part:
-                return measure, depth, most
-        return None
-
-
-def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-    """The depth from `low` to `end`; `in_flight`: bytes that are appended and not in `extents` yet."""
-    size = extents.record_bytes
-    for extent in extents:
-        if extent.next_offset > low:
-            if low > extent.first_offset:
-                count = extent.next_offset - extent.first_offset
-                size -= extent.record_bytes * (low - extent.first_offset) // count
-            return Depth(end - low, size + in_flight, max(0, extents.age_ms(extent, wall_ms)))
-        size -= extent.record_bytes
-    return Depth(end - low, size + in_flight, 0)
-
-
-def start_that_fits(
-    limit: DepthLimit, extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int
-) -> Offset:
-    """The log start from which on what there is, `in_flight` and the batch that wants in, is within `limit`, with a
-    little to spare. `end`: after that batch. It may lie within a batch: the rest of one that is too large stays."""
-    start = low
-    if limit.max_records:
-        start = max(start, Offset(end - limit.max_records + limit.max_records // SPARE))
-    left, most = extents.record_bytes + in_flight, limit.max_bytes - limit.max_bytes // SPARE
-    for extent in extents:
-        too_old = limit.max_age_ms > 0 and extents.age_ms(extent, wall_ms) > limit.max_age_ms
-        if extent.next_offset > start and not too_old:
-            too_much = left - most if limit.max_bytes else 0
-            if too_much <= 0:
-                break
-            if too_much < extent.record_bytes:
-                count = extent.next_offset - extent.first_offset
-                start = max(start, Offset(extent.first_offset - -too_much * count // extent.record_bytes))
-                break
-        left -= extent.record_bytes
-        start = max(start, extent.next_offset)
-    else:
-        start = end if 0 < limit.max_bytes < left else start
-    return start
 
 
 class Overflows:
@@ -226,7 +163,7 @@ class DepthLimiter:
             start = min(end, start_that_fits(limit, extents, low, after, in_flight, wall_ms))
             if room.kept_from is not None and start > max(room.kept_from, log_start):
                 raise self._full(batch, room, full)  # the oldest may not go
-            room.overflows.drop(self._group, limit.overflow, start - low)
+            room.overflows.drop(self._group, limit.overflow, extents.hidden.visible(low, start))
             self._start = start
             return start
         elif limit.overflow is Overflow.SAMPLE and depth.beyond(limit, SAMPLED_UP_TO) is None:
@@ -337,7 +274,7 @@ class QueueGroupDepth:
     def depth(self, extents: Extents, end: Offset, in_flight: int, wall_ms: int) -> Depth:
         """As ``measured``, of this group. Its bytes are those of the log there, by its share of the records."""
         state = self.state
-        records = max(0, self.known + end - state.frontier)
+        records = max(0, self.known + extents.hidden.visible(state.frontier, end))
         if not records:
             return Depth(0, 0, 0)
         if self.counts_leased:
@@ -349,7 +286,7 @@ class QueueGroupDepth:
 
     def fitting(self, extents: Extents, end: Offset) -> int | None:
         """How many records are within the limit by number and size, with nothing to spare; None: all that count."""
-        records = self.known + end - self.state.frontier
+        records = self.known + extents.hidden.visible(self.state.frontier, end)
         most = min(records, self.limit.max_records or records)
         if self.limit.max_bytes and (size := self.depth(extents, end, 0, 0).bytes):
             most = min(most, records * self.limit.max_bytes // size)
@@ -464,8 +401,12 @@ class ConsumedPositions:
     behind what the one before it had begun to read.
     """
 
-    def __init__(self, find: Callable[[GroupId], Replica | None]) -> None:
+    def __init__(
+        self, find: Callable[[GroupId], Replica | None], removes_acked: Callable[[GroupId], bool] = lambda _: True
+    ) -> None:
+        """`removes_acked` returns whether a partition's topic lets queue groups remove acknowledged records."""
         self._find = find
+        self._removes_acked = removes_acked
         self._consumers: Mapping[GroupId, Consumers] = {}
         self._as_of: Tick | None = None
         """None: no positions were ever received, because nothing sends them and there are no consumer groups."""
@@ -528,9 +469,9 @@ class ConsumedPositions:
 
     def done_below(self, group: GroupId, now: Tick) -> Offset | None:
         """Records before this may go at once, because a queue group removes what is acknowledged, and no other one has
-        yet to be given them; None: no group says so. Never behind ``kept_from``."""
+        yet to be given them; None: no group says so, or the topic does not allow it. Never behind ``kept_from``."""
         queues = self.queues(group)
-        if queues is None or queues.needed_from() is None:
+        if queues is None or queues.needed_from() is None or not self._removes_acked(group):
             return None
         return self._agreeable(group, queues, queues.done_below(), now)
 

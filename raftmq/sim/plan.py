@@ -13,12 +13,15 @@ from random import Random
 
 from raftmq.assembly import NodeCore
 from raftmq.client.types import Acks
+from raftmq.controller.truncation import HELD_BYTES_MAX, LOG_BYTES_MAX
 from raftmq.frozen import frozen
 from raftmq.sim import queueing
 from raftmq.sim.compacting import CompactionPlan, draw_compaction
 from raftmq.sim.group_plan import GroupPlan, draw_group
 from raftmq.sim.network import NetworkConditions
 from raftmq.sim.oracle import Partition
+from raftmq.sim.pairs.features import TRANSACTIONS
+from raftmq.sim.pairs.plan import PairPlan, draw_pairs
 from raftmq.sim.queueing import LETTERS, QueuePlan, WorkerFault, draw_worker_faults
 from raftmq.sim.retaining import DepthPlan, RetentionPlan, draw_depth, draw_group_limit, draw_retention
 from raftmq.sim.stub_clients import StubClientPlan
@@ -105,6 +108,11 @@ class Plan:
     depth: DepthPlan | None = None
     transactions: TransactionPlan | None = None
     compaction: CompactionPlan | None = None
+    metadata_log_bytes: int = LOG_BYTES_MAX
+    """The size at which the metadata log is truncated."""
+    metadata_held_bytes: int = HELD_BYTES_MAX
+    """How much of the metadata log is kept for a node that is behind."""
+    pairs: PairPlan | None = None
 
     @property
     def partitions(self) -> list[Partition]:
@@ -112,6 +120,8 @@ class Plan:
 
     def tune(self, assembly: NodeCore) -> None:
         """Have a node that is about to start behave so."""
+        truncation = assembly.controller.truncation
+        truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
         self.retention.tune(assembly)
         if self.group is not None:
             self.group.tune(assembly)
@@ -119,6 +129,8 @@ class Plan:
             self.transactions.tune(assembly)
         if self.compaction is not None:
             self.compaction.tune(assembly)
+        if self.pairs is not None:
+            self.pairs.tune(assembly)
         if LETTERS in self.topics:
             assembly.dead_letters.interval_s = self.election_ms / 2000
             assembly.dead_letters.limit_ms = self.election_ms // 2
@@ -188,8 +200,15 @@ def draw(seed: int) -> Plan:
     rng = Random(f"together {seed}")  # of its own, too
     if plan.group is not None and rng.random() < SHARED:
         _share_topic(rng, plan)
+    _truncate_metadata(Random(f"metadata {seed}"), plan)
     plan.steps.sort(key=lambda step: step.at)
     return plan
+
+
+def _truncate_metadata(rng: Random, plan: Plan) -> None:
+    """Most seeds truncate the metadata log every few entries, so that a node that was down needs a snapshot."""
+    plan.metadata_log_bytes = rng.choice((150, 150, 150, 600, LOG_BYTES_MAX))
+    plan.metadata_held_bytes = rng.choice((0, 0, HELD_BYTES_MAX))
 
 
 def _add_senders(plan: Plan, election: int, most: int) -> None:
@@ -204,12 +223,17 @@ def _add_senders(plan: Plan, election: int, most: int) -> None:
 
 
 def _add_transactions_and_keys(plan: Plan) -> None:
-    """Users of transactional ids, and a compacted topic; each drawn for itself."""
+    """Draw transactions and a compacted topic, or else the pair workload. Each has a random stream of its own."""
     rng = Random(f"transactions {plan.seed}")
     plan.transactions = draw_transactions(rng, plan)
     if plan.transactions is not None:
         plan.steps += _troubled_ends(rng, plan)
     plan.compaction = draw_compaction(Random(f"compaction {plan.seed}"), plan)
+    if plan.transactions is None and plan.compaction is None:
+        rng = Random(f"pairs {plan.seed}")
+        plan.pairs = draw_pairs(rng, plan)
+        if plan.pairs is not None and TRANSACTIONS in plan.pairs.features:
+            plan.steps += _troubled_ends(rng, plan)
 
 
 def _add_rare_faults(plan: Plan, election: int) -> None:

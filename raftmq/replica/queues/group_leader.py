@@ -63,6 +63,7 @@ from raftmq.replica.queues.requests import (
     SettleRequest,
     by_lease,
 )
+from raftmq.replica.queues.scope import LeaseScope
 from raftmq.replica.queues.settings import age_of, settings_of
 from raftmq.replica.queues.sweeper import Sweeper
 from raftmq.replica.queues.worker_line import WorkerLine
@@ -90,6 +91,7 @@ class QueueGroupLeader:
         self.queue = QueueId(record.id)
         self.record = record
         self._states = leader.machine.queues.groups
+        self._scope = LeaseScope(leader.settings_context().cluster_id, self.queue)
         self._pending: deque[PendingReceive] = deque()
         self._granted: dict[PendingReceive, None] = {}
         """Calls with a grant in flight."""
@@ -181,8 +183,8 @@ class QueueGroupLeader:
     @property
     def ready(self) -> int:
         """Messages that are ready or unseen."""
-        state = self.state
-        return 0 if state is None else state.ready + self.leader.next_offset - state.frontier
+        state, hidden = self.state, self.leader.extents.hidden
+        return 0 if state is None else state.ready + hidden.visible(state.frontier, self.leader.next_offset)
 
     def _leave(self, worker: str) -> None:
         """The calls of a worker end with nothing, also those with a grant in flight, and it loses its place."""
@@ -281,7 +283,7 @@ class QueueGroupLeader:
 
     async def settle(self, request: SettleRequest) -> list[Status]:
         """What became of each message."""
-        tokens, leases = request.tokens, by_lease(request.tokens)
+        tokens, leases = request.tokens, self._scope.without_foreign(by_lease(request.tokens), self.state)
         if request.undelivered and not self.leader.settings_context().has_sweeps:
             request = replace(request, undelivered=False)
         answers = await self.leader.execute_all(request.ops(self.queue, leases), request.timeout_ms)
@@ -340,10 +342,10 @@ class QueueGroupLeader:
 
     def depth(self) -> GroupDepth:
         """How many records are in which state, as applied here."""
-        machine, state = self.leader.machine, self.state
+        machine, state, hidden = self.leader.machine, self.state, self.leader.extents.hidden
         if state is None:
-            return GroupDepth(None, machine.next_offset - machine.log_start_offset)
-        depth = GroupDepth(machine.queues.depth(self.queue), machine.next_offset - state.frontier)
+            return GroupDepth(None, hidden.visible(machine.whole_from, machine.next_offset))
+        depth = GroupDepth(machine.queues.depth(self.queue), hidden.visible(state.frontier, machine.next_offset))
         until = state.breaker_until
         if not until:
             return depth
@@ -462,7 +464,7 @@ class QueueGroupLeader:
                 self.leader.on_parked(self.leader.partition, self.queue)
 
     def _grant(self, pending: PendingReceive, count: int) -> None:
-        secret = self.leader.entropy(commands.SECRET_BYTES)
+        secret = self._scope.new_secret(self.leader.entropy)
         self._granting += count
         self._granted[pending] = None
 
