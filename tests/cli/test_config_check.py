@@ -90,7 +90,7 @@ def test_the_page_on_deploying_shows_files_that_are_well(tmp_path: Path) -> None
         ("9501", "40000", 4, "nodes[0].peer_port", "outgoing"),
         ("9601", "9601, kafka_port: 40000", 4, "nodes[0].kafka_port", "outgoing"),
         ("/srv", "/tmp", 4, "nodes[0].data", "is emptied"),
-        ("id: 3", "id: 3, peer_overrides: {1: 'proxy:9501'}", 6, "nodes[2].peer_overrides.1", "experiments"),
+        ("id: 3", "id: 3, peer_overrides: {1: 'proxy:9501'}", 6, "nodes[2].peer_overrides.1", "for a proxy"),
         ("c\n", "c\ndefaults: {replication_factor: 1}\n", 2, "defaults.replication_factor", "one copy"),
         ("c\n", "c\ndefaults: {replication_factor: 2}\n", 2, "defaults.replication_factor", "all 2 replicas"),
         ("c\n", "c\ndefaults:\n  min_in_sync_replicas: 3\n", 3, "defaults.min_in_sync_replicas", "all 3 replicas"),
