@@ -27,6 +27,7 @@ from raftmq.controller.formation import FORMATION_KEY
 from raftmq.frozen import frozen
 from raftmq.ids import CONTROLLER_GROUP, Generation, GroupId, NodeId, ReplicaId
 from raftmq.metadata import events
+from raftmq.metadata.machine import MetadataMachine
 from raftmq.ports import (
     PutEntries,
     PutHeld,
@@ -176,6 +177,7 @@ def fill(
             writer.write([PutEntries(snapshot.generation, entries)])
             end = entries[-1]
         machine = snapshot.machine if partition.tail is None else read_machine(backup.directory, partition)
+        assert not isinstance(machine, MetadataMachine)
         log = Continued(end)
         configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(members))
         adapt(log, machine, ends, plan.transactions, partition.key)
