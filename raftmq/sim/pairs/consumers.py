@@ -167,14 +167,23 @@ class Member:
         while True:
             with context.tolerating_errors():
                 asked = context.now()
-                async with task.client.consumer(
-                    TOPIC, group=CONSUMER_GROUP_NAME, commit="manual", client_id=task.name, session_timeout_ms=1_500
-                ) as consumer:
+                async with self._consumer() as consumer:
                     async for record in consumer:
                         await self._handle(consumer, record, asked)
                         if not task.stopping() and task.rng.random() < 0.05:
                             break
             await asyncio.sleep(RETRY_PAUSE_S)
+
+    def _consumer(self) -> GroupConsumer:
+        """Return a consumer whose member ids come from the seed, so that the run can be repeated."""
+        task = self._task
+        consumer = task.client.group_consumer(
+            TOPIC, CONSUMER_GROUP_NAME, commit="manual", client_id=task.name, session_timeout_ms=1_500
+        )
+        membership = consumer._membership
+        membership.new_id = lambda: task.rng.randbytes(16).hex()
+        membership.member_id = membership.new_id()
+        return consumer
 
     async def _handle(self, consumer: GroupConsumer, record: ConsumedRecord, asked: int) -> None:
         context, task, message = self._context, self._task, message_of(record)
