@@ -50,7 +50,7 @@ def test_a_pair_is_not_reported_if_one_of_its_features_had_no_effect() -> None:
 
 
 def test_a_run_with_every_client_and_a_backup_is_deterministic() -> None:
-    chosen = features.TRANSACTIONS, features.QUEUE_LOG, features.CONSUMER_GROUP, features.BACKUP
+    chosen = features.TRANSACTIONS, features.QUEUE_LOG, features.CONSUMER_GROUP, features.SCHEDULES, features.BACKUP
     first, second = (run_plan(plan_with(0, *chosen)) for _ in range(2))
     assert first.states["records restored"]
     assert (first.digest, first.states) == (second.digest, second.states)

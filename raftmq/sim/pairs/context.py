@@ -13,6 +13,7 @@ from raftmq.sim.cluster import SimCluster
 from raftmq.sim.pairs.features import COMPACT, COMPACT_DELETE, DEPTH_LIMIT, DEPTH_RECORDS, Feature
 from raftmq.sim.pairs.journal import Journal
 from raftmq.sim.pairs.plan import PairPlan
+from raftmq.sim.process import WALL_START_MS
 
 
 @dataclass(slots=True)
@@ -46,6 +47,10 @@ class Context:
     def now(self) -> int:
         """Return the virtual time in microseconds. No two calls return the same value."""
         return self.cluster.checker.oracle.new_time()
+
+    def wall_ms(self) -> int:
+        """Return the virtual time of day, in milliseconds since the Unix epoch."""
+        return WALL_START_MS + self.cluster.agenda.now // 1000
 
     def queue_groups(self) -> dict[str, QueueSettings]:
         """Return the settings of the topic's queue groups by name. They never park or drop a message."""

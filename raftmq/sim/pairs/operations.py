@@ -25,7 +25,6 @@ from raftmq.sim.pairs.features import (
 )
 from raftmq.sim.pairs.journal import Request
 from raftmq.sim.pairs.plan import TOPIC
-from raftmq.sim.process import WALL_START_MS
 from raftmq.sim.workload import Task, until_done
 
 RETRY_PAUSE_S = 0.1
@@ -138,7 +137,7 @@ class Operator:
         for attempt in count():
             backup, directory = Request(invoked=context.now()), Path(self._scratch.name, str(attempt))
             with context.tolerating_errors():
-                taking = Taking(client.backups, directory, lambda: WALL_START_MS + context.cluster.agenda.now // 1000)
+                taking = Taking(client.backups, directory, context.wall_ms)
                 if not (await taking.run("sim", client.cluster_id)).missing:
                     backup.succeeded(context.now())
                     self.backup = backup, directory

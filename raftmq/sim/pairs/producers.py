@@ -94,9 +94,10 @@ class Writer:
         """Hand `write` to a producer or a transaction. The journal has the outcome when the returned future is done."""
         rng = self._task.rng
         is_scheduled = SCHEDULES in self._context.features and rng.random() < 0.3
-        delay_ms = rng.choice((50, 300, 1_000)) if is_scheduled else 0
+        # The client would count `deliver_after_ms` by the real clock, and the run could not be repeated.
+        at_ms = self._context.wall_ms() + rng.choice((50, 300, 1_000)) if is_scheduled else 0
         enqueue = sender.enqueue if isinstance(sender, Producer) else partial(sender.send, TOPIC)
-        receipt = await enqueue(write.value, write.key, partition, write.headers, deliver_after_ms=delay_ms)
+        receipt = await enqueue(write.value, write.key, partition, write.headers, deliver_at_ms=at_ms)
         receipt.add_done_callback(partial(self._answered, write))
         return receipt
 
