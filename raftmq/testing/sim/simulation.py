@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import logging
 import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -136,7 +135,8 @@ def finish(simulation: Simulation) -> Result:
         simulation.faults.fired + simulation.members.fired,
         states,
     )
-    cluster.close()
+    with _quiet_clients():
+        cluster.close()
     return result
 
 
@@ -178,14 +178,11 @@ class Simulation:
         """Clients whose calls may end without an answer: no later step depends on them."""
 
     def run(self) -> None:
-        queue_log = logging.getLogger("raftmq.queue")  # Workers warn of the pauses that faults cause on purpose.
-        was_disabled, queue_log.disabled = queue_log.disabled, True
         try:
             self._form()
             self._safety()
             self._liveness()
         finally:
-            queue_log.disabled = was_disabled
             if self.pairs is not None:
                 self.pairs.close()
 
