@@ -12,6 +12,7 @@ import re
 from collections.abc import Sequence
 
 import pytest
+import tenacity
 from grpc import aio
 
 from raftmq.cli.supervisor import LocalCluster
@@ -45,8 +46,13 @@ async def replica_id(cluster: LocalCluster, node: NodeId) -> peer_pb2.ReplicaId:
     return peer_pb2.ReplicaId(node=node, store=int(store[1], 16))
 
 
+@tenacity.retry(stop=tenacity.stop_after_attempt(20), reraise=True)
 async def send(cluster: LocalCluster, cluster_id: str, source: peer_pb2.ReplicaId, frames: Sequence[bytes]) -> None:
-    """All of `frames` to node 1, on a new stream of `source`, until it has taken them."""
+    """Send all `frames` to node 1, on a new stream in the name of `source`.
+
+    The real `source` notices at its next keepalive that its stream was replaced, and replaces this one in turn. The
+    frames are then sent again.
+    """
     async with aio.insecure_channel(f"127.0.0.1:{cluster.config.node(ONE).entry.peer_port}") as channel:
         call = open_stream(channel)
         greeting = hello(source.node, to_node=1, cluster_id=cluster_id, store=source.store, channel=2)

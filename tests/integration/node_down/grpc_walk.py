@@ -235,8 +235,7 @@ async def _cluster(call: Caller, topic: str, down: int) -> None:
     await call("Cluster.RaiseClusterVersion", version=CLUSTER_VERSION)
     assert not (await call("Cluster.Recover")).plan_id, "nothing has lost its majority"
     first, second = sorted({1, 2, 3} - {down})
-    for node in (first, second):
-        await _transfer_leader(call, topic, node)
+    await _transfer_leader(call, topic, {first, second})
     single = (await call("Admin.CreateTopic", name="moving", partitions=1, replication_factor=1)).topic
     (source,) = single.partitions[0].replicas
     move = {"topic": "moving", "from_node_id": source, "to_node_id": first + second - source}
@@ -259,9 +258,10 @@ async def _cluster(call: Caller, topic: str, down: int) -> None:
     wait=tenacity.wait_fixed(0.05),
     reraise=True,
 )
-async def _transfer_leader(call: Caller, topic: str, node: int) -> None:
-    """Right after an election, the new leader does not know yet that `node` is in sync."""
-    await call("Cluster.TransferLeader", topic=topic, partition=0, to_node_id=node)
+async def _transfer_leader(call: Caller, topic: str, up: set[int]) -> None:
+    """Move the leadership of a partition to its follower. Right after an election, that is not known to be in sync."""
+    leader = (await call("Admin.DescribeTopic", name=topic)).topic.partitions[0].leader_node_id
+    await call("Cluster.TransferLeader", topic=topic, partition=0, to_node_id=min(up - {leader}))
 
 
 async def _backup(call: Caller) -> None:
