@@ -16,7 +16,9 @@ try {
     (name) => built.get(name) !== kept.get(name),
   );
   if (differing.length) {
-    console.error(`raftmq/server/console/static is not what its source builds (${differing.join(", ")}): run 'make console'`);
+    console.error(
+      `raftmq/server/console/static is not what its source builds (${differing.join(", ")}): run 'make console'`,
+    );
     process.exitCode = 1;
   }
 } finally {
