@@ -19,7 +19,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -65,13 +65,14 @@ from raftmq.node.transport.peer_stream import join_address
 from raftmq.node.transport.send_queue import OutboxLimits
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
+from raftmq.protocols.assembly import FrontEnds
+from raftmq.protocols.listener import Listener
 from raftmq.server.observe.logs import LogSink, logging_to
 from raftmq.server.observe.observed import NodeParts
 from raftmq.server.observe.port import HttpPort
 from raftmq.version import __version__
 
 if TYPE_CHECKING:
-    from raftmq.protocols.listener import FrontEnd, Listener
     from raftmq.server.observe.pages import AddRoutes
 
 _log = structlog.get_logger(__name__)
@@ -130,9 +131,7 @@ class Node:
         await pages.start()
         closers.push_async_callback(pages.close)
         if isinstance(security, NodeTls):
-            renewal = asyncio.create_task(security.watch(partial(self._renew_listeners, pages)), name="certificates")
-            renewal.add_done_callback(self._upkeep_ended)
-            closers.callback(renewal.cancel)
+            self._run_in_background(security.watch(partial(self._renew_listeners, pages)), "certificates")
         store = await asyncio.to_thread(RocksStore, config.data_directory, node=config.node_id)
         closers.push_async_callback(asyncio.to_thread, store.close)
         identity = observed.identity = store.identity
@@ -155,9 +154,7 @@ class Node:
         client_server = await self._serve_clients(node_core)
         closers.push_async_callback(node_core.hand_over)
         closers.callback(client_server.leave)
-        upkeep = asyncio.create_task(node_core.upkeep(), name="upkeep")
-        upkeep.add_done_callback(self._upkeep_ended)
-        closers.callback(upkeep.cancel)
+        self._run_in_background(node_core.upkeep(), "upkeep")
         observed.is_serving = True
         _log.info("serving clients", address=str(config.client_bind), cluster=self._formation.cluster_id)
 
@@ -165,16 +162,15 @@ class Node:
         """Open the ports for clients. Raises OSError."""
         config, security, closers = self._config, self._security, self._closers
         # At a port that accepts TLS and plain text each connection takes three descriptors.
-        room = descriptors.for_clients(descriptors.limit(), len(config.peers)) // (3 if security.accepts_both else 1)
-        port = config.entry.kafka_port
-        others = (port, config.entry.amqp_port, config.entry.sqs_port)
-        share = room // (4 if None in others else 6)  # gRPC's clients keep at least half
-        for_kafka, for_amqp, for_sqs = (0 if other is None else share for other in others)
+        available = descriptors.for_clients(descriptors.limit(), len(config.peers))
+        available //= 3 if security.accepts_both else 1
+        ports = (config.entry.kafka_port, config.entry.amqp_port, config.entry.sqs_port)
+        share = available // (4 if None in ports else 6)  # gRPC's clients keep at least half
         server = ClientServer(
             str(config.client_bind),
             node_core.dispatcher,
             max_message_bytes=config.cluster.limits.max_message_bytes,
-            max_connections=room - for_kafka - for_amqp - for_sqs,
+            max_connections=available - share * sum(port is not None for port in ports),
             counts=self._counts,
             budget=node_core.local_partitions.budget,
             reflection=config.cluster.reflection,
@@ -190,68 +186,30 @@ class Node:
         )
         await server.start()
         closers.push_async_callback(server.stop, CLIENT_GRACE_S)
-        if port is not None:
-            await self._serve_kafka(node_core, for_kafka)
-        if any(node.amqp_port for node in config.cluster.nodes):
-            await self._serve_amqp(node_core, for_amqp)
-        if any(node.sqs_port for node in config.cluster.nodes):
-            await self._serve_sqs(node_core, for_sqs)
+        await self._serve_front_ends(node_core, share)
         return server
 
-    async def _serve_kafka(self, node_core: NodeCore, connections_max: int) -> None:
-        """Start the Kafka front end. Like the other two, it is imported only by nodes that need it."""
-        from raftmq.protocols.kafka.front_end import KafkaFrontEnd
-
-        kafka = KafkaFrontEnd(
-            self._config,
-            node_core.view,
-            node_core.dispatcher,
-            self._counts,
-            coordinator=node_core.coordinator,
-            address_of=node_core.kafka_address,
-            connections_max=connections_max,
-        )
-        await self._listen(kafka, self._config.entry.kafka_port)
-
-    async def _serve_amqp(self, node_core: NodeCore, connections_max: int) -> None:
-        """Start the AMQP front end. A node without the port still routes the dead letters of the queues it leads."""
-        from raftmq.protocols.amqp.context import AmqpContext
-        from raftmq.protocols.amqp.front_end import AmqpFrontEnd
-
-        config, links = self._config, self._observed.transport
+    async def _serve_front_ends(self, node_core: NodeCore, connections_max: int) -> None:
+        """Start the Kafka, AMQP and SQS front ends, and open their ports."""
+        links = self._observed.transport
         assert links is not None
-        context = AmqpContext(
-            config.cluster, node_core.view, node_core.dispatcher, self._counts, node_core.forward, links.is_connected
+        front_ends = FrontEnds(
+            self._config, node_core, self._counts, is_connected=links.is_connected, connections_max=connections_max
         )
-        amqp = self._observed.amqp = AmqpFrontEnd(context, connections_max)
-        node_core.dead_letters.carrier = amqp.vhost.dead_letters.carrier
-        node_core.peer_methods.include(amqp.vhost.peer_methods)
-        self._closers.push_async_callback(context.cancel)
-        context.spawn(amqp.vhost.run()).add_done_callback(self._upkeep_ended)
-        await self._listen(amqp, config.entry.amqp_port)
-
-    async def _serve_sqs(self, node_core: NodeCore, connections_max: int) -> None:
-        """Start the SQS front end. A node without the port still runs the move tasks of the queues it leads."""
-        from raftmq.protocols.sqs.context import SqsContext
-        from raftmq.protocols.sqs.front_end import SqsFrontEnd
-        from raftmq.protocols.sqs.moves import Mover
-
-        context = SqsContext(self._config.cluster, node_core.view, node_core.dispatcher, self._counts)
-        sqs = self._observed.sqs = SqsFrontEnd(context, connections_max)
-        moving = asyncio.create_task(Mover(context).run(), name="sqs-moves")
-        moving.add_done_callback(self._upkeep_ended)
-        self._closers.callback(moving.cancel)
-        await self._listen(sqs, self._config.entry.sqs_port)
-
-    async def _listen(self, front_end: FrontEnd, port: int | None) -> None:
-        """Serve `front_end` on `port`, if this node has one for it."""
-        from raftmq.protocols.listener import Listener
-
-        if port is not None:
+        self._observed.amqp, self._observed.sqs = front_ends.amqp, front_ends.sqs
+        self._closers.push_async_callback(front_ends.cancel)
+        self._run_in_background(front_ends.run(), "front-ends")
+        for port, front_end in front_ends.by_port.items():
             listener = Listener(front_end, self._security, self._plain_text)
             self._listeners.append(listener)
             await listener.start(self._config.entry.bind_host, port)
             self._closers.push_async_callback(listener.close, CLIENT_GRACE_S)
+
+    def _run_in_background(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Run `work` until the node stops. If it ends earlier, the node fails."""
+        task = asyncio.create_task(work, name=name)
+        task.add_done_callback(self._upkeep_ended)
+        self._closers.callback(task.cancel)
 
     async def _renew_listeners(self, pages: HttpPort) -> None:
         """Load renewed certificates in the places where gRPC does not reload them automatically."""

@@ -28,7 +28,7 @@ from raftmq.testing.sim.plan import Plan
 from raftmq.testing.sim.world.client import SimChannel, sim_client
 from raftmq.testing.sim.world.disk import SimDriver
 from raftmq.testing.sim.world.network import Network
-from raftmq.testing.sim.world.node import CLIENT_PORT, PEER_PORT, NodeProcess, ObservedCore, SimNode
+from raftmq.testing.sim.world.node import CLIENT_PORT, FRONT_END_PORTS, PEER_PORT, NodeProcess, ObservedCore, SimNode
 from raftmq.testing.sim.world.process import Agenda, Process, SimClock, Trace
 
 T = TypeVar("T")
@@ -317,6 +317,7 @@ def _config(plan: Plan, count: int) -> ClusterConfig:
             "data": f"n{number}",
             "rack": rack_of(plan, number),
         }
+        | {name: first + number for name, first in FRONT_END_PORTS.items() if plan.front_ends}
         for number in range(1, count + 1)
     ]
     return ClusterConfig.model_validate(

@@ -6,6 +6,7 @@ in-memory store. It forms its cluster through the real ``Identify`` exchange.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -24,14 +25,18 @@ from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.controller.disk_epochs import HistoryLost, lost_history, regain
 from raftmq.node.controller.formation import empty_answer, join, known_formation
 from raftmq.node.interfaces import Channel, PeerInfo, StorageError
+from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.rows import may_rebuild
 from raftmq.node.replica.snapshots.install import SnapshotFetch
 from raftmq.node.storage.memory import Disk, MemoryStore
+from raftmq.protocols.assembly import FrontEnds
+from raftmq.protocols.listener import FrontEnd
 from raftmq.testing.sim.world.disk import DiskSpeed, DurableState, SimDriver
 from raftmq.testing.sim.world.links import Links
 from raftmq.testing.sim.world.network import Stream
 from raftmq.testing.sim.world.process import Process, SimClock
+from raftmq.testing.sim.world.sockets import SimSocket
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.cluster import SimCluster
@@ -149,6 +154,8 @@ class SimNode:
             else:
                 call.broken()
         process.calls.clear()
+        for socket in process.sockets:
+            socket.process_died()
 
     def lose_tail(self, batches: int) -> bool:
         """Cut the power and lose about `batches` synced batches, enough to be detected.
@@ -261,6 +268,9 @@ class NodeProcess(Process):
         self.has_lost_history = False
         self.waiting_for = "nothing asked yet"
         self.calls: dict[Call, None] = {}
+        self.listeners: dict[int, FrontEnd] = {}
+        """The front ends that accept connections, by port."""
+        self.sockets: list[SimSocket] = []
         self._streams: dict[tuple[int, Channel], Stream] = {}
         self._boots: dict[ReplicaId, BootCount] = {}
         self._network = cluster.network
@@ -319,7 +329,20 @@ class NodeProcess(Process):
         self._cluster.booted(self)
         node_core.start()
         self.driver.start(node_core.replicas)
-        await node_core.upkeep()
+        if self._cluster.plan.front_ends:
+            await asyncio.gather(node_core.upkeep(), self._serve_front_ends(node_core, links))
+        else:
+            await node_core.upkeep()
+
+    async def _serve_front_ends(self, node_core: NodeCore, links: Links) -> None:
+        front_ends = FrontEnds(
+            self.node.config, node_core, CallCounts(), is_connected=links.is_connected, connections_max=CONNECTIONS_MAX
+        )
+        for front_end in front_ends.by_port.values():
+            front_end.start()
+            await front_end.load()
+        self.listeners = front_ends.by_port
+        await front_ends.run()
 
     def storage_failed(self, error: BaseException) -> None:
         self._cluster.failed(self, error)
@@ -426,3 +449,6 @@ PEER_PORT = 20_000
 MOVED = 1_000
 """The amount by which a node's port grows each time that it moves."""
 CLIENT_PORT = 10_000
+FRONT_END_PORTS = {"kafka_port": 11_000, "amqp_port": 12_000, "sqs_port": 13_000}
+"""Node n listens at these ports plus n, if the plan has front ends."""
+CONNECTIONS_MAX = 1_000

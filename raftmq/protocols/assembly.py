@@ -1,0 +1,105 @@
+"""Builds the front ends that a node's configuration asks for, without any socket.
+
+``server.main`` serves them on TCP ports, and the simulator on simulated connections. A protocol's code is imported only
+by the nodes that need it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any
+
+from raftmq.common.ids import NodeId
+from raftmq.config import NodeConfig
+from raftmq.node.assembly import NodeCore
+from raftmq.node.net.interceptor import CallCounts
+
+if TYPE_CHECKING:
+    from raftmq.protocols.amqp.front_end import AmqpFrontEnd
+    from raftmq.protocols.kafka.front_end import KafkaFrontEnd
+    from raftmq.protocols.listener import FrontEnd
+    from raftmq.protocols.sqs.front_end import SqsFrontEnd
+
+
+class FrontEnds:
+    """The Kafka, AMQP and SQS front ends of one node, each with at most `connections_max` connections.
+
+    If any node of the cluster has an AMQP or SQS port, every node has that front end. A node without the port still
+    routes the dead letters and runs the move tasks of the queues that it leads.
+
+    `is_connected` returns whether this node's links to a peer are up.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        node_core: NodeCore,
+        counts: CallCounts,
+        *,
+        is_connected: Callable[[NodeId], bool],
+        connections_max: int,
+    ) -> None:
+        self._config = config
+        self._node_core = node_core
+        self._counts = counts
+        self._connections_max = connections_max
+        self._background_tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
+        nodes = config.cluster.nodes
+        self.kafka = self._kafka() if config.entry.kafka_port else None
+        self.amqp = self._amqp(is_connected) if any(node.amqp_port for node in nodes) else None
+        self.sqs = self._sqs() if any(node.sqs_port for node in nodes) else None
+
+    @property
+    def by_port(self) -> dict[int, FrontEnd]:
+        """The front ends that accept clients on this node."""
+        entry = self._config.entry
+        pairs = ((entry.kafka_port, self.kafka), (entry.amqp_port, self.amqp), (entry.sqs_port, self.sqs))
+        return {port: front_end for port, front_end in pairs if port is not None and front_end is not None}
+
+    async def run(self) -> None:
+        """Run the background tasks of all front ends until cancelled, or until one of them fails."""
+        await asyncio.gather(asyncio.get_running_loop().create_future(), *(run() for run in self._background_tasks))
+
+    async def cancel(self) -> None:
+        """Cancel the work that clients have started. Call this after their connections are closed."""
+        if self.amqp is not None:
+            await self.amqp.vhost.context.cancel()
+
+    def _kafka(self) -> KafkaFrontEnd:
+        from raftmq.protocols.kafka.front_end import KafkaFrontEnd
+
+        node_core = self._node_core
+        return KafkaFrontEnd(
+            self._config,
+            node_core.view,
+            node_core.dispatcher,
+            self._counts,
+            coordinator=node_core.coordinator,
+            address_of=node_core.kafka_address,
+            connections_max=self._connections_max,
+        )
+
+    def _amqp(self, is_connected: Callable[[NodeId], bool]) -> AmqpFrontEnd:
+        from raftmq.protocols.amqp.context import AmqpContext
+        from raftmq.protocols.amqp.front_end import AmqpFrontEnd
+
+        node_core = self._node_core
+        context = AmqpContext(
+            self._config.cluster, node_core.view, node_core.dispatcher, self._counts, node_core.forward, is_connected
+        )
+        amqp = AmqpFrontEnd(context, self._connections_max)
+        node_core.dead_letters.carrier = amqp.vhost.dead_letters.carrier
+        node_core.peer_methods.include(amqp.vhost.peer_methods)
+        self._background_tasks.append(amqp.vhost.run)
+        return amqp
+
+    def _sqs(self) -> SqsFrontEnd:
+        from raftmq.protocols.sqs.context import SqsContext
+        from raftmq.protocols.sqs.front_end import SqsFrontEnd
+        from raftmq.protocols.sqs.moves import Mover
+
+        node_core = self._node_core
+        context = SqsContext(self._config.cluster, node_core.view, node_core.dispatcher, self._counts)
+        self._background_tasks.append(Mover(context).run)
+        return SqsFrontEnd(context, self._connections_max)

@@ -1,0 +1,133 @@
+"""Simulated TCP connections from clients to the Kafka, AMQP and SQS front ends of a node.
+
+Both ends are asyncio transports, so the front ends run unchanged. Bytes arrive in order, after the network's latency.
+A connection is reset when the node's process dies, or when bytes meet a link that is cut.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from raftmq.testing.sim.world.process import Process
+
+if TYPE_CHECKING:
+    from raftmq.testing.sim.world.network import Network
+
+
+class SimSocket(asyncio.Transport):
+    """One end of a connection. Its send buffer is unlimited, so a writer is never paused."""
+
+    def __init__(self, network: Network, process: Process, protocol: asyncio.BaseProtocol) -> None:
+        super().__init__({"peername": ("127.0.0.1", 0)})
+        assert isinstance(protocol, asyncio.Protocol)
+        self._network = network
+        self._process = process
+        self._protocol = protocol
+        self._other = self
+        self._last_arrival = 0
+        self._unread: deque[Callable[[], None]] = deque()
+        self._is_reading = True
+        self._is_closing = False
+
+    def pair(self, other: SimSocket) -> None:
+        """Make `other` the far end of this connection, and tell both protocols."""
+        self._other, other._other = other, self
+        for end in (self, other):
+            end._process.post(end._protocol.connection_made, end)
+
+    # -- sending -----------------------------------------------------------------------------------------------------
+
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
+        if not self._is_closing:
+            sent = bytes(data)
+            self._send(lambda: self._other._protocol.data_received(sent))
+
+    def close(self) -> None:
+        self._end(self._other._eof_received)
+
+    def abort(self) -> None:
+        self._end(self._other._reset_received)
+
+    def process_died(self) -> None:
+        """Reset the connection, as the kernel does for a process that was killed."""
+        self._send(self._other._reset_received)
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Ignore the limits, because nothing is buffered at this end."""
+
+    def _end(self, notify: Callable[[], None]) -> None:
+        if not self._is_closing:
+            self._send(notify)
+            self._lose(None)
+
+    def _lose(self, error: Exception | None) -> None:
+        self._is_closing = True
+        self._process.post(self._protocol.connection_lost, error)
+
+    def _send(self, event: Callable[[], None]) -> None:
+        agenda, other = self._process.agenda, self._other
+        if self._network.is_cut(self._process.number, other._process.number):
+            event = other._reset_received
+            self._process.post(self._receive, self._reset_received)
+        self._last_arrival = max(self._last_arrival, agenda.now + self._network.delay())
+        agenda.after(self._last_arrival - agenda.now, other._process.post, other._receive, event)
+
+    # -- receiving ---------------------------------------------------------------------------------------------------
+
+    def pause_reading(self) -> None:
+        self._is_reading = False
+
+    def resume_reading(self) -> None:
+        self._is_reading = True
+        self._process.post(self._read)
+
+    def _receive(self, event: Callable[[], None]) -> None:
+        self._unread.append(event)
+        self._read()
+
+    def _read(self) -> None:
+        while self._unread and self._is_reading and not self._is_closing:
+            self._unread.popleft()()
+
+    def _eof_received(self) -> None:
+        if not self._protocol.eof_received():
+            self.close()
+
+    def _reset_received(self) -> None:
+        self._lose(ConnectionResetError("the connection was reset"))
+
+
+async def open_connection(
+    network: Network, client: Process, node: int, port: int
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect `client` to a front end of `node`, like ``asyncio.open_connection``.
+
+    Raises ConnectionRefusedError if the node is down or does not listen at `port` yet.
+    """
+    await asyncio.sleep(2 * network.delay() / 1_000_000)
+    server = network.find(node)
+    if server is None or port not in server.listeners or network.is_cut(client.number, node):
+        raise ConnectionRefusedError(f"node {node} does not listen at port {port}")
+    reader = asyncio.StreamReader()
+    protocol = asyncio.StreamReaderProtocol(reader)
+    socket = SimSocket(network, client, protocol)
+    accepted = client.loop.create_future()
+
+    def accept() -> None:
+        far_end = SimSocket(network, server, server.listeners[port].accept())
+        server.sockets.append(far_end)
+        socket.pair(far_end)
+        client.post(lambda: accepted.done() or accepted.set_result(None))
+
+    server.post(accept)
+    await accepted
+    return reader, asyncio.StreamWriter(socket, protocol, reader, client.loop)
