@@ -33,6 +33,12 @@ CHUNK = 10
 """Seeds that one process runs before it says how far it has come."""
 _BROKEN = re.compile(r"^tests/mutants/\w+\.py:\d+: (TypeError|AttributeError|NameError)$", re.MULTILINE)
 """What pytest says of an error that a mutant itself made."""
+PRELOADED = ["tests.mutants.gate", "hypothesis", "xdist.plugin", "pytest_asyncio.plugin", "pytest_cov.plugin"]
+"""Each step runs in a new process, which is forked from one that has imported these modules."""
+REWRITE_WARNING = "ignore::pytest.PytestAssertRewriteWarning"
+"""pytest warns about the plugins among them."""
+TEST_S = 60
+"""A test that waits for longer has failed. Many mutants make their test wait for something that never happens."""
 SEED_CPU_S = 120
 """A seed that takes longer spins: that is a way to fail, too."""
 
@@ -115,7 +121,7 @@ def run_gate(
     source = source_hash()
     left = {mutant.name: mutant for mutant in mutants}
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.mutants.gate"])  # a process for each step, and the imports once
+    context.set_forkserver_preload(PRELOADED)
     with ProcessPoolExecutor(jobs, mp_context=context, max_tasks_per_child=1) as pool:
         running: dict[Future[tuple[int, str] | str], Mutant] = {}
         while left or running:
@@ -125,7 +131,7 @@ def run_gate(
                 more = (mutant.seeds if seeds_max is None else seeds_max) - found.tried
                 if mutant.test and not found.tested:
                     running[pool.submit(run_test, mutant.name, mutant.test)] = mutant
-                elif not found.check and more > 0:
+                elif not found.is_caught and more > 0:
                     running[pool.submit(search, mutant.name, found.tried, min(CHUNK, more))] = mutant
                 else:
                     yield mutant, found
@@ -147,7 +153,7 @@ def run_test(name: str, test: str) -> str:
     said = io.StringIO()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(said):
         all_mutants()[name].apply(patch)
-        code = pytest.main(["-q", "-x", "-p", "no:cacheprovider", test])
+        code = pytest.main(["-q", "-x", "-p", "no:cacheprovider", f"--timeout={TEST_S}", "-W", REWRITE_WARNING, test])
     if _BROKEN.search(said.getvalue()):
         raise Unfit(f"{name}: {said.getvalue()[-2000:]}")
     if code not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):

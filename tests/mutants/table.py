@@ -24,7 +24,7 @@ MODULES = (
 SEEDS = 500
 """How far the simulation is searched for a mutant."""
 SEEDS_WITH_TEST = 5
-"""The same, where a test catches it."""
+"""The same, for a mutant whose test has missed it."""
 
 
 @dataclass(frozen=True)
