@@ -203,7 +203,6 @@ class NodeCore(ReplicaEvents):
         # Replicas: the Raft groups on this disk, and the partitions and queues in them.
         replica_settings = settings(config, formation.restored_ms)
         replicas = self.replicas = ReplicaManager(self.me, replica_settings, store, links, clock, rng, wake, self)
-        replicas.heartbeats.kafka_address = config.kafka_address(config.node_id)
         self.snapshots = SnapshotSender(replicas, reader, limits.snapshot_bytes_per_s)
         self.cleaner = LogCleaner(replicas, reader)
         self._expiry = Expiry(replicas, reader, clock)
@@ -685,6 +684,8 @@ def settings(config: NodeConfig, restored_ms: int = 0) -> ReplicaSettings:
         replica_lag_max=timeouts.replica_lag_max_ms,
         tail_bytes=limits.tail_cache_bytes,
         restored_ms=restored_ms,
+        downgrade_window_ms=timeouts.downgrade_window_ms,
+        kafka_address=config.kafka_address(config.node_id),
     )
 
 

@@ -350,10 +350,9 @@ class Sessions:
 class Upgrade:
     """Raises the cluster version once all nodes support a newer one and the downgrade window has passed."""
 
-    def __init__(self, controller: Controller, heartbeats: NodeHeartbeats, window_ms: int) -> None:
+    def __init__(self, controller: Controller, heartbeats: NodeHeartbeats) -> None:
         self._controller = controller
         self._heartbeats = heartbeats
-        heartbeats.downgrade_window_ms = window_ms
         self._now = Tick(0)
         self._next = 0
         """The version that all nodes support, if it is newer than the cluster version. They have done so since

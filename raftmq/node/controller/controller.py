@@ -88,7 +88,7 @@ class Controller:
         )
         self.queue_groups = QueueGroups(self)
         self.producer_ids = ProducerIds(self)
-        self.upgrade = Upgrade(self, local_partitions.replicas.heartbeats, config.timeouts.downgrade_window_ms)
+        self.upgrade = Upgrade(self, local_partitions.replicas.heartbeats)
         self.truncation = MetadataTruncation(local_partitions)
         self.internal_partitions = INTERNAL_PARTITIONS
         self._decisions = Decisions(local_partitions, self._replayed)

@@ -95,6 +95,9 @@ class ReplicaSettings:
     """How much a log keeps below its first record for lagging replicas. Beyond that they need a snapshot."""
     restored_ms: int = 0
     """Wall time at which the cluster was restored from a backup, or 0 if it never was. See ``Extents.age_ms``."""
+    downgrade_window_ms: int = 0
+    kafka_address: tuple[str, int] | None = None
+    """This and `downgrade_window_ms` are announced to the other nodes. See `NodeHeartbeats`."""
 
     def raft_of(self, group: GroupId) -> RaftConfig:
         """Return the Raft configuration of a group. Every node waits for commits of the controller's group, so its
@@ -118,7 +121,9 @@ class ReplicaManager:
     ) -> None:
         self.me = me
         self.barriers = Barriers()
-        self.heartbeats = NodeHeartbeats(self._local_term)
+        self.heartbeats = NodeHeartbeats(
+            self._local_term, downgrade_window_ms=settings.downgrade_window_ms, kafka_address=settings.kafka_address
+        )
         self.restored_ms = settings.restored_ms
         self._settings, self._store, self._transport = settings, store, transport
         self._links = LinkFlowControl(transport.has_room)

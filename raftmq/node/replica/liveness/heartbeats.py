@@ -79,19 +79,25 @@ class NodeHeartbeats:
     """The heartbeat state of one node towards all its peers. ``local_term(group)`` returns the term of the local
     replica, or None if there is none."""
 
-    def __init__(self, local_term: Callable[[GroupId], Term | None]) -> None:
+    def __init__(
+        self,
+        local_term: Callable[[GroupId], Term | None],
+        *,
+        downgrade_window_ms: int = 0,
+        kafka_address: tuple[str, int] | None = None,
+    ) -> None:
         self.disk = DiskLevel.AMPLE
         """The free-space level of this node's disk, sent with every heartbeat."""
         self.is_leaving = False
         """Whether this node is about to stop. Peers then neither transfer leadership to it nor wait for its
         replicas."""
-        self.downgrade_window_ms = 0
+        self.downgrade_window_ms = downgrade_window_ms
         """How long this node wants the cluster version unchanged after an upgrade. 0 means until an operator raises
         it."""
         self.lateness = 0
         """This node's expected event loop delay, in milliseconds. See ``AdaptiveTimeout``."""
-        self.kafka_address: tuple[str, int] | None = None
-        """This node's address for Kafka clients, or None. It must be set before the first heartbeat."""
+        self.kafka_address = kafka_address
+        """This node's address for Kafka clients, or None."""
         self._shaken: Callable[[NodeId, Collection[GroupId] | None], None] = lambda node, groups: None
         self._local_term = local_term
         self._peers: dict[NodeId, PeerState] = {}
