@@ -282,9 +282,7 @@ def transaction_end(
         last_timestamp_ms=wall_ms,
         flags=FLAG_TRANSACTIONAL | FLAG_CONTROL | (FLAG_COMMIT if commit else 0),
     )
-    return CheckedBatch(
-        header.SerializeToString(), payload, 1, crc, ProducerId(0), epoch, 0, transaction=producer_id
-    )  # fmt: skip
+    return CheckedBatch(header.SerializeToString(), payload, 1, crc, ProducerId(0), epoch, 0, transaction=producer_id)
 
 
 def gap_batch(size: int) -> types_pb2.RecordBatch:
@@ -562,6 +560,4 @@ def merge_records(parts: Sequence[PlainRecords]) -> CheckedBatch:
         last_timestamp_ms=parts[-1].last_timestamp_ms,
         priority=max(part.priority for part in parts),
     )
-    return CheckedBatch(
-        header.SerializeToString(), payload, count, crc, ProducerId(0), 0, 0, priority=header.priority
-    )  # fmt: skip
+    return CheckedBatch(header.SerializeToString(), payload, count, crc, ProducerId(0), 0, 0, priority=header.priority)

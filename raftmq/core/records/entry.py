@@ -109,15 +109,36 @@ def seal(
     if payload_crc is None:
         payload_crc = crc32c(payload)
     fixed = _FIXED.pack(
-        FORMAT, kind, version, index, term, base_offset, count, log_tick, wall_ms,
-        len(inline), len(payload), payload_crc,
-    )  # fmt: skip
+        FORMAT,
+        kind,
+        version,
+        index,
+        term,
+        base_offset,
+        count,
+        log_tick,
+        wall_ms,
+        len(inline),
+        len(payload),
+        payload_crc,
+    )
     chain = next_chain(previous_chain, fixed, inline)
     body = fixed + chain + inline
     return LogEntry(
-        index, term, kind, version, base_offset, count, log_tick, wall_ms,
-        inline, payload, payload_crc, chain, body + _CRC.pack(crc32c(body)),
-    )  # fmt: skip
+        index,
+        term,
+        kind,
+        version,
+        base_offset,
+        count,
+        log_tick,
+        wall_ms,
+        inline,
+        payload,
+        payload_crc,
+        chain,
+        body + _CRC.pack(crc32c(body)),
+    )
 
 
 def next_chain(previous_chain: bytes, fixed: bytes, inline: bytes) -> bytes:
@@ -139,8 +160,20 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
     (row_crc,) = _CRC.unpack_from(row, len(row) - _CRC.size)
     if crc32c(row[: -_CRC.size]) != row_crc:
         raise CorruptEntry("row checksum mismatch")
-    (fmt, kind, version, index, term, base_offset, count, log_tick, wall_ms, inline_length, payload_length,
-     payload_crc) = _FIXED.unpack_from(row)  # fmt: skip
+    (
+        fmt,
+        kind,
+        version,
+        index,
+        term,
+        base_offset,
+        count,
+        log_tick,
+        wall_ms,
+        inline_length,
+        payload_length,
+        payload_crc,
+    ) = _FIXED.unpack_from(row)
     if fmt != FORMAT:
         raise CorruptEntry(f"row format {fmt} is not known here (this version reads {FORMAT})")
     if len(row) != _INLINE_AT + inline_length + _CRC.size:
@@ -156,7 +189,17 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
     elif crc32c(payload) != payload_crc:
         raise CorruptEntry("payload checksum mismatch")
     return LogEntry(
-        LogIndex(index), Term(term), entry_kind, version, Offset(base_offset), count, log_tick, wall_ms,
-        row[_INLINE_AT : _INLINE_AT + inline_length], payload, payload_crc,
-        row[_FIXED.size : _INLINE_AT], row,
-    )  # fmt: skip
+        LogIndex(index),
+        Term(term),
+        entry_kind,
+        version,
+        Offset(base_offset),
+        count,
+        log_tick,
+        wall_ms,
+        row[_INLINE_AT : _INLINE_AT + inline_length],
+        payload,
+        payload_crc,
+        row[_FIXED.size : _INLINE_AT],
+        row,
+    )

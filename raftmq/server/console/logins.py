@@ -65,14 +65,21 @@ class Logins:
         name, authenticator = self._cookie(request), self._gateway.calls().authenticator
         user, password = await _credentials(request)
         signed_in = await authenticator.sign_in_by_password(
-            f"{user}:{password}".encode(), request.remote or "",
-            is_encrypted=request.secure, lifetime_s=COOKIE_LIFETIME_S,
-        )  # fmt: skip
+            f"{user}:{password}".encode(),
+            request.remote or "",
+            is_encrypted=request.secure,
+            lifetime_s=COOKIE_LIFETIME_S,
+        )
         response = web.json_response({"user": signed_in.caller.name}, headers=NO_STORE)
         response.set_cookie(
-            name, signed_in.token, httponly=True, samesite="Strict", secure=request.secure, path="/",
+            name,
+            signed_in.token,
+            httponly=True,
+            samesite="Strict",
+            secure=request.secure,
+            path="/",
             max_age=authenticator.remaining_ms(signed_in) // 1000,
-        )  # fmt: skip
+        )
         return response
 
     async def logout(self, request: web.Request) -> web.Response:

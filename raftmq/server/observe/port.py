@@ -33,9 +33,12 @@ class HttpPort:
         self._observed = observed
         self._further = further
         self._port = LazyPort(
-            lambda: asyncio.to_thread(self._load), observed.security, 2 * CONNECTIONS_MAX, plain_text,
+            lambda: asyncio.to_thread(self._load),
+            observed.security,
+            2 * CONNECTIONS_MAX,
+            plain_text,
             allow_anonymous=True,
-        )  # fmt: skip
+        )
 
     async def start(self) -> int:
         """Listen, and return the port. Raises OSError."""

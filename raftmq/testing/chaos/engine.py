@@ -205,10 +205,19 @@ async def _arena(
         view.observer = Observer(ports, admin, view.recorder, processes.pid, built.tls)
         stack.push_async_callback(view.observer.stop)
         yield RunContext(
-            folder=folder, topology=built, processes=processes, observer=view.observer, admin=admin,
-            proxies=server, shims=shims, frames=layers, means=means, rng=random.Random(settings.seed),
-            python=settings.python, worker_processes=WorkerProcesses(built, folder / HISTORY_FILE, settings.python),
-        )  # fmt: skip
+            folder=folder,
+            topology=built,
+            processes=processes,
+            observer=view.observer,
+            admin=admin,
+            proxies=server,
+            shims=shims,
+            frames=layers,
+            means=means,
+            rng=random.Random(settings.seed),
+            python=settings.python,
+            worker_processes=WorkerProcesses(built, folder / HISTORY_FILE, settings.python),
+        )
 
 
 def _attach(
@@ -245,19 +254,28 @@ class _Run:
     async def run(self) -> None:
         experiment, arena = self.experiment, self.arena
         await arena.admin.admin.create_topic(
-            TOPIC, partitions=experiment.cluster.partitions, retention_bytes=experiment.cluster.retention_bytes,
-            amqp_settings=workloads.amqp_settings(experiment.workloads, TOPIC), timeout_ms=TOPIC_TIMEOUT_MS,
-        )  # fmt: skip
+            TOPIC,
+            partitions=experiment.cluster.partitions,
+            retention_bytes=experiment.cluster.retention_bytes,
+            amqp_settings=workloads.amqp_settings(experiment.workloads, TOPIC),
+            timeout_ms=TOPIC_TIMEOUT_MS,
+        )
         await asyncio.to_thread(workloads.sqs.prepare, arena.topology.sqs_endpoints)
         self.recorder.begin()
         arena.observer.start()
         watching = asyncio.create_task(observer.watch_machine(arena.processes, self.recorder), name="strain")
         bootstrap = ",".join(str(arena.topology.config.node(node).client_address) for node in arena.nodes)
         load = Load(
-            bootstrap, TOPIC, experiment.cluster.partitions, self.recorder, worker_processes=arena.worker_processes,
-            tls=arena.topology.tls, kafka_bootstrap=arena.topology.kafka_addresses,
-            amqp_addresses=arena.topology.amqp_addresses, sqs_endpoints=arena.topology.sqs_endpoints,
-        )  # fmt: skip
+            bootstrap,
+            TOPIC,
+            experiment.cluster.partitions,
+            self.recorder,
+            worker_processes=arena.worker_processes,
+            tls=arena.topology.tls,
+            kafka_bootstrap=arena.topology.kafka_addresses,
+            amqp_addresses=arena.topology.amqp_addresses,
+            sqs_endpoints=arena.topology.sqs_endpoints,
+        )
         try:
             await self._under_load(load)
             watching.cancel()
@@ -344,9 +362,15 @@ class _Run:
         fault = faults.kind(occurrence.plan, self.arena.means)(occurrence.plan, self.arena)
         now_s = self.recorder.now_us / 1e6
         entry: dict[str, Any] = {
-            "fault": number, "injected_s": now_s, "name": fault.title, "means": fault.means, "healed_s": now_s,
-            "fired": False, "violation": "", "evidence": {},
-        }  # fmt: skip
+            "fault": number,
+            "injected_s": now_s,
+            "name": fault.title,
+            "means": fault.means,
+            "healed_s": now_s,
+            "fired": False,
+            "violation": "",
+            "evidence": {},
+        }
         self.log.append(entry)
         self.recorder.write("fault", type="inject", fault=number, name=fault.title)
         self.view.active[number] = fault.title

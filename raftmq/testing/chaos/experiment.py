@@ -325,9 +325,12 @@ class Experiment(Model):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        problems = [f"{key}[{i}]: there is no check '{name}'; there are {', '.join(properties.NAMES)}"
-                    for key, names in (("checks", self.checks), ("also", self.also))
-                    for i, name in enumerate(names) if name not in properties.NAMES]  # fmt: skip
+        problems = [
+            f"{key}[{i}]: there is no check '{name}'; there are {', '.join(properties.NAMES)}"
+            for key, names in (("checks", self.checks), ("also", self.also))
+            for i, name in enumerate(names)
+            if name not in properties.NAMES
+        ]
         door = next((plan.workload for plan in self.workloads if isinstance(plan, AmqpClients | SqsClients)), "")
         if door and self.cluster.partitions != 1:
             problems.append(f"cluster.partitions: has to be 1 for the workload {door}, whose queue the topic is")
@@ -365,8 +368,11 @@ def schedule(faults: Sequence[FaultPlan], duration: float, seed: int) -> list[Oc
     """Return the occurrences of the faults in time order. The result depends only on the arguments."""
     found: list[Occurrence] = []
     for number, plan in enumerate(faults):
-        found += [Occurrence(a, min(b, duration), plan) for a, b in _times(plan, random.Random(f"{seed}/{number}"))
-                  if a < duration]  # fmt: skip
+        found += [
+            Occurrence(a, min(b, duration), plan)
+            for a, b in _times(plan, random.Random(f"{seed}/{number}"))
+            if a < duration
+        ]
     return sorted(found, key=lambda occurrence: occurrence.begin)
 
 

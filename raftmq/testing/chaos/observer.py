@@ -107,9 +107,15 @@ class Observer:
             for topic in answer.topics
         }
         self.recorder.write(
-            "metadata", node=node, pid=pid, boot=server.boot_count, version=answer.metadata_version, last=is_last,
-            nodes=sorted(node.node_id for node in answer.nodes), topics=topics,
-        )  # fmt: skip
+            "metadata",
+            node=node,
+            pid=pid,
+            boot=server.boot_count,
+            version=answer.metadata_version,
+            last=is_last,
+            nodes=sorted(node.node_id for node in answer.nodes),
+            topics=topics,
+        )
         return int(answer.metadata_version)
 
 

@@ -104,8 +104,11 @@ class Proxies:
         with log.open("ab") as output:
             process = subprocess.Popen(  # noqa: ASYNC220, S603  done in a millisecond; the program is the user's choice
                 [str(binary), "-host", HOST, "-port", str(port)],
-                stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
-            )  # fmt: skip
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
         proxies = cls(process, {name: listen for name, (listen, _) in routes.items()})
         try:
             api = Toxiproxy()

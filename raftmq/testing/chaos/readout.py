@@ -77,18 +77,23 @@ async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
     try:
         bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
         async with arena.admin.consumer(
-            load.topic, start="earliest", until={b.partition: b.high_watermark for b in bounds}, on_trimmed="earliest",
+            load.topic,
+            start="earliest",
+            until={b.partition: b.high_watermark for b in bounds},
+            on_trimmed="earliest",
             unavailable_timeout_ms=READ_TIMEOUT_MS,
-        ) as consumer:  # fmt: skip
+        ) as consumer:
             async for batch in consumer.batches():
                 record(load, "final", batch)
         # Retention may have removed records during the read, which is allowed.
         ends = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
         for end in ends:
             recorder.write(
-                "end", partition=load.partition_name(end.partition), start=end.log_start_offset,
+                "end",
+                partition=load.partition_name(end.partition),
+                start=end.log_start_offset,
                 high_watermark=end.high_watermark,
-            )  # fmt: skip
+            )
             if end.log_start_offset:
                 await _read_below(arena, load, end.partition, end.log_start_offset)
         for read in load.last_readings:
@@ -104,9 +109,12 @@ async def _read_below(arena: RunContext, load: Load, partition: int, start: int)
     answer = "records"
     try:
         async with arena.admin.consumer(
-            load.topic, start={partition: start - 1}, partitions=[partition], until={partition: start},
+            load.topic,
+            start={partition: start - 1},
+            partitions=[partition],
+            until={partition: start},
             unavailable_timeout_ms=READ_TIMEOUT_MS,
-        ) as consumer:  # fmt: skip
+        ) as consumer:
             async for _ in consumer.batches():
                 break
     except RaftmqError as error:
@@ -141,9 +149,14 @@ async def _write_replicas(arena: RunContext, load: Load, ends: Sequence[Partitio
                 if given["given"] is None:
                     silent.append(f"node {node} did not give what it has of {_name(replica)} for {COPY_SECONDS:.0f} s")
             load.recorder.write(
-                "replica", node=node, partition=_name(replica), index=replica.chain_index,
-                chain=replica.chain_hash.hex(), end=replica.log_end_offset, **given,
-            )  # fmt: skip
+                "replica",
+                node=node,
+                partition=_name(replica),
+                index=replica.chain_index,
+                chain=replica.chain_hash.hex(),
+                end=replica.log_end_offset,
+                **given,
+            )
     return silent
 
 
@@ -217,9 +230,14 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
         stub = broker_pb2_grpc.BrokerStub(channel)
         while offset < end:
             request = broker_pb2.FetchRequest(
-                kafka_batches=True, topic=topic, partition=bound.partition, offset=offset, max_bytes=MAX_BYTES,
-                any_replica=True, no_forward=True,
-            )  # fmt: skip
+                kafka_batches=True,
+                topic=topic,
+                partition=bound.partition,
+                offset=offset,
+                max_bytes=MAX_BYTES,
+                any_replica=True,
+                no_forward=True,
+            )
             try:
                 answer = await stub.Fetch(request, timeout=ANSWER_S)
             except grpc.aio.AioRpcError:

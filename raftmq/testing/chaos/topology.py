@@ -75,13 +75,17 @@ def build(
     routes = {link(source, i): (ports.pop(), own[i][1 if isinstance(source, int) else 0]) for source, i in links}
     nodes = tuple(
         entry(
-            i, directory, own[i], kafka_port=ports.pop() if kafka else None, amqp_port=ports.pop() if amqp else None,
+            i,
+            directory,
+            own[i],
+            kafka_port=ports.pop() if kafka else None,
+            amqp_port=ports.pop() if amqp else None,
             sqs_port=ports.pop() if sqs else None,
             advertised_client_port=routes[link("clients", i)][0] if proxied else None,
             peer_overrides={j: Address(HOST, routes[link(i, j)][0]) for j in numbers if j != i and proxied},
         )
         for i in numbers
-    )  # fmt: skip
+    )
     replicas = min(plan.replicas, plan.nodes)
     in_sync = plan.min_in_sync or majority(replicas)
     defaults = Defaults(partitions=plan.partitions, replication_factor=replicas, min_in_sync_replicas=in_sync)

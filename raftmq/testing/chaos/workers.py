@@ -115,9 +115,14 @@ class Worker:
     async def _start(self, task: Task) -> asyncio.subprocess.Process:
         with self._log.open("ab") as log:
             process = self._process = await asyncio.create_subprocess_exec(
-                self._python, "-m", MODULE, stdin=asyncio.subprocess.PIPE, stdout=log, stderr=log,
+                self._python,
+                "-m",
+                MODULE,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=log,
+                stderr=log,
                 start_new_session=True,
-            )  # fmt: skip
+            )
         assert process.stdin is not None
         process.stdin.write(task.model_dump_json().encode() + b"\n")
         return process

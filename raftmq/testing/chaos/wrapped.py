@@ -184,9 +184,16 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
     layers: WeakKeyDictionary[PeerServer, FaultyReceiver] = WeakKeyDictionary()
 
     def around(
-        server: PeerServer, address: str, identity: PeerInfo, cluster_id: str, receiver: Receiver,
-        forward_handler: ForwardHandler, identify_handler: IdentifyHandler, *rest: Any, **options: Any,
-    ) -> None:  # fmt: skip
+        server: PeerServer,
+        address: str,
+        identity: PeerInfo,
+        cluster_id: str,
+        receiver: Receiver,
+        forward_handler: ForwardHandler,
+        identify_handler: IdentifyHandler,
+        *rest: Any,
+        **options: Any,
+    ) -> None:
         layer = layers[server] = FaultyReceiver(receiver, cells, rng)
         forward = layer.answers(forward_handler, lambda request: request.from_node)
         identify = layer.answers(identify_handler, lambda request: getattr(request, "from").node)  # a keyword in Python

@@ -139,11 +139,16 @@ def configuration(
     ports = free_ports(count * PORTS_PER_NODE, within)
     nodes = tuple(
         entry(
-            number, directory, (ports.pop(), ports.pop(), ports.pop()), kafka_port=ports.pop(), amqp_port=ports.pop(),
-            sqs_port=ports.pop(), peer_overrides=None if peer_overrides is None else peer_overrides(number),
+            number,
+            directory,
+            (ports.pop(), ports.pop(), ports.pop()),
+            kafka_port=ports.pop(),
+            amqp_port=ports.pop(),
+            sqs_port=ports.pop(),
+            peer_overrides=None if peer_overrides is None else peer_overrides(number),
         )
         for number in range(1, count + 1)
-    )  # fmt: skip
+    )
     return with_nodes(cluster, nodes, pattern)
 
 

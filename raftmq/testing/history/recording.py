@@ -227,15 +227,34 @@ class Reader:
         queues, groups = _QueueReader(self.history.queues), _GroupReader(self.history.groups)
         self._queues = queues
         self._take = {
-            "client": self._client, "send": self._send, "poll": self._poll, "latest": self._latest_bounds,
-            "topic": self._topic, "observe": self._observe, "fault": self._fault, "final": self._final,
-            "end": self._end, "replica": self._replica, "amiss": self._amiss, "metadata": self._metadata,
-            "resources": self._resources, "machine": self._machine, "below": self._below,
-            "broken": self._broken, "read": self._read_from, "transaction": self._transaction,
-            "queue": queues.queue, "deliver": queues.deliver, "verdict": queues.settlement, "queue-left": queues.left,
+            "client": self._client,
+            "send": self._send,
+            "poll": self._poll,
+            "latest": self._latest_bounds,
+            "topic": self._topic,
+            "observe": self._observe,
+            "fault": self._fault,
+            "final": self._final,
+            "end": self._end,
+            "replica": self._replica,
+            "amiss": self._amiss,
+            "metadata": self._metadata,
+            "resources": self._resources,
+            "machine": self._machine,
+            "below": self._below,
+            "broken": self._broken,
+            "read": self._read_from,
+            "transaction": self._transaction,
+            "queue": queues.queue,
+            "deliver": queues.deliver,
+            "verdict": queues.settlement,
+            "queue-left": queues.left,
             "queue-counts": queues.counts,
-            "owns": groups.owns, "given": groups.given, "commit": groups.commit, "committed": groups.committed,
-        }  # fmt: skip
+            "owns": groups.owns,
+            "given": groups.given,
+            "commit": groups.commit,
+            "committed": groups.committed,
+        }
 
     def take(self, event: Mapping[str, Any]) -> None:
         history = self.history
@@ -397,9 +416,13 @@ class _QueueReader:
 
     def queue(self, event: Mapping[str, Any]) -> None:
         queue = self._queues[event["queue"]] = Queue(
-            event["queue"], event["attempts_max"], event["ordered"], expiry_fails=event.get("expiry_fails", True),
-            late_acks=event.get("late_acks", False), key_runs=event.get("key_runs", False),
-        )  # fmt: skip
+            event["queue"],
+            event["attempts_max"],
+            event["ordered"],
+            expiry_fails=event.get("expiry_fails", True),
+            late_acks=event.get("late_acks", False),
+            key_runs=event.get("key_runs", False),
+        )
         if event.get("by_value"):
             self._by_value.append(queue)
 
@@ -420,17 +443,30 @@ class _QueueReader:
     def deliver(self, event: Mapping[str, Any]) -> None:
         self._queues[event["queue"]].deliveries.append(
             Delivery(
-                event["t"], event["client"], event["partition"], event["offset"], event["lease"], event["attempt"],
-                event["failures"], event["value"], event["key"], event["t"] + event["left"],
+                event["t"],
+                event["client"],
+                event["partition"],
+                event["offset"],
+                event["lease"],
+                event["attempt"],
+                event["failures"],
+                event["value"],
+                event["key"],
+                event["t"] + event["left"],
             )
-        )  # fmt: skip
+        )
 
     def settlement(self, event: Mapping[str, Any]) -> None:
         if event["type"] == "invoke":
             settlement = Settlement(
-                event["verdict"], event["partition"], event["offset"], event["lease"], event["t"],
-                results=tuple(event.get("results", ())), alone_us=event.get("alone"),
-            )  # fmt: skip
+                event["verdict"],
+                event["partition"],
+                event["offset"],
+                event["lease"],
+                event["t"],
+                results=tuple(event.get("results", ())),
+                alone_us=event.get("alone"),
+            )
             self._settlements[event["op"]] = settlement
             self._queues[event["queue"]].settlements.append(settlement)
             return
@@ -442,9 +478,14 @@ class _QueueReader:
 
     def left(self, event: Mapping[str, Any]) -> None:
         left = Left(
-            event["partition"], event["offset"], event["state"], event["value"], event["attempts"], event["failures"],
+            event["partition"],
+            event["offset"],
+            event["state"],
+            event["value"],
+            event["attempts"],
+            event["failures"],
             event["reason"],
-        )  # fmt: skip
+        )
         self._queues[event["queue"]].left[left.partition, left.offset] = left
 
     def counts(self, event: Mapping[str, Any]) -> None:
@@ -478,11 +519,15 @@ class _GroupReader:
         if event["type"] == "invoke":
             made = {
                 name: Commit(
-                    event["member"], event["epoch"], name, offset, event["t"],
+                    event["member"],
+                    event["epoch"],
+                    name,
+                    offset,
+                    event["t"],
                     begins=name in event["begins"] if "begins" in event else None,
                 )
                 for name, offset in event["offsets"].items()
-            }  # fmt: skip
+            }
             self._commits[event["op"]] = made
             self._group(event).commits += made.values()
             return

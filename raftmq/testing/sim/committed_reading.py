@@ -55,9 +55,14 @@ class Answer(NamedTuple):
 async def fetch(channel: SimChannel, partition: Partition, offset: int, way: ReadMode, wait_ms: int = 0) -> Answer:
     """Fetch the committed records from `offset` on. Raises RaftmqError if the call fails."""
     request = broker_pb2.FetchRequest(
-        topic=partition.topic, partition=partition.number, offset=offset, max_bytes=way.max_bytes,
-        any_replica=way.any_replica, plain_records=way.plain, with_aborted=way.with_aborted,
-    )  # fmt: skip
+        topic=partition.topic,
+        partition=partition.number,
+        offset=offset,
+        max_bytes=way.max_bytes,
+        any_replica=way.any_replica,
+        plain_records=way.plain,
+        with_aborted=way.with_aborted,
+    )
     request.max_wait.FromMilliseconds(wait_ms)
     answer = await channel.call(channel.broker.Fetch, request, timeout_ms=2_000 + wait_ms)
     if way.plain:

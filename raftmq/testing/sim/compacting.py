@@ -83,10 +83,15 @@ class CompactionWorkload:
             await until_done(client.__aenter__)
             await until_done(
                 lambda: client.admin.create_topic(
-                    PRICES, partitions=1, replication_factor=plan.replication_factor, cleanup_policy="compact",
-                    delete_retention_ms=self._plan.delete_retention_ms, min_dirty_percent=0, exist_ok=True,
+                    PRICES,
+                    partitions=1,
+                    replication_factor=plan.replication_factor,
+                    cleanup_policy="compact",
+                    delete_retention_ms=self._plan.delete_retention_ms,
+                    min_dirty_percent=0,
+                    exist_ok=True,
                 )
-            )  # fmt: skip
+            )
             await client.close()
 
         self._cluster.expect(limit, self._cluster.spawn(process, create()).done, "no compacted topic was created")

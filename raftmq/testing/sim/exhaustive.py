@@ -33,13 +33,27 @@ Happens = Callable[[Simulation, SimNode], None]
 def small_plan(seed: int) -> Plan:
     """Return a plan with three nodes, one partition, one producer and no faults."""
     producer = ProducerPlan(
-        topic="t0", partitions=1, acks=Acks.ALL, idempotent=True, in_flight=3, pause_ms=20.0, burst=3,
-        delivery_ms=2_000, request_ms=400,
-    )  # fmt: skip
+        topic="t0",
+        partitions=1,
+        acks=Acks.ALL,
+        idempotent=True,
+        in_flight=3,
+        pause_ms=20.0,
+        burst=3,
+        delivery_ms=2_000,
+        request_ms=400,
+    )
     return Plan(
-        seed=seed, nodes=3, topics={"t0": 1}, replication_factor=3, heartbeat_ms=20, election_ms=ELECTION_MS,
-        safety=4 * ELECTION_MS * 1000, producers=[producer], consumers=1,
-    )  # fmt: skip
+        seed=seed,
+        nodes=3,
+        topics={"t0": 1},
+        replication_factor=3,
+        heartbeat_ms=20,
+        election_ms=ELECTION_MS,
+        safety=4 * ELECTION_MS * 1000,
+        producers=[producer],
+        consumers=1,
+    )
 
 
 def link_graphs(seed: int = 0, how: Cut = Cut.DROP, every: int = 1) -> Iterator[tuple[str, Result]]:
@@ -72,9 +86,11 @@ def install_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Ite
     """
     down = Step(50_000, "isolate", int(2.5 * ELECTION_MS * 1000), (2, 0, 0))
     plan = replace(
-        small_plan(seed), safety=8 * ELECTION_MS * 1000, steps=[down],
+        small_plan(seed),
+        safety=8 * ELECTION_MS * 1000,
+        steps=[down],
         retention=RetentionPlan(size_bytes=200, trim_ms=20, part_bytes=1, bytes_per_s=4_000),
-    )  # fmt: skip
+    )
     return _points(plan, node, die if power else kill, every, _is_returning)
 
 

@@ -222,13 +222,23 @@ class Member:
     def _join(self) -> GroupConsumer:
         plan = self._plan
         consumer = self._client.group_consumer(
-            sorted(self._group.cluster.plan.topics), plan.name, commit=plan.commit,
-            commit_interval_ms=plan.commit_interval_ms, assignor=plan.assignor, instance_id=self.life.instance,
-            session_timeout_ms=plan.session_ms, rebalance_timeout_ms=plan.rebalance_ms, client_id=self.name,
-            max_bytes=plan.max_bytes, max_wait_ms=self._rng.choice((100, 500)), unavailable_timeout_ms=5_000,
-            on_assigned=self._took_up, on_revoked=lambda partitions: None,
-            on_lost=self._lost, rack=rack_of(self._group.cluster.plan, self.life.at),
-        )  # fmt: skip
+            sorted(self._group.cluster.plan.topics),
+            plan.name,
+            commit=plan.commit,
+            commit_interval_ms=plan.commit_interval_ms,
+            assignor=plan.assignor,
+            instance_id=self.life.instance,
+            session_timeout_ms=plan.session_ms,
+            rebalance_timeout_ms=plan.rebalance_ms,
+            client_id=self.name,
+            max_bytes=plan.max_bytes,
+            max_wait_ms=self._rng.choice((100, 500)),
+            unavailable_timeout_ms=5_000,
+            on_assigned=self._took_up,
+            on_revoked=lambda partitions: None,
+            on_lost=self._lost,
+            rack=rack_of(self._group.cluster.plan, self.life.at),
+        )
         membership = consumer._membership
         membership.new_id = self._new_id
         membership.member_id = self._new_id()

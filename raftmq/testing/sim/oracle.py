@@ -307,9 +307,15 @@ class Oracle:
             outcome = Sure.OK if is_sure else Sure.FAIL if send.answer is Answer.FAILED else Sure.INFO
             offset = -1 if send.offset is None or not is_sure else send.offset
             history.sends.add(
-                history.clients.of(send.client), history.partitions.of(named(send.partition)),
-                self._number(send.value), send.invoked, send.returned, outcome, offset, send.epoch,
-            )  # fmt: skip
+                history.clients.of(send.client),
+                history.partitions.of(named(send.partition)),
+                self._number(send.value),
+                send.invoked,
+                send.returned,
+                outcome,
+                offset,
+                send.epoch,
+            )
         for unit in self.transactions:
             stored = [self._number(send.value) for send, receipt in unit.sends if receipt is not None]
             in_doubt = [self._number(send.value) for send, receipt in unit.sends if receipt is None]

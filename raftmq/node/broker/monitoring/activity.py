@@ -215,11 +215,18 @@ class Activity:
             sample = self._sample(key, group, replica)
             unseen = replica.extents.hidden.visible(counts.frontier, machine.next_offset)
             part = monitoring_pb2.QueueActivity(
-                topic=image.groups[replica.id][0], group=known.name, paused=known.settings.paused, ready=counts.ready,
-                waiting=counts.waiting, leased=counts.leased, delayed=counts.delayed, parked=counts.parked,
-                unseen=unseen, parked_lately=self._trends.parked_lately(key, sample),
+                topic=image.groups[replica.id][0],
+                group=known.name,
+                paused=known.settings.paused,
+                ready=counts.ready,
+                waiting=counts.waiting,
+                leased=counts.leased,
+                delayed=counts.delayed,
+                parked=counts.parked,
+                unseen=unseen,
+                parked_lately=self._trends.parked_lately(key, sample),
                 open_breakers=int(group.breaker_until > log_tick_now(replica, machine, self._clock)),
-            )  # fmt: skip
+            )
             if unattended_ms := self._trends.unattended_ms(key, sample, tick):
                 part.unattended_for.FromMilliseconds(unattended_ms)
             if found.setdefault(known.id, part) is not part:

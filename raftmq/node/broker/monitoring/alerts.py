@@ -88,9 +88,12 @@ def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concer
             case _:
                 urgency, what, why = URGENCY_SOON, f"is {duration(lag_ms)} behind", "It reads too slowly"
         yield Concern(
-            urgency=urgency, title=f"Group {group.group} {what}", detail=f"{why}: {waiting}.", group=group.group,
+            urgency=urgency,
+            title=f"Group {group.group} {what}",
+            detail=f"{why}: {waiting}.",
+            group=group.group,
             lasting=group.lag_time,
-        )  # fmt: skip
+        )
 
 
 def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concern]:
@@ -100,34 +103,47 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
         ready = f"{count(queue.ready + queue.unseen, 'message')} ready"
         if queue.paused:
             yield Concern(
-                urgency=URGENCY_SOON, title=f"Queue {name} is paused", detail=f"Workers get nothing: {ready}.",
-                remedy=monitoring_pb2.REMEDY_RESUME, **about,
-            )  # fmt: skip
+                urgency=URGENCY_SOON,
+                title=f"Queue {name} is paused",
+                detail=f"Workers get nothing: {ready}.",
+                remedy=monitoring_pb2.REMEDY_RESUME,
+                **about,
+            )
         elif queue.open_breakers:
             yield Concern(
-                urgency=URGENCY_NOW, title=f"The circuit breaker of {name} is open",
+                urgency=URGENCY_NOW,
+                title=f"The circuit breaker of {name} is open",
                 detail=f"Too many failures in a row, in {count(queue.open_breakers, 'partition')}: {ready}.",
-                remedy=monitoring_pb2.REMEDY_CLOSE_BREAKER, **about,
-            )  # fmt: skip
+                remedy=monitoring_pb2.REMEDY_CLOSE_BREAKER,
+                **about,
+            )
         elif queue.unattended_for.ToMilliseconds() >= GRACE_PERIOD_MS:
             yield Concern(
-                urgency=URGENCY_SOON, title=f"Queue {name} has no workers", detail=f"Nobody takes any: {ready}.",
-                lasting=queue.unattended_for, **about,
-            )  # fmt: skip
+                urgency=URGENCY_SOON,
+                title=f"Queue {name} has no workers",
+                detail=f"Nobody takes any: {ready}.",
+                lasting=queue.unattended_for,
+                **about,
+            )
         if queue.parked:
             growth = f"Grown by {queue.parked_lately:,}" if queue.parked_lately else "Not grown"
             yield Concern(
                 urgency=URGENCY_NOW if queue.parked_lately else URGENCY_SOON,
-                title=f"{count(queue.parked, 'dead letter')} in {name}", detail=f"{growth} within ten minutes.",
-                remedy=monitoring_pb2.REMEDY_REDRIVE, **about,
-            )  # fmt: skip
+                title=f"{count(queue.parked, 'dead letter')} in {name}",
+                detail=f"{growth} within ten minutes.",
+                remedy=monitoring_pb2.REMEDY_REDRIVE,
+                **about,
+            )
 
 
 def of_transactions(transactions: Iterable[transactions_pb2.TransactionListing]) -> Iterator[Concern]:
     for one in transactions:
         if (open_ms := one.open_for.ToMilliseconds()) >= GRACE_PERIOD_MS:
             yield Concern(
-                urgency=URGENCY_NOW, title=f"Transaction {one.id} does not end", lasting=milliseconds(open_ms),
-                detail="Readers of its partitions wait for it.", transaction=one.id,
+                urgency=URGENCY_NOW,
+                title=f"Transaction {one.id} does not end",
+                lasting=milliseconds(open_ms),
+                detail="Readers of its partitions wait for it.",
+                transaction=one.id,
                 remedy=monitoring_pb2.REMEDY_ABORT_TRANSACTION,
-            )  # fmt: skip
+            )

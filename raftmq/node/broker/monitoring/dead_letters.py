@@ -197,12 +197,19 @@ async def _letters(
             (offset for offset in named if offset >= first) if named else state.offsets_in(RecordState.PARKED, first)
         )
         scanned = list(islice(offsets, SCAN_STEP))
-        yield state, [
-            (offset, letter) for offset in scanned
-            if (letter := state.parked.get(offset)) is not None
-            and reason in (None, letter.reason) and error in (None, letter.error) and part in letter.error
-            and after_ms <= letter.wall_ms and (before_ms is None or letter.wall_ms < before_ms)
-        ]  # fmt: skip
+        yield (
+            state,
+            [
+                (offset, letter)
+                for offset in scanned
+                if (letter := state.parked.get(offset)) is not None
+                and reason in (None, letter.reason)
+                and error in (None, letter.error)
+                and part in letter.error
+                and after_ms <= letter.wall_ms
+                and (before_ms is None or letter.wall_ms < before_ms)
+            ],
+        )
         if len(scanned) < SCAN_STEP:
             return
         first = scanned[-1] + 1

@@ -38,9 +38,10 @@ def explain_cluster(snapshot: Snapshot) -> Explanation:
     for node in sorted({*snapshot.silent, *(pair[0] for pair in snapshot.lost)}):
         found.steps.append((f"see what is known of node {node}", f"raftmq explain node {node}"))
     cannot_be_written = (
-        (topic, partition) for topic, partition in snapshot.partitions
+        (topic, partition)
+        for topic, partition in snapshot.partitions
         if partition.leader is None or 0 < len(partition.in_sync) < topic.min_in_sync_replicas
-    )  # fmt: skip
+    )
     for topic, partition in cannot_be_written:
         name = f"{topic.name}/{partition.partition}"
         found.steps.append(
@@ -190,10 +191,12 @@ def _silent_node(snapshot: Snapshot, number: int, evidence: list[str]) -> Explan
         ("start it again on its machine, where systemd runs it", "systemctl start raftmq"),
         ("or, where its cluster.yml is, as the user that it runs as", f"raftmq serve --node {number}"),
         ("if it ends at once, its last lines on stderr say why", ""),
-        ("if only its disk is lost: give it an empty one, start it, and have the others fill it",
-         f"raftmq cluster repair-node {number}"),
+        (
+            "if only its disk is lost: give it an empty one, start it, and have the others fill it",
+            f"raftmq cluster repair-node {number}",
+        ),
         ("if it never comes back: move what it held to other nodes", f"raftmq cluster drain {number}"),
-    ]  # fmt: skip
+    ]
     return Explanation(Level.DEGRADED, "it is down, or cut off: no other node hears it", evidence, steps)
 
 

@@ -36,9 +36,10 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
         ]
         return Explanation(Level.DEGRADED, "nobody reads: it has no members, and records wait", evidence, steps)
     silent = [
-        member for member in members
+        member
+        for member in members
         if 2 * member.last_heard.ToMilliseconds() > member.session_timeout.ToMilliseconds() > 0
-    ]  # fmt: skip
+    ]
     if silent:
         member = silent[0]
         heard = duration(member.last_heard.ToMilliseconds())
@@ -128,7 +129,7 @@ def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
     dead_letters = [
         ("see why they failed", f"raftmq queue peek {topic} {name}"),
         ("deliver them again, once that is fixed", f"raftmq queue redrive {topic} {name} --dry-run"),
-    ] * (parked > 0)  # fmt: skip
+    ] * (parked > 0)
     if settings.paused:
         steps = [("let it go on", f"raftmq queue set {topic} {name} paused=false"), *dead_letters]
         return Explanation(Level.DEGRADED, "it is paused: nothing is handed out", evidence, steps)

@@ -119,10 +119,14 @@ class SearchMethods:
     async def _scans(self, request: Search, ranges: Sequence[Range], context: CallContext) -> list[Scanned]:
         """Scan the ranges, omitting partitions whose leaders do not respond. Raises if none responds."""
         each = Search(
-            topic=request.topic, text=request.text, newest=request.newest, limit=request.limit,
-            key=request.key if request.HasField("key") else None, oldest_first=request.oldest_first,
+            topic=request.topic,
+            text=request.text,
+            newest=request.newest,
+            limit=request.limit,
+            key=request.key if request.HasField("key") else None,
+            oldest_first=request.oldest_first,
             preview_bytes=request.preview_bytes,
-        )  # fmt: skip
+        )
 
         async def ask(part: Range) -> Scanned:
             if part.first >= part.end:
@@ -168,9 +172,12 @@ class SearchMethods:
     async def _scan_from_afar(self, search: Search, context: CallContext) -> Scanned:
         async def read(offset: int) -> broker_pb2.FetchResponse:
             request = broker_pb2.FetchRequest(
-                topic=search.topic, partition=search.ranges[0].partition, offset=offset, max_bytes=PART_BYTES,
+                topic=search.topic,
+                partition=search.ranges[0].partition,
+                offset=offset,
+                max_bytes=PART_BYTES,
                 plain_records=True,
-            )  # fmt: skip
+            )
             answer: broker_pb2.FetchResponse = await self._dispatcher.call(FETCH, request, context)
             return answer
 
@@ -185,9 +192,10 @@ class SearchMethods:
             raise InvalidArgument("is required", field="key")
         context, sees = replace(context.narrowed(SEARCH_MS), forwarded=False), self._dispatcher.sees(context.caller)
         waiting = [
-            topic for name, topic in sorted(self._view.controller.image.topics.items(), reverse=True)
+            topic
+            for name, topic in sorted(self._view.controller.image.topics.items(), reverse=True)
             if topic.kind is TopicKind.RECORDS and sees(Resource.TOPIC, name)
-        ]  # fmt: skip
+        ]
         response = monitoring_pb2.FindKeyResponse(header=self._view.controller_header())
         deadline = _deadline(context)
 

@@ -159,11 +159,15 @@ class MonitoringService:
             if topic.kind is TopicKind.RECORDS:
                 response.topics += 1
                 response.partitions += len(topic.partitions)
-        found = alerts.worst_first([
-            *alerts.of_nodes(snapshot), *alerts.of_partitions(leaderless, [part.short for part in parts]),
-            *alerts.of_groups(group for part in groups for group in part.groups), *alerts.of_queues(queues),
-            *alerts.of_transactions(transactions),
-        ])  # fmt: skip
+        found = alerts.worst_first(
+            [
+                *alerts.of_nodes(snapshot),
+                *alerts.of_partitions(leaderless, [part.short for part in parts]),
+                *alerts.of_groups(group for part in groups for group in part.groups),
+                *alerts.of_queues(queues),
+                *alerts.of_transactions(transactions),
+            ]
+        )
         response.total = len(found)
         response.concerns.extend(found[:CONCERNS_MAX])
         response.notices.extend(notices(snapshot))
@@ -223,10 +227,13 @@ class MonitoringService:
         paging.check(request, monitoring_pb2.TopicActivity)
         image, wanted, only = self._view.controller.image, request.name_contains.lower(), set(request.topics)
         names = [
-            name for name, topic in sorted(image.topics.items())
-            if topic.kind is TopicKind.RECORDS and (wanted in name.lower() or wanted in declared_name(topic).lower())
-            and (not only or name in only) and sees(Resource.TOPIC, name)
-        ]  # fmt: skip
+            name
+            for name, topic in sorted(image.topics.items())
+            if topic.kind is TopicKind.RECORDS
+            and (wanted in name.lower() or wanted in declared_name(topic).lower())
+            and (not only or name in only)
+            and sees(Resource.TOPIC, name)
+        ]
         response.total = len(names)
         part = monitoring_pb2.ListTopicActivityRequest()
         is_by_name = request.sort_by == "topic" or not (request.sort_by or request.order)
@@ -276,7 +283,7 @@ class MonitoringService:
         response.total = len(rows)
         response.groups.extend(
             paging.page(request, rows, lambda row: row.group, lambda row: -row.lag_time.ToMilliseconds())
-        )  # fmt: skip
+        )
         return response
 
     async def list_queues(
@@ -291,9 +298,10 @@ class MonitoringService:
         response.total = len(rows)
         response.silent_node_ids.extend(silent)
         response.queues.extend(
-            paging.page(request, rows, lambda row: (row.topic, row.group),
-                        lambda row: (-row.parked, -row.ready - row.unseen))
-        )  # fmt: skip
+            paging.page(
+                request, rows, lambda row: (row.topic, row.group), lambda row: (-row.parked, -row.ready - row.unseen)
+            )
+        )
         return response
 
     async def _queues(
@@ -402,16 +410,17 @@ class MonitoringService:
         if replica is None or not isinstance(replica.machine, PartitionMachine):
             raise UnknownPartition(f"{topic.name}/{partition.partition} has just moved: look again", field="partition")
         queues = {
-            queue: group for queue, group in self._view.controller.image.queue_groups.items()
+            queue: group
+            for queue, group in self._view.controller.image.queue_groups.items()
             if group.topic_id == topic.topic_id
-        }  # fmt: skip
+        }
         moving = {queue for queue, group in queues.items() if group.settings.dead_letter_remove}
         trace = tracing.RecordTrace(offset, {queue: group.settings.lease_ms for queue, group in queues.items()}, moving)
         is_complete = True
         if queues:
             is_complete = await tracing.scan(
                 self._copies, partition.group, LogIndex(row.index + 1), replica.machine, trace
-            )  # fmt: skip
+            )
         appended = f"in term {row.term}, and committed: on the disks of most of its replicas"
         if row.span:
             appended = "committed, and the newest record of its key when the partition was compacted"
@@ -463,8 +472,10 @@ class MonitoringService:
         kind = monitoring_pb2.RECORD_EVENT_KIND_READ
         events = [
             tracing.event(appended_ms, kind, name, detail=f"has committed offset {part.offset} by now")
-            for name, offsets in found for part in offsets if part.offset > request.offset
-        ]  # fmt: skip
+            for name, offsets in found
+            for part in offsets
+            if part.offset > request.offset
+        ]
         for event in events:
             event.time_is_unknown = True
         return events
@@ -472,9 +483,15 @@ class MonitoringService:
 
 def _add_topic(row: monitoring_pb2.TopicActivity, part: monitoring_pb2.TopicActivity) -> None:
     for column in (
-        "records", "records_in_per_s", "bytes_in_per_s", "records_out_per_s", "bytes_out_per_s", "under_replicated",
-        "stored_bytes", "counted_partitions",
-    ):  # fmt: skip
+        "records",
+        "records_in_per_s",
+        "bytes_in_per_s",
+        "records_out_per_s",
+        "bytes_out_per_s",
+        "under_replicated",
+        "stored_bytes",
+        "counted_partitions",
+    ):
         setattr(row, column, getattr(row, column) + getattr(part, column))
     if part.slowest_group and part.lag_time.ToMilliseconds() >= row.lag_time.ToMilliseconds():
         row.slowest_group, row.lag = part.slowest_group, part.lag

@@ -122,9 +122,7 @@ class RecordTrace:
         worker = "" if lease is None else lease.worker
         if lease is not None and not lease.reported:
             lease.reported = True
-            self.events.append(
-                (lease.granted_ms, op.group, monitoring_pb2.RECORD_EVENT_KIND_DELIVERED, worker, "")
-            )  # fmt: skip
+            self.events.append((lease.granted_ms, op.group, monitoring_pb2.RECORD_EVENT_KIND_DELIVERED, worker, ""))
         detail = ": ".join(filter(None, (op.reason, op.error)))
         if lease is not None and lease.ends <= entry.log_tick:
             detail = f"{op.kind.name.lower()} came too late: the lease had run out"

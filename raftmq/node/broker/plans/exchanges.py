@@ -13,11 +13,13 @@ async def declare_exchange(planning: PlanContext, request: exchanges_pb2.Declare
     await planning.validate(rpc.DECLARE_EXCHANGE, request)
     kind = exchanges_pb2.ExchangeKind.Name(request.kind).removeprefix("EXCHANGE_KIND_").lower()
     return Draft(
-        f"The {kind} exchange {request.name} is declared.", rpc.DECLARE_EXCHANGE, [request],
+        f"The {kind} exchange {request.name} is declared.",
+        rpc.DECLARE_EXCHANGE,
+        [request],
         f"Exchange {request.name} is declared.",
         command("exchange declare", request.name, kind=kind, alternate=request.alternate_exchange),
         [f"What no binding fits goes to {request.alternate_exchange or 'nobody'}."],
-    )  # fmt: skip
+    )
 
 
 async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteExchangeRequest) -> Draft:
@@ -33,28 +35,38 @@ async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteEx
     exchange = await look(planning)
     return Draft(
         f"Exchange {request.name} is deleted, with {count(len(exchange.bindings), 'binding')}.",
-        rpc.DELETE_EXCHANGE, [request], f"Exchange {request.name} is deleted.",
+        rpc.DELETE_EXCHANGE,
+        [request],
+        f"Exchange {request.name} is deleted.",
         command("exchange delete", request.name, force=request.force),
-        ["Topics and their records stay. Whoever publishes to it gets an error.",
-         *["Bindings of other exchanges that lead to it end, too."] * request.force],
+        [
+            "Topics and their records stay. Whoever publishes to it gets an error.",
+            *["Bindings of other exchanges that lead to it end, too."] * request.force,
+        ],
         guard=unless_changed(look, exchange, "its bindings have changed"),
-    )  # fmt: skip
+    )
 
 
 async def bind(planning: PlanContext, request: exchanges_pb2.BindRequest) -> Draft:
     await planning.validate(rpc.BIND, request)
     return Draft(
-        f"{_records(request)} go to {_destination(request.binding)} from then on.", rpc.BIND, [request],
-        "The binding is added.", _command("bind", request),
-    )  # fmt: skip
+        f"{_records(request)} go to {_destination(request.binding)} from then on.",
+        rpc.BIND,
+        [request],
+        "The binding is added.",
+        _command("bind", request),
+    )
 
 
 async def unbind(planning: PlanContext, request: exchanges_pb2.UnbindRequest) -> Draft:
     await planning.authorize(rpc.UNBIND, request)
     return Draft(
-        f"{_records(request)} no longer go to {_destination(request.binding)} by this binding.", rpc.UNBIND,
-        [request], "The binding is removed.", _command("unbind", request),
-    )  # fmt: skip
+        f"{_records(request)} no longer go to {_destination(request.binding)} by this binding.",
+        rpc.UNBIND,
+        [request],
+        "The binding is removed.",
+        _command("unbind", request),
+    )
 
 
 def _destination(binding: exchanges_pb2.Binding) -> str:
@@ -75,8 +87,16 @@ def _records(request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -
 def _command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
     """Return the equivalent command line, or "" for a binding with a label, which the command cannot name."""
     binding = request.binding
-    return "" if binding.label else command(
-        f"exchange {verb}", request.exchange, topic=binding.topic, to_exchange=binding.exchange,
-        routing_key=binding.routing_key, header=_headers(binding),
-        match="any" if binding.match == exchanges_pb2.HEADER_MATCH_ANY else None,
-    )  # fmt: skip
+    return (
+        ""
+        if binding.label
+        else command(
+            f"exchange {verb}",
+            request.exchange,
+            topic=binding.topic,
+            to_exchange=binding.exchange,
+            routing_key=binding.routing_key,
+            header=_headers(binding),
+            match="any" if binding.match == exchanges_pb2.HEADER_MATCH_ANY else None,
+        )
+    )

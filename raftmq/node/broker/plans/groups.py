@@ -48,10 +48,14 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
     return Draft(
         f"The offsets of {request.group} in {request.topic.topic} are reset"
         + (f": {', '.join(effects)}." if effects else "."),
-        rpc.RESET_OFFSETS, _pinned(request, offsets) if to == "latest" else [request], "The offsets are reset.",
-        _reset_command(request), lines, skipped > 0,
+        rpc.RESET_OFFSETS,
+        _pinned(request, offsets) if to == "latest" else [request],
+        "The offsets are reset.",
+        _reset_command(request),
+        lines,
+        skipped > 0,
         unless_changed(look, facts(offsets), "the group has committed, or the records there are others"),
-    )  # fmt: skip
+    )
 
 
 def _pinned(
@@ -82,9 +86,13 @@ def _reset_command(request: groups_pb2.ResetOffsetsRequest) -> str:
         case word:
             place = {"to": word}
     return command(
-        "group reset", request.group, topic=request.topic.topic, partition=list(request.topic.partitions),
-        metadata=request.metadata, **place,
-    )  # fmt: skip
+        "group reset",
+        request.group,
+        topic=request.topic.topic,
+        partition=list(request.topic.partitions),
+        metadata=request.metadata,
+        **place,
+    )
 
 
 async def delete_consumer_group(planning: PlanContext, request: groups_pb2.DeleteConsumerGroupRequest) -> Draft:
@@ -98,11 +106,15 @@ async def delete_consumer_group(planning: PlanContext, request: groups_pb2.Delet
         return [(part.topic, part.partition, part.committed_offset) for part in group.partitions]
 
     return Draft(
-        f"Group {request.group} is deleted, with its committed offsets.", rpc.DELETE_CONSUMER_GROUP, [request],
-        f"Group {request.group} is deleted.", command("group delete", request.group),
-        ["Records stay. A consumer that joins it again starts without offsets."], loses_data=True,
+        f"Group {request.group} is deleted, with its committed offsets.",
+        rpc.DELETE_CONSUMER_GROUP,
+        [request],
+        f"Group {request.group} is deleted.",
+        command("group delete", request.group),
+        ["Records stay. A consumer that joins it again starts without offsets."],
+        loses_data=True,
         guard=unless_changed(look, await look(planning), "the group has committed"),
-    )  # fmt: skip
+    )
 
 
 async def abort_transaction(planning: PlanContext, request: transactions_pb2.AbortTransactionRequest) -> Draft:
@@ -121,9 +133,11 @@ async def abort_transaction(planning: PlanContext, request: transactions_pb2.Abo
         raise PreconditionFailed(f"transaction {request.id} is not open", field="id")
     return Draft(
         f"Transaction {request.id}, open for {duration(described.transaction.open_for.ToMilliseconds())}, is aborted.",
-        rpc.ABORT_TRANSACTION, [request],
+        rpc.ABORT_TRANSACTION,
+        [request],
         lambda answers: "It is aborted." if answers[0].was_open else "It had ended already.",
         command("transaction abort", request.id),
-        ["Nothing of it counts, readers go on, and its program gets an error."], loses_data=True,
+        ["Nothing of it counts, readers go on, and its program gets an error."],
+        loses_data=True,
         guard=unless_changed(look, which(described), "that transaction has ended"),
-    )  # fmt: skip
+    )

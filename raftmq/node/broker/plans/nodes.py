@@ -76,11 +76,18 @@ async def transfer_leader(planning: PlanContext, request: cluster_pb2.TransferLe
     what = f"{request.topic}/{request.partition}" if request.topic else "the controller"
     who = f"Node {request.to_node_id}" if request.to_node_id else "Another node"
     return Draft(
-        f"{who} leads {what} from then on.", rpc.TRANSFER_LEADER, [request], "Leadership is being handed over.",
-        command("cluster transfer-leader", *filter(None, [request.topic]),
-                partition=request.partition if request.topic else None, to=request.to_node_id or None),
+        f"{who} leads {what} from then on.",
+        rpc.TRANSFER_LEADER,
+        [request],
+        "Leadership is being handed over.",
+        command(
+            "cluster transfer-leader",
+            *filter(None, [request.topic]),
+            partition=request.partition if request.topic else None,
+            to=request.to_node_id or None,
+        ),
         ["Clients wait for a moment. A partition goes back to its first replica when that is well."],
-    )  # fmt: skip
+    )
 
 
 async def cancel_operation(planning: PlanContext, request: cluster_pb2.CancelOperationRequest) -> Draft:
@@ -96,7 +103,10 @@ async def cancel_operation(planning: PlanContext, request: cluster_pb2.CancelOpe
         raise PreconditionFailed(f"operation {number} does not run", field="operation_id")
     return Draft(
         f"Operation {number} begins no further step, and takes back those in progress where that is possible.",
-        rpc.CANCEL_OPERATION, [request], f"Operation {number} is being cancelled.",
-        command("cluster operations cancel", number), ["What has moved stays where it is."],
+        rpc.CANCEL_OPERATION,
+        [request],
+        f"Operation {number} is being cancelled.",
+        command("cluster operations cancel", number),
+        ["What has moved stays where it is."],
         guard=unless_changed(runs, True, "the operation is over, or is being cancelled"),
-    )  # fmt: skip
+    )

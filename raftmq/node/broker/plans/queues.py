@@ -44,11 +44,15 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
     begin = "with the first record" if settings.start == "earliest" else "with the records that come from now on"
     losses = _losses(QueueSettings(), settings)
     return Draft(
-        f"Topic {change.topic} gets the queue group {change.group}, which begins {begin}.", rpc.SET_GROUP,
-        [request], f"Queue group {change.group} is created.", _set_command(change, values),
-        [*setting_lines(QUEUE_GROUP_SETTINGS, values), *losses], bool(losses),
+        f"Topic {change.topic} gets the queue group {change.group}, which begins {begin}.",
+        rpc.SET_GROUP,
+        [request],
+        f"Queue group {change.group} is created.",
+        _set_command(change, values),
+        [*setting_lines(QUEUE_GROUP_SETTINGS, values), *losses],
+        bool(losses),
         unless_changed(look, None, "somebody else has created the group"),
-    )  # fmt: skip
+    )
 
 
 async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupChange) -> Draft:
@@ -70,10 +74,15 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
         summary, outcome = f"Workers of {group.name} get messages again.", f"{group.name} is resumed."
     losses = _losses(group.settings, after)
     return Draft(
-        summary, rpc.SET_GROUP, [request], outcome, _set_command(change, values),
-        [*setting_lines(QUEUE_GROUP_SETTINGS, values, group.settings), *losses], bool(losses),
+        summary,
+        rpc.SET_GROUP,
+        [request],
+        outcome,
+        _set_command(change, values),
+        [*setting_lines(QUEUE_GROUP_SETTINGS, values, group.settings), *losses],
+        bool(losses),
         _the_same(change.topic, group),
-    )  # fmt: skip
+    )
 
 
 def _losses(before: QueueSettings, after: QueueSettings) -> list[str]:
@@ -100,11 +109,14 @@ async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueS
     group = _group(planning, queue.topic, queue.group)
     return Draft(
         f"Queue group {group.name} is deleted: what it has done, and its dead letters, are forgotten.",
-        rpc.DELETE_GROUP, [request], f"Queue group {group.name} is deleted.",
+        rpc.DELETE_GROUP,
+        [request],
+        f"Queue group {group.name} is deleted.",
         command("queue delete", queue.topic, queue.group),
         ["The records stay in the topic. Workers that keep running recreate the group, with the default settings."],
-        loses_data=True, guard=_the_same(queue.topic, group),
-    )  # fmt: skip
+        loses_data=True,
+        guard=_the_same(queue.topic, group),
+    )
 
 
 async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupRequest) -> Draft:
@@ -118,9 +130,11 @@ async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupReq
 
     return Draft(
         f"Workers of {group.name} get messages again at once, before the breaker's pause is over.",
-        rpc.RESUME_GROUP, [request], outcome,
+        rpc.RESUME_GROUP,
+        [request],
+        outcome,
         command("queue resume", request.topic, request.group, partition=list(request.partitions)),
-    )  # fmt: skip
+    )
 
 
 async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft:
@@ -131,11 +145,14 @@ async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft
     waiting = sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
     return Draft(
         f"All messages that wait for {group.name} are purged: {waiting:,} now, and those that come until then.",
-        rpc.PURGE, [request], lambda answers: f"{are(answers[0].purged, 'message')} purged.",
+        rpc.PURGE,
+        [request],
+        lambda answers: f"{are(answers[0].purged, 'message')} purged.",
         command("queue purge", request.topic, request.group, partition=list(request.partitions)),
-        ["Dead letters stay, and what workers have. Other groups notice nothing."], loses_data=True,
+        ["Dead letters stay, and what workers have. Other groups notice nothing."],
+        loses_data=True,
         guard=_the_same(request.topic, group),
-    )  # fmt: skip
+    )
 
 
 def _group(planning: PlanContext, topic: str, name: str) -> QueueGroupRecord:
@@ -164,10 +181,14 @@ async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Dra
     if counted.looping:
         details.append(f"{are(counted.looping, 'other')} left: delivered again as often as redrives_max allows.")
     return Draft(
-        f"{are(number, 'dead letter')} delivered again to {change.group}, with new attempts.", rpc.REDRIVE,
-        requests, partial(_outcome, "redriven", "delivered again", number), _command("redrive", change, counted),
-        details, guard=partial(_still_parked, requests),
-    )  # fmt: skip
+        f"{are(number, 'dead letter')} delivered again to {change.group}, with new attempts.",
+        rpc.REDRIVE,
+        requests,
+        partial(_outcome, "redriven", "delivered again", number),
+        _command("redrive", change, counted),
+        details,
+        guard=partial(_still_parked, requests),
+    )
 
 
 async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
@@ -177,19 +198,27 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
     number = sum(request.max_messages for request in requests)
     return Draft(
         f"{are(number, 'dead letter')} dropped from {change.group}, for good. Other groups notice nothing.",
-        rpc.DROP_PARKED, requests, partial(_outcome, "dropped", "dropped", number),
-        _command("drop", change, counted), _details(counted, counted.total - number), loses_data=True,
+        rpc.DROP_PARKED,
+        requests,
+        partial(_outcome, "dropped", "dropped", number),
+        _command("drop", change, counted),
+        _details(counted, counted.total - number),
+        loses_data=True,
         guard=partial(_still_parked, requests),
-    )  # fmt: skip
+    )
 
 
 async def _counted(
     planning: PlanContext, change: plans_pb2.LettersChange, *, redrivable: bool
 ) -> monitoring_pb2.CountDeadLettersResponse:
     request = monitoring_pb2.CountDeadLettersRequest(
-        topic=change.topic, group=change.group, partition=_partition(change),
-        filter=change.filter, max_chosen=min(change.max_messages or CHOSEN_MAX, CHOSEN_MAX), redrivable=redrivable,
-    )  # fmt: skip
+        topic=change.topic,
+        group=change.group,
+        partition=_partition(change),
+        filter=change.filter,
+        max_chosen=min(change.max_messages or CHOSEN_MAX, CHOSEN_MAX),
+        redrivable=redrivable,
+    )
     counted: monitoring_pb2.CountDeadLettersResponse = await planning.read_as_node(rpc.COUNT_DEAD_LETTERS, request)
     if counted.silent_partitions:
         raise Unavailable(f"partitions {numbers(counted.silent_partitions, ', ')} do not answer: choose one that does")
@@ -265,7 +294,12 @@ def _command(verb: str, change: plans_pb2.LettersChange, counted: monitoring_pb2
         return ""
     most = max(len(chosen.offsets) for chosen in counted.chosen)
     return command(
-        f"queue {verb}", change.topic, change.group, partition=_partition(change),
-        offset=list(wanted.offsets), reason=wanted.reason, error_contains=wanted.error_contains,
+        f"queue {verb}",
+        change.topic,
+        change.group,
+        partition=_partition(change),
+        offset=list(wanted.offsets),
+        reason=wanted.reason,
+        error_contains=wanted.error_contains,
         max=most if most > 1_000 or change.max_messages else None,
-    )  # fmt: skip
+    )

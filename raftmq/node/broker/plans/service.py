@@ -90,9 +90,13 @@ class PlanService:
             error.outcome = Outcome.NOT_APPLIED
             raise
         plan = plans_pb2.Plan(
-            plan_id=self._keep(draft, self._owner(context)), summary=draft.summary, details=draft.details,
-            loses_data=draft.loses_data, command=draft.command, expires_in=milliseconds(1000 * KEPT_S),
-        )  # fmt: skip
+            plan_id=self._keep(draft, self._owner(context)),
+            summary=draft.summary,
+            details=draft.details,
+            loses_data=draft.loses_data,
+            command=draft.command,
+            expires_in=milliseconds(1000 * KEPT_S),
+        )
         return plans_pb2.MakePlanResponse(header=self._view.controller_header(), plan=plan)
 
     def _keep(self, draft: Draft, owner: str) -> str:

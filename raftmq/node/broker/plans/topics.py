@@ -26,11 +26,18 @@ async def create_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> 
     return Draft(
         f"Topic {topic.name} gets {count(len(topic.partitions), 'partition')} of "
         f"{count(topic.replication_factor, 'replica')}.",
-        rpc.CREATE_TOPIC, [request], f"Topic {topic.name} is created.",
-        command("topic create", change.name, *TOPIC_SETTINGS.words(values),
-                partitions=change.partitions or None, replicas=change.replication_factor or None),
+        rpc.CREATE_TOPIC,
+        [request],
+        f"Topic {topic.name} is created.",
+        command(
+            "topic create",
+            change.name,
+            *TOPIC_SETTINGS.words(values),
+            partitions=change.partitions or None,
+            replicas=change.replication_factor or None,
+        ),
         setting_lines(TOPIC_SETTINGS, values),
-    )  # fmt: skip
+    )
 
 
 async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> Draft:
@@ -53,11 +60,15 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
         if replace(before, **values).compacts:
             lines.append("Tombstones no longer expire, because the values that they hide may be in other partitions.")
     return Draft(
-        f"Topic {topic.name} is altered while it is in use.", rpc.ALTER_TOPIC, [request], "The settings hold.",
-        command("topic alter", change.name, *TOPIC_SETTINGS.words(values),
-                partitions=change.partitions or None),
-        [*lines, *losses], bool(losses), _the_same(topic),
-    )  # fmt: skip
+        f"Topic {topic.name} is altered while it is in use.",
+        rpc.ALTER_TOPIC,
+        [request],
+        "The settings hold.",
+        command("topic alter", change.name, *TOPIC_SETTINGS.words(values), partitions=change.partitions or None),
+        [*lines, *losses],
+        bool(losses),
+        _the_same(topic),
+    )
 
 
 def _losses(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
@@ -83,19 +94,24 @@ async def delete_topic(planning: PlanContext, name: str) -> Draft:
     bounds = (await planning.read_as_node(rpc.LIST_OFFSETS, asked)).partitions
     records = sum(part.high_watermark - part.log_start_offset for part in bounds)
     groups = sorted(
-        group.name for group in planning.view.controller.image.queue_groups.values()
+        group.name
+        for group in planning.view.controller.image.queue_groups.values()
         if group.topic_id == topic.topic_id and planning.sees(Resource.GROUP, group.name)
-    )  # fmt: skip
+    )
     return Draft(
-        f"Topic {name} is deleted on every node, with all its records.", rpc.DELETE_TOPIC, [request],
-        f"Topic {name} is deleted.", command("topic delete", name),
+        f"Topic {name} is deleted on every node, with all its records.",
+        rpc.DELETE_TOPIC,
+        [request],
+        f"Topic {name} is deleted.",
+        command("topic delete", name),
         [
             f"It has {count(records, 'record')} now, in {count(len(bounds), 'partition')}"
             + (" that answer." if len(bounds) < len(topic.partitions) else "."),
             *([f"Its queue groups end with it: {', '.join(groups)}."] if groups else []),
         ],
-        loses_data=True, guard=_the_same(topic),
-    )  # fmt: skip
+        loses_data=True,
+        guard=_the_same(topic),
+    )
 
 
 async def _described(planning: PlanContext, name: str) -> broker_pb2.TopicInfo:

@@ -330,8 +330,13 @@ class Authorizer:
         self._lists = {full_name(name): listed for name, listed in LISTS.items()}
         self._waiting_methods = {full_name(name) for name in WAITING}
         self.special_answers = {
-            *self._lists, *self._waiting_methods, INIT_PRODUCER, PRODUCE, PUBLISH, ACK_AND_PUBLISH,
-        }  # fmt: skip
+            *self._lists,
+            *self._waiting_methods,
+            INIT_PRODUCER,
+            PRODUCE,
+            PUBLISH,
+            ACK_AND_PUBLISH,
+        }
         """Methods whose answers have to pass ``answer``."""
         self._waiting: dict[asyncio.Timeout, Callable[[], None]] = {}
         """The waiting calls, each with the check to repeat when rules change."""

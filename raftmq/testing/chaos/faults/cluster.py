@@ -54,8 +54,11 @@ class TwinFault(Fault[Twin]):
         with (self._directory / "log").open("ab") as log:
             self._process = subprocess.Popen(  # noqa: ASYNC220, S603  done in a millisecond; arguments are ours
                 [self.arena.python, "-m", "raftmq", "serve", "--node", str(node), "--config", str(file)],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-            )  # fmt: skip
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
         twin = self._process
         await until(lambda: "disk opened" in self._log() or twin.poll() is not None, STARTS_SECONDS, every_s=0.1)
         self.proof.fired = "disk opened" in self._log() and twin.poll() is None

@@ -21,9 +21,11 @@ class _Death(Fault[Die]):
     @property
     def title(self) -> str:
         where = {
-            "before-write": "before a write", "before-sync": "before a sync", "after-sync": "after a sync",
+            "before-write": "before a write",
+            "before-sync": "before a sync",
+            "after-sync": "after a sync",
             "in-write": "half way through a write",
-        }[self.plan.where]  # fmt: skip
+        }[self.plan.where]
         return f"kill {self.where} {where}"
 
     def _choose(self) -> NodeId:
@@ -98,9 +100,11 @@ class DieAtWriteFault(_Death, Layered[Die]):
             raise NotAsPlanned(f"node {node} came to no {self.plan.write} in {WRITES_SECONDS:.0f} s")
         is_gone = await self.has_ended(node)
         self.proof.evidence |= {
-            "reached": cells[Count.DIED] - before, "group": cells[Count.DIED_GROUP], "process_gone": is_gone,
+            "reached": cells[Count.DIED] - before,
+            "group": cells[Count.DIED_GROUP],
+            "process_gone": is_gone,
             "status": self.arena.processes.exit_status(node),
-        }  # fmt: skip
+        }
         self.proof.fired = is_gone
 
     def _is_armed(self, node: NodeId) -> bool:

@@ -120,9 +120,14 @@ class RollingRestartFault(Fault[RollingRestart]):
         with suppress(Exception):
             await processes.wait_ready(timeout=READY_SECONDS)
         return {
-            "node": node, "pid": before, "by_itself": by_itself, "status": status, "led": led, "kept": kept,
+            "node": node,
+            "pid": before,
+            "by_itself": by_itself,
+            "status": status,
+            "led": led,
+            "kept": kept,
             "new_pid": processes.pid(node),
-        }  # fmt: skip
+        }
 
     async def heal(self) -> None:
         await self.start_ended()

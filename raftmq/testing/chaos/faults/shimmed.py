@@ -219,9 +219,11 @@ async def _read_all(arena: RunContext) -> str:
     try:
         bounds = await arena.admin.list_offsets(TOPIC, timeout_ms=READ_TIMEOUT_MS)
         async with arena.admin.consumer(
-            TOPIC, start="earliest", until={b.partition: b.high_watermark for b in bounds},
+            TOPIC,
+            start="earliest",
+            until={b.partition: b.high_watermark for b in bounds},
             unavailable_timeout_ms=READ_TIMEOUT_MS,
-        ) as consumer:  # fmt: skip
+        ) as consumer:
             records = 0
             async for batch in consumer.batches():
                 records += len(batch.records)

@@ -24,8 +24,12 @@ def write(path: Path, experiment: Experiment, verdict: Verdict, events: History,
     body = [_head(experiment, verdict, seed)]
     if events.events:
         body += [
-            _numbers(verdict), _charts(events), _properties(verdict), _faults(verdict), _resources(verdict.figures)
-        ]  # fmt: skip
+            _numbers(verdict),
+            _charts(events),
+            _properties(verdict),
+            _faults(verdict),
+            _resources(verdict.figures),
+        ]
     body.append(_again(experiment, seed, path))
     style = resources.files(__package__).joinpath("style.css").read_text(encoding="utf-8")
     path.write_text(

@@ -84,9 +84,11 @@ class _Line:
         self.channel: Any = None
         self._connection: Any = AsyncioConnection(
             ConnectionParameters(*address, socket_timeout=CONNECT_S, stack_timeout=CONNECT_S),
-            on_open_callback=self._opened.set_result, on_open_error_callback=self._lose, on_close_callback=self._lose,
+            on_open_callback=self._opened.set_result,
+            on_open_error_callback=self._lose,
+            on_close_callback=self._lose,
             custom_ioloop=asyncio.get_running_loop(),
-        )  # fmt: skip
+        )
 
     def _lose(self, _what: object, why: object) -> None:
         if not self._lost.done():

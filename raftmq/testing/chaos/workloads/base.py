@@ -55,9 +55,12 @@ class Load:
     def client(self) -> Client:
         """Return a new client with its own connections, as a separate application would have."""
         return connect(
-            self.bootstrap, connect_timeout_ms=120_000, retry=RetryPolicy(), tls=self.tls,
+            self.bootstrap,
+            connect_timeout_ms=120_000,
+            retry=RetryPolicy(),
+            tls=self.tls,
             address_map=lambda host, port: (host, self.ports.get(port, port)),
-        )  # fmt: skip
+        )
 
     def start(self, name: str, work: Coroutine[Any, Any, None]) -> None:
         """Start a task that finishes once ``stopping`` is set and all its operations have an outcome."""
@@ -76,9 +79,14 @@ class Load:
         """Keep a worker running in a separate process. The arguments are those of ``workloads.worker``."""
         assert self.worker_processes is not None
         task = Task(
-            plan=plan, number=number, position=position, seed=seed, topic=self.topic,
-            partitions=self.partitions, began_ns=self.recorder.began_ns,
-        )  # fmt: skip
+            plan=plan,
+            number=number,
+            position=position,
+            seed=seed,
+            topic=self.topic,
+            partitions=self.partitions,
+            began_ns=self.recorder.began_ns,
+        )
         await self.worker_processes.run(name, task, self.stopping)
 
     @contextmanager

@@ -106,9 +106,13 @@ class _Calls(CoordinatorCalls):
         offsets = {load.partition_name(committed.partition): committed.offset for committed in request.offsets}
         begins = {load.partition_name(number) for _, number in self._consumer._taking} & offsets.keys()
         with load.operation(
-            "commit", group=self.group, member=request.member_id, epoch=request.member_epoch, offsets=offsets,
+            "commit",
+            group=self.group,
+            member=request.member_id,
+            epoch=request.member_epoch,
+            offsets=offsets,
             begins=sorted(begins),
-        ) as said:  # fmt: skip
+        ) as said:
             answer = await super().call(select, request, **options)
             refused = {load.partition_name(error.partition): error.error.reason for error in answer.refused}
             if refused and options["doubt"].is_there:
@@ -143,10 +147,16 @@ class _Member:
     async def _live(self, client: Client) -> None:
         """Join, read, and after a while leave; after the load, stay."""
         consumer = client.group_consumer(
-            self.load.topic, self.group, commit="manual", client_id=self.name,
-            session_timeout_ms=self.plan.session_timeout_ms, rebalance_timeout_ms=self.plan.session_timeout_ms * 2,
-            on_assigned=self._owns, on_revoked=lambda _: None, on_lost=lambda _: None,
-        )  # fmt: skip
+            self.load.topic,
+            self.group,
+            commit="manual",
+            client_id=self.name,
+            session_timeout_ms=self.plan.session_timeout_ms,
+            rebalance_timeout_ms=self.plan.session_timeout_ms * 2,
+            on_assigned=self._owns,
+            on_revoked=lambda _: None,
+            on_lost=lambda _: None,
+        )
         consumer._commits._calls = _Calls(self.load, client, self.group, consumer)
         self.consumer = consumer
         async with consumer:
@@ -167,17 +177,24 @@ class _Member:
         assert self.consumer is not None
         membership = self.consumer._membership
         self.load.recorder.write(
-            "owns", group=self.group, member=membership.member_id, epoch=membership.epoch,
+            "owns",
+            group=self.group,
+            member=membership.member_id,
+            epoch=membership.epoch,
             partitions=[self.load.partition_name(number) for _, number in partitions],
-        )  # fmt: skip
+        )
 
     async def _read(self, consumer: GroupConsumer) -> None:
         load = self.load
         async for batch in consumer.batches():
             load.recorder.write(
-                "given", group=self.group, member=consumer.member_id, partition=load.partition_name(batch.partition),
-                offset=batch.records[0].offset, next=batch.next_offset,
-            )  # fmt: skip
+                "given",
+                group=self.group,
+                member=consumer.member_id,
+                partition=load.partition_name(batch.partition),
+                offset=batch.records[0].offset,
+                next=batch.next_offset,
+            )
             if self.is_zombie and not load.stopping.is_set() and self.rng.random() < FREEZES:
                 await self._freeze(consumer)
                 continue

@@ -81,9 +81,12 @@ class _ProducerLoop:
         op = recorder.invoke("send", client=name, partition=load.partition_name(partition), values=[value])
         try:
             producer.produce(
-                load.topic, encode(value, self.plan.value_bytes), key, partition,
+                load.topic,
+                encode(value, self.plan.value_bytes),
+                key,
+                partition,
                 on_delivery=partial(self._delivered, op),
-            )  # fmt: skip
+            )
         except Exception as error:
             recorder.settle("send", op, "fail", error=type(error).__name__)
             if not isinstance(error, BufferError):  # the producer's queue is full
@@ -181,9 +184,14 @@ class _Member:
             name, end = self.load.partition_name(partition), offset + len(values)
             recorder.counts["poll ok"] += len(values)
             recorder.write(
-                "poll", client=self.group, session=f"{self.name}.{self.assigned}", partition=name, offset=offset,
-                epoch=-1, values=values,
-            )  # fmt: skip
+                "poll",
+                client=self.group,
+                session=f"{self.name}.{self.assigned}",
+                partition=name,
+                offset=offset,
+                epoch=-1,
+                values=values,
+            )
             # "timely" turns off the ownership check. A member whose session has expired may still receive records that
             # it has fetched, and Kafka clients do not expose the generation under which they read.
             recorder.write(
@@ -201,9 +209,12 @@ class _Member:
             return
         offsets = dict(self.read)
         self.op = op = load.recorder.invoke(
-            "commit", group=self.group, member=self.name, epoch=-1,
+            "commit",
+            group=self.group,
+            member=self.name,
+            epoch=-1,
             offsets={load.partition_name(partition): offset for partition, offset in offsets.items()},
-        )  # fmt: skip
+        )
         try:
             consumer.commit(
                 offsets=[TopicPartition(load.topic, *position) for position in offsets.items()], asynchronous=True

@@ -97,9 +97,14 @@ class ProducerLoop:
         else:
             batch, offset = receipt, receipt.base_offset
         self.load.recorder.settle(
-            "send", op, "ok", offset=-1 if offset is None else offset, epoch=batch.leader_epoch,
-            duplicate=batch.duplicate, attempts=batch.attempts,
-        )  # fmt: skip
+            "send",
+            op,
+            "ok",
+            offset=-1 if offset is None else offset,
+            epoch=batch.leader_epoch,
+            duplicate=batch.duplicate,
+            attempts=batch.attempts,
+        )
 
 
 # -- consumers ---------------------------------------------------------------------------------------------------------
@@ -147,9 +152,13 @@ def record(load: Load, f: str, batch: ConsumedBatch, **fields: object) -> None:
 
 def _write(load: Load, f: str, batch: ConsumedBatch, offset: int, values: list[int], fields: dict[str, object]) -> None:
     load.recorder.write(
-        f, **fields, partition=load.partition_name(batch.partition), offset=offset,
-        epoch=batch.records[0].leader_epoch, values=values,
-    )  # fmt: skip
+        f,
+        **fields,
+        partition=load.partition_name(batch.partition),
+        offset=offset,
+        epoch=batch.records[0].leader_epoch,
+        values=values,
+    )
 
 
 async def ask_latest(plan: AskLatest, load: Load) -> None:

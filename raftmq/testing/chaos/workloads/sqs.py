@@ -54,9 +54,13 @@ def _client(endpoint: str) -> Any:
     from botocore.config import Config
 
     config = Config(
-        connect_timeout=CONNECT_S, read_timeout=ANSWER_S, retries={"total_max_attempts": 1}, proxies={},
-        defaults_mode="legacy", max_pool_connections=128,
-    )  # fmt: skip
+        connect_timeout=CONNECT_S,
+        read_timeout=ANSWER_S,
+        retries={"total_max_attempts": 1},
+        proxies={},
+        defaults_mode="legacy",
+        max_pool_connections=128,
+    )
     keys = dict.fromkeys(("aws_access_key_id", "aws_secret_access_key"), "chaos")  # an unsecured cluster ignores them
     return boto3.client("sqs", "us-east-1", endpoint_url=endpoint, config=config, **keys)
 

@@ -92,8 +92,10 @@ class TransactionLoop:
             else:
                 recorder.settle("send", one.op, outcome, error=reason)
         recorder.write(
-            "transaction", type=outcome, name=f"{self.name} {self.number}",
+            "transaction",
+            type=outcome,
+            name=f"{self.name} {self.number}",
             partitions=[load.partition_name(partition) for partition in range(load.partitions)],
             stored=[one.value for one in sent if one.is_stored],
             in_doubt=[one.value for one in sent if not one.is_stored],
-        )  # fmt: skip
+        )

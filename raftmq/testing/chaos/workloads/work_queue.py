@@ -66,9 +66,13 @@ def _group_name(number: int) -> str:
 async def _work(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) -> None:
     load = queue.load
     settings = QueueSettings(
-        ordered_by_key=plan.ordered, lease_ms=plan.lease_ms, attempts_max=plan.attempts_max,
-        backoff_first_ms=BACKOFF_FIRST_MS, backoff_max_ms=BACKOFF_MAX_MS, late_acks=plan.late_acks,
-    )  # fmt: skip
+        ordered_by_key=plan.ordered,
+        lease_ms=plan.lease_ms,
+        attempts_max=plan.attempts_max,
+        backoff_first_ms=BACKOFF_FIRST_MS,
+        backoff_max_ms=BACKOFF_MAX_MS,
+        late_acks=plan.late_acks,
+    )
     await queue.make(settings, key_runs=plan.key_run_max > 1)
     async with asyncio.TaskGroup() as workers:
         for position, name in enumerate(names(plan, number)):
@@ -94,9 +98,15 @@ class WatchedQueue:
         """
         load = self.load
         load.recorder.write(
-            "queue", queue=self.name, attempts_max=settings.attempts_max, ordered=settings.ordered_by_key,
-            expiry_fails=settings.expiry_is_failure, by_value=by_value, late_acks=settings.late_acks, key_runs=key_runs,
-        )  # fmt: skip
+            "queue",
+            queue=self.name,
+            attempts_max=settings.attempts_max,
+            ordered=settings.ordered_by_key,
+            expiry_fails=settings.expiry_is_failure,
+            by_value=by_value,
+            late_acks=settings.late_acks,
+            key_runs=key_runs,
+        )
         async with load.client() as client:
             while True:
                 try:
@@ -126,14 +136,25 @@ class WatchedQueue:
         load, offset = self.load, 0
         while True:
             messages, following = await client.queues.peek(
-                load.topic, self.name, partition, state, offset=offset, timeout_ms=READ_TIMEOUT_MS,  # type: ignore[arg-type]
-            )  # fmt: skip
+                load.topic,
+                self.name,
+                partition,
+                state,  # type: ignore[arg-type]
+                offset=offset,
+                timeout_ms=READ_TIMEOUT_MS,
+            )
             for message in messages:
                 load.recorder.write(
-                    "queue-left", queue=self.name, partition=load.partition_name(partition), offset=message.offset,
-                    state=state, value=decode(message.value), attempts=message.attempts, failures=message.failures,
+                    "queue-left",
+                    queue=self.name,
+                    partition=load.partition_name(partition),
+                    offset=message.offset,
+                    state=state,
+                    value=decode(message.value),
+                    attempts=message.attempts,
+                    failures=message.failures,
                     reason=message.reason,
-                )  # fmt: skip
+                )
             if following is None:
                 return
             offset = following
@@ -158,10 +179,14 @@ class _Worker:
                 async with (
                     load.client() as client,
                     client.queue(
-                        load.topic, self.group, worker=self.name, prefetch=hands * self.plan.key_run_max,
-                        unavailable_timeout_ms=UNAVAILABLE_TIMEOUT_MS, key_run_max=self.plan.key_run_max,
+                        load.topic,
+                        self.group,
+                        worker=self.name,
+                        prefetch=hands * self.plan.key_run_max,
+                        unavailable_timeout_ms=UNAVAILABLE_TIMEOUT_MS,
+                        key_run_max=self.plan.key_run_max,
                     ) as worker,
-                ):  # fmt: skip
+                ):
                     await asyncio.gather(*(self._hand(worker) for _ in range(hands)))
             except RaftmqError as error:
                 await load.client_died(self.name, error)
@@ -212,9 +237,15 @@ class _Worker:
         # overestimate its lease.
         now = recorder.now_us
         recorder.write(
-            "deliver", t=now, **self._about(message), attempt=message.attempt, failures=message.failures,
-            value=decode(message.value), key=(message.key or b"").decode(), left=message.lease_left_ms * 1000,
-        )  # fmt: skip
+            "deliver",
+            t=now,
+            **self._about(message),
+            attempt=message.attempt,
+            failures=message.failures,
+            value=decode(message.value),
+            key=(message.key or b"").decode(),
+            left=message.lease_left_ms * 1000,
+        )
 
     def _about(self, message: QueueMessage) -> dict[str, object]:
         return {

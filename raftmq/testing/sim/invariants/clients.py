@@ -76,11 +76,12 @@ class ServedMetadata(Invariant):
         self._seen[number] = image.version
         topics = {
             topic.name: TopicLayout(
-                topic.topic_id, topic.replication_factor,
+                topic.topic_id,
+                topic.replication_factor,
                 tuple(tuple(replica.node for replica in partition.replicas) for partition in topic.partitions),
             )
             for topic in image.topics.values()
-        }  # fmt: skip
+        }
         self._write(sight.process, image.version, tuple(sorted(image.nodes)), topics, image.digest())
 
     def _number(self, process: NodeProcess) -> int:

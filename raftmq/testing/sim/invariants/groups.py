@@ -98,8 +98,14 @@ def _state(machine: GroupsMachine) -> State:
     ]
     return producers + [
         (
-            name, group.epoch, group.assignor, dict(group.facts), dict(group.members), dict(group.owners),
-            dict(group.target), dict(group.offsets),
+            name,
+            group.epoch,
+            group.assignor,
+            dict(group.facts),
+            dict(group.members),
+            dict(group.owners),
+            dict(group.target),
+            dict(group.offsets),
         )
         for name, group in sorted(machine.groups.items())
-    ]  # fmt: skip
+    ]

@@ -120,14 +120,14 @@ async def open_connection(
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     socket = SimSocket(network, client, protocol)
-    accepted = client.loop.create_future()
+    accepted = asyncio.Event()
 
     def accept() -> None:
         far_end = SimSocket(network, server, server.listeners[port].accept())
         server.sockets.append(far_end)
         socket.pair(far_end)
-        client.post(lambda: accepted.done() or accepted.set_result(None))
+        client.post(accepted.set)
 
     server.post(accept)
-    await accepted
+    await accepted.wait()
     return reader, asyncio.StreamWriter(socket, protocol, reader, client.loop)
