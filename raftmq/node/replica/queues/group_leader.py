@@ -14,9 +14,9 @@ not waited for.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
+from itertools import islice
 from math import ceil, floor, inf
 from typing import TYPE_CHECKING
 
@@ -54,7 +54,7 @@ from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.leader.partition_leader import AlreadyProcessed
 from raftmq.node.replica.queues import peek, settling
 from raftmq.node.replica.queues.lookahead import Lookahead
-from raftmq.node.replica.queues.pending_receives import NOTHING, PendingReceive, still_leased
+from raftmq.node.replica.queues.pending_receives import NOTHING, PendingReceive, PendingReceives, still_leased
 from raftmq.node.replica.queues.requests import (
     Delivery,
     GroupDepth,
@@ -94,7 +94,7 @@ class QueueGroupLeader:
         self.record = record
         self._states = leader.machine.queues.groups
         self._scope = LeaseScope(leader.settings_context().cluster_id, self.queue)
-        self._pending: deque[PendingReceive] = deque()
+        self._pending = PendingReceives()
         self._granted: dict[PendingReceive, None] = {}
         """Calls with a grant in flight."""
         self._granting = 0
@@ -219,7 +219,7 @@ class QueueGroupLeader:
 
     def end_wait(self, pending: PendingReceive) -> None:
         """End a call's wait. It gets the messages of a grant in flight, or none."""
-        pending.is_due = True
+        self._pending.mark_due(pending)
         self.leader.wake()
 
     def end_waits(self) -> None:
@@ -392,7 +392,7 @@ class QueueGroupLeader:
             self.configure()
             self._update_line()
             if state is not None and (calls := self._served()):
-                wanted = sum(pending.request.messages for pending in calls)
+                wanted = self._pending.wanted if self._line is None else sum(call.request.messages for call in calls)
                 urgent = self.sweeper.urgent_below(state)
                 self.lookahead.for_calls(state, wanted, urgent)
                 self._grant_ready(state, calls, wanted, urgent)
@@ -415,11 +415,11 @@ class QueueGroupLeader:
     def _is_served(self, call: PendingReceive) -> bool:
         return self._line is None or call.request.worker == self._line.active
 
-    def _served(self) -> list[PendingReceive]:
+    def _served(self) -> Collection[PendingReceive]:
         """The pending calls that may get messages."""
-        return list(self._pending) if self._line is None else list(filter(self._is_served, self._pending))
+        return self._pending if self._line is None else list(filter(self._is_served, self._pending))
 
-    def _grant_ready(self, state: QueueGroup, calls: Sequence[PendingReceive], wanted: int, urgent: int) -> None:
+    def _grant_ready(self, state: QueueGroup, calls: Collection[PendingReceive], wanted: int, urgent: int) -> None:
         """Grant ready messages. Several calls share them, because the first would otherwise take all. A single call
         gets whatever is ready when its grant is applied. See ``Sweeper.urgent_below`` for `urgent`."""
         tick, wall_ms = self.leader.stamp()
@@ -427,7 +427,7 @@ class QueueGroupLeader:
         if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
             left = wanted  # records that are due now are ready when the grants are applied
         share = -(-left // len(calls)) if len(calls) > 1 else GRANT_MAX
-        for pending in calls:
+        for pending in list(islice(calls, max(0, left))):  # each call takes at least one
             if left <= 0:
                 return
             # Wait for records that are being read if the call can take them: one entry and one response serve both.
@@ -452,7 +452,7 @@ class QueueGroupLeader:
 
     def _answer_due(self, state: QueueGroup | None) -> None:
         """End calls whose time to wait is over, and for which nothing is in flight."""
-        for pending in [call for call in self._pending if call.is_due and not self._may_get_some(state, call)]:
+        for pending in [call for call in self._pending.due() if not self._may_get_some(state, call)]:
             self._pending.remove(pending)
             pending.answer.set_result((NOTHING, b""))
 
@@ -502,7 +502,7 @@ class QueueGroupLeader:
         self.fail_pending(error)
 
     def fail_pending(self, error: RaftmqError) -> None:
-        pending, self._pending = self._pending, deque()
+        pending, self._pending = self._pending, PendingReceives()
         for call in pending:
             _fail(call, error.copy())
 

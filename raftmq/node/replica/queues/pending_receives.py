@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from raftmq.common.ids import LeaseId, QueueId
@@ -51,6 +52,54 @@ class PendingReceive:
         granted, _ = self.answer.result()
         ends = self.proposed + self.request.lease_ms / 1000
         return bool(granted.offsets) and asyncio.get_running_loop().time() >= ends
+
+
+class PendingReceives:
+    """The waiting calls of one queue group, in order of arrival.
+
+    Thousands of long polls may wait, so serving one call takes the same time however many others there are.
+    """
+
+    def __init__(self) -> None:
+        self._calls: OrderedDict[PendingReceive, None] = OrderedDict()
+        self._due: dict[PendingReceive, None] = {}
+        self.wanted = 0
+        """The number of messages that the calls ask for together."""
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    def __iter__(self) -> Iterator[PendingReceive]:
+        return iter(self._calls)
+
+    def __contains__(self, call: object) -> bool:
+        return call in self._calls
+
+    def append(self, call: PendingReceive) -> None:
+        self._calls[call] = None
+        self.wanted += call.request.messages
+        if call.is_due:
+            self._due[call] = None
+
+    def appendleft(self, call: PendingReceive) -> None:
+        self.append(call)
+        self._calls.move_to_end(call, last=False)
+
+    def remove(self, call: PendingReceive) -> None:
+        del self._calls[call]
+        self._due.pop(call, None)
+        self.wanted -= call.request.messages
+
+    def mark_due(self, call: PendingReceive) -> None:
+        """End the wait of a call, which may have left this collection for a grant."""
+        call.is_due = True
+        if call in self._calls:
+            self._due[call] = None
+
+    def due(self) -> list[PendingReceive]:
+        """Return the calls whose wait has ended. A retry may have started a call's wait again."""
+        self._due = {call: None for call in self._due if call.is_due}
+        return list(self._due)
 
 
 def still_leased(state: QueueGroup | None, granted: Granted, secret: bytes, log_tick: int) -> Granted:

@@ -1,0 +1,25 @@
+"""Waiting receive calls keep their order and totals without being scanned."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftmq.node.replica.queues.pending_receives import PendingReceive, PendingReceives
+from raftmq.node.replica.queues.requests import ReceiveRequest
+
+
+async def test_totals_and_due_calls_follow_a_call_through_a_grant_and_a_retry() -> None:
+    pending, loop = PendingReceives(), asyncio.get_running_loop()
+    first, second = (
+        PendingReceive(ReceiveRequest("worker", count, 1_000, 1_000), loop.create_future(), 0, 0, 0, 0)
+        for count in (1, 10)
+    )
+    pending.append(first)
+    pending.append(second)
+    pending.remove(first)  # its grant is in flight
+    pending.mark_due(first)
+    assert (pending.wanted, pending.due()) == (10, [])
+    pending.appendleft(first)  # the grant was empty
+    assert (list(pending), pending.wanted, pending.due()) == ([first, second], 11, [first])
+    first.is_due = False  # a retry waits again
+    assert pending.due() == []
