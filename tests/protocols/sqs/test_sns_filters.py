@@ -55,6 +55,18 @@ def test_all_keys_must_fit_and_one_branch() -> None:
     assert not accepts(policy, {"kind": "sock"})
 
 
+def test_a_key_with_dots_is_a_path() -> None:
+    def spellings(value: Any) -> list[Any]:
+        return [{"a.b.c": value}, {"a": {"b.c": value}}, {"a.b": {"c": value}}, {"a": {"b": {"c": value}}}]
+
+    for policy in spellings([1]):
+        assert [accepts(policy, document) for document in spellings(1) + spellings(2)] == [True] * 4 + [False] * 4
+    assert accepts({"a": {"b": [1], "c": [2]}}, {"a": {"b": 1}, "a.c": 2})
+    assert accepts({"a": ["x"], "a.b": [1]}, {"a": "x", "a.b": 1})
+    assert not accepts({"a.b": [{"exists": False}]}, {"a": {"b": 1}})
+    assert accepts({"a." * 5_000: [1]}, {"a." * 5_000: 1})
+
+
 def test_only_an_empty_policy_takes_what_is_empty_or_no_object() -> None:
     for document in ({}, None, [{"a": 1}]):
         assert (accepts({}, document), accepts({"b": [{"exists": False}]}, document)) == (True, False)

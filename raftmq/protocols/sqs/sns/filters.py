@@ -3,8 +3,11 @@
     {"kind": ["sock", {"prefix": "shoe"}], "price": [{"numeric": [">", 0, "<=", 100]}]}
 
 Every key must match one of its conditions. For a list in the message, one matching element is enough. ``$or`` holds
-policies of which one must match. A policy is validated and compiled once. It has at most `COMBINATIONS_MAX` conditions
-and none of them backtracks, which bounds the number of passes over a message.
+policies of which one must match. As in SNS, a key with dots is a path: ``{"a.b": 1}`` and ``{"a": {"b": 1}}`` are the
+same, in policies and in messages.
+
+A policy is validated and compiled once. It has at most `COMBINATIONS_MAX` conditions and none of them backtracks, which
+bounds the number of passes over a message.
 """
 
 from __future__ import annotations
@@ -62,6 +65,12 @@ class Policy:
     leaves: int
     """The number of keys with conditions, along the ``$or`` branch that has the most."""
 
+    @property
+    def height(self) -> int:
+        """The number of levels of this policy, including those of ``$or``."""
+        nested = [*self.branches, *(below for _, below in self.keys if isinstance(below, Policy))]
+        return 1 + max((below.height for below in nested), default=0)
+
     def accepts(self, document: Any) -> bool:
         """Return whether a parsed body, or the result of `of_attributes`, matches. It must be a non-empty object."""
         return isinstance(document, dict) and bool(document) and self.fits([document])
@@ -70,9 +79,21 @@ class Policy:
         return any(map(self._fits_object, [value for value in values if isinstance(value, dict)] or [{}]))
 
     def _fits_object(self, document: Mapping[str, Any]) -> bool:
-        if not all(below.fits(_flat(document[key]) if key in document else ()) for key, below in self.keys):
+        if not all(below.fits(_values_at(document, key)) for key, below in self.keys):
             return False
         return not self.branches or any(branch._fits_object(document) for branch in self.branches)
+
+
+def _values_at(document: Mapping[str, Any], key: str) -> list[Any]:
+    """Return the values of `key`. All keys that continue it with a dot count as one more object under it."""
+    prefix = key + "."
+    dotted = {name[len(prefix) :]: value for name, value in document.items() if name.startswith(prefix)}
+    value = document.get(key, [])
+    if not dotted:
+        return _flat(value)
+    if isinstance(value, dict):
+        return [value | {name: [one, value.get(name, [])] for name, one in dotted.items()}]
+    return [*_flat(value), dotted]
 
 
 def _flat(value: Any) -> list[Any]:
@@ -148,16 +169,25 @@ def _policy(document: Any, level: int, depth_left: int, may_nest: bool) -> Polic
         elif isinstance(value, dict):
             if not may_nest:
                 raise BadPolicy("only a policy whose scope is MessageBody may be nested")
-            keys.append((key, below := _policy(value, level + 1, depth_left - 1, may_nest)))
+            keys.append(_path(key, below := _policy(value, level + 1, depth_left - 1, may_nest)))
             combinations *= below.combinations
             leaves += below.leaves
         else:
-            keys.append((key, _leaf(key, value)))
+            keys.append(_path(key, _leaf(key, value)))
             combinations *= len(value) * level
             leaves += 1
         if combinations > COMBINATIONS_MAX:
             raise BadPolicy(f"it is too complex: more than {COMBINATIONS_MAX} combinations")
     return Policy(tuple(keys), branches, combinations, leaves)
+
+
+def _path(key: str, below: _Leaf | Policy) -> tuple[str, _Leaf | Policy]:
+    """Turn a key with dots into nested policies. Dots beyond `DEPTH_MAX` levels stay part of the last key."""
+    height = below.height if isinstance(below, Policy) else 0
+    first, *rest = key.split(".", max(0, DEPTH_MAX - height))
+    for part in reversed(rest):
+        below = Policy(((part, below),), (), 1, 1)
+    return first, below
 
 
 def _leaf(key: str, conditions: Any) -> _Leaf:
