@@ -25,7 +25,7 @@ from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, 
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
-from raftmq.core.metadata.users import KeyEvent, SessionEnded, UserEvent
+from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
@@ -71,6 +71,9 @@ AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each oth
 FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep the time of each first delivery
 RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
 SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
+SEALS = 13  # all nodes seal the headers that they vouch for, so a secured cluster may require seals
+AMQP_HEADERS = 13  # records of AMQP messages store each header once, without the legacy envelope
+SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
 
@@ -87,6 +90,8 @@ def needed_for(event: Event) -> int:
         return SQS
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
+    if isinstance(event, SealsRequired):
+        return SEALS
     if isinstance(event, SessionEnded):
         return LOGOUTS
     if isinstance(event, UserEvent | RulesSet):

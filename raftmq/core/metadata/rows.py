@@ -179,8 +179,10 @@ def _exchange_changes(before: Mapping[str, ExchangeRecord], after: Mapping[str, 
 
 
 def _user_changes(before: Users, after: Users) -> Iterator[Change]:
-    if (after.newest_version, after.secret) != (before.newest_version, before.secret):
-        shared = rows_pb2.MetadataUsersRow(newest_version=after.newest_version, secret=after.secret)
+    if (after.newest_version, after.seals) != (before.newest_version, before.seals):
+        shared = rows_pb2.MetadataUsersRow(
+            newest_version=after.newest_version, secret=after.secret, seals_since_ms=after.seals_since_ms
+        )
         yield Table.USERS.key(), shared.SerializeToString()
     yield from _table_changes(Table.USER, storage_pb2.UserSet, before.by_name, after.by_name)
     yield from _table_changes(Table.ACCESS_KEY, storage_pb2.AccessKeyMade, before.keys, after.keys)

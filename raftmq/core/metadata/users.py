@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from raftmq.common.auth.scram import ITERATIONS_MIN, MECHANISMS, Verifier
 from raftmq.common.frozen import frozen
 from raftmq.core.metadata.maps import with_changes, without
+from raftmq.core.records.seals import Seals
 from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PreconditionFailed
 
 if TYPE_CHECKING:
@@ -64,6 +65,13 @@ class ClusterSecretSet:
 
 
 @frozen
+class SealsRequired:
+    """Records that are appended from this time on need a seal to be believed (``records.seals``). It is set once."""
+
+    since_ms: int
+
+
+@frozen
 class SessionEnded:
     """A user has logged out. A session of a user is identified by its expiry, in seconds since 1970."""
 
@@ -89,7 +97,7 @@ class AccessKeyWithdrawn:
 
 
 KeyEvent = AccessKeyMade | AccessKeyWithdrawn
-UserEvent = UserSet | UserDeleted | ClusterSecretSet | SessionEnded | KeyEvent
+UserEvent = UserSet | UserDeleted | ClusterSecretSet | SealsRequired | SessionEnded | KeyEvent
 
 
 @frozen
@@ -105,6 +113,12 @@ class Users:
     """The expiry times of each user's ended sessions, ascending."""
     keys: Mapping[str, AccessKeyMade] = field(default_factory=lambda: MappingProxyType({}))
     """By id."""
+    seals_since_ms: int = 0
+    """The time from which records need seals, or 0 if they do not."""
+
+    @property
+    def seals(self) -> Seals:
+        return Seals(self.secret, self.seals_since_ms)
 
     def names(self) -> list[str]:
         """Return the sorted names of all users with a password or an access key."""
@@ -136,7 +150,7 @@ class Users:
             for verifier in user.verifiers
         ]
         older = sorted(self.by_name.items()), keys, self.newest_version, self.secret, sorted(self.ended.items())
-        return *older, *sorted(self.keys.items())
+        return *older, *sorted(self.keys.items()), *([self.seals_since_ms] if self.seals_since_ms else [])
 
 
 NO_USERS = Users()
@@ -157,6 +171,8 @@ def replay_user(users: Users, event: UserEvent) -> Users:
             return replace(users, keys=without(users.keys, [key_id]))
         case ClusterSecretSet(secret):
             return replace(users, secret=users.secret or secret)
+        case SealsRequired(since_ms):
+            return replace(users, seals_since_ms=users.seals_since_ms or since_ms)
         case SessionEnded(name, expires_s, now_s):
             ended = {**users.ended, name: tuple(sorted({*users.ended.get(name, ()), expires_s}))[-ENDED_MAX:]}
             kept = {user: tuple(at for at in listed if at > now_s - CLOCK_SKEW_S) for user, listed in ended.items()}
@@ -220,6 +236,11 @@ def end_session(image: MetadataImage, name: str, expires_s: int, now_s: int) -> 
 
 def set_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
     return [] if image.users.secret else [ClusterSecretSet(secret)]
+
+
+def require_seals(image: MetadataImage, secret: bytes, now_ms: int) -> Sequence[UserEvent]:
+    """Require seals from now on, unless they are required already. `secret` is used if the cluster has none yet."""
+    return [] if image.users.seals_since_ms else [*set_secret(image, secret), SealsRequired(now_ms)]
 
 
 def check_name(name: str, where: str) -> None:

@@ -784,6 +784,7 @@ class MetadataEvent(_message.Message):
     RULES_SET_FIELD_NUMBER: _builtins.int
     ACCESS_KEY_MADE_FIELD_NUMBER: _builtins.int
     ACCESS_KEY_WITHDRAWN_FIELD_NUMBER: _builtins.int
+    SEALS_REQUIRED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def node_registered(self) -> Global___NodeRegistered: ...
     @_builtins.property
@@ -846,6 +847,8 @@ class MetadataEvent(_message.Message):
     def access_key_made(self) -> Global___AccessKeyMade: ...
     @_builtins.property
     def access_key_withdrawn(self) -> Global___AccessKeyWithdrawn: ...
+    @_builtins.property
+    def seals_required(self) -> Global___SealsRequired: ...
     def __init__(
         self,
         *,
@@ -880,12 +883,13 @@ class MetadataEvent(_message.Message):
         rules_set: Global___RulesSet | None = ...,
         access_key_made: Global___AccessKeyMade | None = ...,
         access_key_withdrawn: Global___AccessKeyWithdrawn | None = ...,
+        seals_required: Global___SealsRequired | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "user_deleted", b"user_deleted", "user_set", b"user_set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -1042,6 +1046,28 @@ class ClusterSecretSet(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterSecretSet: _TypeAlias = ClusterSecretSet  # noqa: Y015
+
+@_typing.final
+class SealsRequired(_message.Message):
+    """Records that are appended from this time on need a seal to be believed. Only the first counts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    since_ms: _builtins.int
+    """In milliseconds since 1970."""
+    def __init__(
+        self,
+        *,
+        since_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["since_ms", b"since_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SealsRequired: _TypeAlias = SealsRequired  # noqa: Y015
 
 @_typing.final
 class SessionEnded(_message.Message):

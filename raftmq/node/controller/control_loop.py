@@ -100,6 +100,7 @@ class ControlLoop:
                     self.metadata_group.follow(self._controller.image)
                     self._controller.truncation.propose_if_due(self._clock.tick())
                     await self._controller.upgrade.rise(CALL_TIMEOUT_MS)
+                    await self._controller.require_seals(self._clock.wall_ms(), CALL_TIMEOUT_MS)
                     await self._watch_sessions()
                     if rounds % BALANCE_EVERY == 0:
                         await self._balance()

@@ -23,7 +23,7 @@ from raftmq.core.metadata.events import Event, NodeRegistered
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, AlterTopic, CreateTopic, TopicPolicy, create_internal_topic
-from raftmq.core.metadata.users import SECRET_BYTES, set_secret
+from raftmq.core.metadata.users import SECRET_BYTES, require_seals, set_secret
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import (
     DeadlineExceeded,
@@ -342,6 +342,16 @@ class Controller:
                     await self.change()
                 return True
         return False
+
+    async def require_seals(self, now_ms: int, timeout_ms: int) -> None:
+        """Require seals in a secured cluster, once all nodes add them. Only the controller's leader may call this.
+
+        Raises the errors of ``decide``.
+        """
+        image = self.image
+        if self._config.tls is not None and image.cluster_version >= features.SEALS and not image.users.seals_since_ms:
+            secret = secrets.token_bytes(SECRET_BYTES)
+            await self.decide(lambda image: require_seals(image, secret, now_ms), timeout_ms)
 
     async def ensure_secret(self, timeout_ms: int) -> None:
         """Create the cluster's secret if there is none, and wait until this node knows it. Raises NoLeader,
