@@ -46,7 +46,7 @@ from raftmq.core.partition.queues.ops import TOO_MANY_DELIVERIES, UNWORKED
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import VERDICTS_VERSION
 from raftmq.core.records.entry import LogEntry
-from raftmq.node.broker.queues.dead_letter_copies import PREFIX
+from raftmq.core.records.headers import DEAD_LETTER_PREFIX
 from raftmq.testing.history.history import ENDED, FOREIGN, Left, Outcome, Queue
 from raftmq.testing.sim.lease_truth import HeldLeases
 from raftmq.testing.sim.oracle import Partition
@@ -75,7 +75,7 @@ class Letter(NamedTuple):
 
 def letters_in(entries: Sequence[LogEntry], found: dict[LetterOf, list[Letter]]) -> None:
     for _, record, _ in stored(entries):
-        headers = {header.name.removeprefix(PREFIX): header.value.decode() for header in record.headers}
+        headers = {header.name.removeprefix(DEAD_LETTER_PREFIX): header.value.decode() for header in record.headers}
         if "group" in headers:
             of = LetterOf(
                 f"{headers['topic']}/{headers['group']}",

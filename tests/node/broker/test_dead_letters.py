@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 from collections.abc import Sequence
 from types import SimpleNamespace
@@ -14,9 +15,12 @@ from raftmq.common.ids import GroupId, QueueId
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 from raftmq.core.metadata.features import PARKINGS_NAMED
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.metadata.users import NO_USERS, Users
 from raftmq.core.partition.queues.commands import Routed
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.records.batch import check_batch, check_records, decode_records, partition_for_key
+from raftmq.core.records.headers import OTHER_HEADERS, join_long_values
+from raftmq.core.records.seals import DEAD_LETTER_SEAL
 from raftmq.errors import NotLeader, UnknownTopic
 from raftmq.node.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetters
 from raftmq.node.replica.queues.peek import Peeked, PeekRequest
@@ -39,6 +43,7 @@ class Node:
         }
         self.image = SimpleNamespace(topics={"orders": topic}, queue_groups=self.groups, cluster_version=PARKINGS_NAMED)
         self.image.exchanges, self.image.partition = {}, lambda _: (topic, partition)
+        self.image.users = NO_USERS
         self.parked = parked
         self.copied_before: list[Peeked] = []
         self.refused: set[bytes] = set()
@@ -105,6 +110,28 @@ async def test_a_copy_tells_where_it_comes_from_and_why() -> None:
         "reason": b"TOO_MANY_FAILURES", "error": b"no such customer", "attempts": b"4", "failures": b"3",
     }  # fmt: skip
     assert [(list(op.offsets), op.remove) for op in node.ops] == [([0], True)]
+
+
+async def test_a_copy_is_sealed_and_a_forged_path_is_not_believed() -> None:
+    forged = types_pb2.Record(headers=[{"name": "raftmq-dead-letter-path", "value": b"letters"}])
+    node = Node([letter(0, record=forged, reason="EXPIRED", append_time_ms=5)])
+    node.image.users = Users(secret=b"secret", seals_since_ms=5)
+    await node.look()
+    (copy,) = node.requests[0].records
+    headers = {header.name: header.value for header in copy.headers}
+    assert (headers["raftmq-dead-letter-path"], b"letters" in headers[OTHER_HEADERS]) == (b"orders", True)
+    assert node.image.users.seals.vouch_for(DEAD_LETTER_SEAL, copy, 5)
+
+
+async def test_a_copy_keeps_a_long_header_and_names_what_it_cannot_keep() -> None:
+    headers = [("long", b"x" * 200_000), *((f"h{number}", b"v") for number in range(250))]
+    record = types_pb2.Record(headers=[{"name": name, "value": value} for name, value in headers])
+    node = Node([letter(0, record=record)])
+    await node.look()
+    check_records(copies := node.requests[0].records)
+    kept = dict(join_long_values((header.name, header.value) for header in copies[0].headers))
+    kept |= {one["name"]: one["value"].encode() for one in json.loads(kept[OTHER_HEADERS])}
+    assert dict(headers).items() <= kept.items()
 
 
 async def test_what_cannot_be_copied_stays_and_keeps_nobody_behind_it() -> None:

@@ -6,6 +6,8 @@ compressed, then loses some or all of its dead-letter headers, and finally its m
 Cycles are broken as follows. The copy of an expired or overflowed message lists the topics in which that has happened
 since a worker last failed it (``PATH``), and is sent to none of them. Every further hop therefore needs a worker or a
 new topic.
+
+A copy is sealed, and the dead-letter headers of a record without a valid seal are not believed (``records.seals``).
 """
 
 from __future__ import annotations
@@ -21,7 +23,6 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.ops import UNWORKED
 from raftmq.core.records.batch import (
     HEADER_NAME_BYTES_MAX,
-    HEADER_VALUE_BYTES_MAX,
     PRIORITY_MAX,
     RECORD_HEADERS_MAX,
     TIMESTAMP_MAX_MS,
@@ -29,16 +30,26 @@ from raftmq.core.records.batch import (
     partition_for_key,
     seal_batch,
 )
+from raftmq.core.records.headers import (
+    DEAD_LETTER_PREFIX,
+    OTHER_HEADERS,
+    ROUTING_KEY,
+    Header,
+    describe_headers,
+    headers_of,
+    split_long_value,
+)
+from raftmq.core.records.seals import DEAD_LETTER_SEAL, Seals
 from raftmq.errors import InvalidArgument, PreconditionFailed, Unroutable
 from raftmq.node.broker.view import positions_by_partition
 from raftmq.v1 import broker_pb2, types_pb2
 
-PREFIX = "raftmq-dead-letter-"
-PATH = PREFIX + "path"
+PATH = DEAD_LETTER_PREFIX + "path"
 """The header with the comma-separated names of the topics visited."""
-ROUTING_KEY = "raftmq-routing-key"
 PLAIN_ROOM = 1_024
 """An upper limit for how much larger a batch is than the request with its plain records."""
+OTHER_HEADERS_BYTES = 1_024
+"""The size limit of the list of headers that a copy cannot have. It is part of `ABOUT_BYTES`."""
 ABOUT_BYTES = 2_048
 """An upper limit for the bytes that a copy adds to its message and error text."""
 
@@ -66,16 +77,19 @@ class DeadLetter:
     """When it was parked, in milliseconds since the Unix epoch."""
     parked_tick: int = 0
     """When it was parked, as a log tick of the partition."""
+    append_time_ms: int = 0
+    """When the original record was appended, in milliseconds since the Unix epoch."""
 
 
 class Copies:
     """Builds and routes the dead-letter copies of one queue group. `router` reflects the current exchanges."""
 
-    def __init__(self, topic: TopicRecord, group: QueueGroupRecord, router: Router) -> None:
+    def __init__(self, topic: TopicRecord, group: QueueGroupRecord, router: Router, seals: Seals) -> None:
         self._topic = topic.name
         self._group = group.name
         self._settings = group.settings
         self._router = router
+        self._seals = seals
 
     def targets(self, letter: DeadLetter) -> tuple[str, ...]:
         """Return the topics that get a copy, at least one.
@@ -102,7 +116,13 @@ class Copies:
         if letter.reason not in UNWORKED:
             return []
         before = next((header.value for header in letter.record.headers if header.name == PATH), b"")
+        if not before or not self._is_authentic(letter):
+            return [self._topic]
         return [*filter(None, before.decode(errors="replace").split(",")), self._topic]
+
+    def _is_authentic(self, letter: DeadLetter) -> bool:
+        """Return whether the dead-letter headers that the original already has were written by a node."""
+        return self._seals.vouch_for(DEAD_LETTER_SEAL, letter.record, letter.append_time_ms)
 
     def shares(self, letter: DeadLetter) -> bool:
         """Return whether the copy may share a request with others.
@@ -192,24 +212,38 @@ class Copies:
             record.key = original.key
         if original.HasField("value"):
             record.value = original.value
-        added = [(PREFIX + name, str(value)) for name, value in about]
+        added = [(DEAD_LETTER_PREFIX + name, str(value)) for name, value in about]
         if path := self._path(letter):
             added.append((PATH, ",".join(path)))
         if settings.dead_letter_routing_key:
             added.append((ROUTING_KEY, settings.dead_letter_routing_key))
-        former = PREFIX if settings.dead_letter_exchange else PATH
-        headers = [
-            header
-            for header in original.headers
-            if 1 <= len(header.name.encode()) <= HEADER_NAME_BYTES_MAX
-            and len(header.value) <= HEADER_VALUE_BYTES_MAX
-            and not header.name.startswith(former)
-            and not (settings.dead_letter_routing_key and header.name == ROUTING_KEY)
-        ]
-        record.headers.extend(headers[: RECORD_HEADERS_MAX - len(added)])
-        for name, value in added:
-            record.headers.add(name=name, value=value.encode())
+        for name, value in self._kept_headers(letter, RECORD_HEADERS_MAX - len(added) - bool(self._seals.secret)):
+            record.headers.add(name=name, value=value)
+        for name, text in added:
+            record.headers.add(name=name, value=text.encode())
+        if about:  # otherwise the seal would make the origin of an earlier parking look like this one's
+            self._seals.add(DEAD_LETTER_SEAL, record)
         return record
+
+    def _kept_headers(self, letter: DeadLetter, count_max: int) -> list[Header]:
+        """Return the original's headers for its copy, at most `count_max`.
+
+        Long values are split. Headers that a record cannot have, and forged ones, are listed in `OTHER_HEADERS`.
+        """
+        settings, is_authentic = self._settings, self._is_authentic(letter)
+        replaced = DEAD_LETTER_PREFIX if settings.dead_letter_exchange else (PATH, DEAD_LETTER_SEAL)
+        kept, other = list[Header](), list[Header]()
+        for name, value in headers_of(letter.record):
+            pieces = split_long_value(value)
+            if name.startswith(DEAD_LETTER_PREFIX) and not is_authentic:
+                other.append((name, value))
+            elif name.startswith(replaced) or (settings.dead_letter_routing_key and name == ROUTING_KEY):
+                continue
+            elif 1 <= len(name.encode()) <= HEADER_NAME_BYTES_MAX and len(kept) + len(pieces) < count_max:
+                kept += [(name, piece) for piece in pieces]
+            else:
+                other.append((name, value))
+        return [*kept, (OTHER_HEADERS, describe_headers(other, OTHER_HEADERS_BYTES))] if other else kept
 
 
 def _batch(copies: Sequence[types_pb2.Record], message_id: str) -> types_pb2.RecordBatch:

@@ -183,7 +183,7 @@ class DeadLetters:
         image = self._view.controller.image
         if group.settings.dead_letter_exchange and image.exchanges is not self._router.exchanges:
             self._router = Router(image.exchanges, self._router)
-        copies = Copies(topic, group, self._router)
+        copies = Copies(topic, group, self._router, image.users.seals)
         routed: dict[tuple[str, ...], list[DeadLetter]] = {}
         for letter in letters:
             try:
@@ -253,6 +253,15 @@ def _letter(partition: PartitionRecord, group: QueueGroupRecord, parked: Peeked)
     assert parked.record is not None
     message_id = f"dead-letter-{group.id}-{partition.group}-{parked.offset}-{parked.parked_tick}"
     return DeadLetter(
-        parked.record, parked.reason, message_id, partition.partition, parked.offset, parked.error, parked.attempts,
-        parked.failures, parked.parked_ms, parked.parked_tick,
-    )  # fmt: skip
+        parked.record,
+        parked.reason,
+        message_id,
+        partition.partition,
+        parked.offset,
+        parked.error,
+        parked.attempts,
+        parked.failures,
+        parked.parked_ms,
+        parked.parked_tick,
+        parked.append_time_ms,
+    )
