@@ -14,7 +14,7 @@ from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label, own_name, printable
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.records import ENVELOPE
+from raftmq.protocols.amqp.records import published_envelope
 
 _NUMBERS = ("delivery_mode", "priority", "timestamp")
 
@@ -41,12 +41,7 @@ def declaration_field(declared: Declaration | None) -> dict[str, object]:
 
 def envelope_in(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
     """Return the AMQP envelope of a record, or None if the record was sent over another protocol."""
-    if not headers or headers[0][0] != ENVELOPE:
-        return None
-    try:
-        return Envelope.parse(b"".join(value for name, value in headers if name == ENVELOPE))
-    except AmqpError:
-        return None
+    return published_envelope(headers)
 
 
 def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:

@@ -268,6 +268,7 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         generated = (await other.declare()).queue
         await user.declare("mine.work")
         await user.publish("mine.work", b"allowed", user_id="rabbit")
+        assert (await user.get("mine.work")).properties.user_id == "rabbit"
         await user.declare(lasts=False, exclusive=True)  # a queue for replies takes no rule
         for call in (
             user.declare("theirs"), user.declare("new", lasts=False), user.publish("theirs", b""), user.get("theirs"),

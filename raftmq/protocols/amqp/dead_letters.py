@@ -140,7 +140,8 @@ class DeadLetterRoutes:
         outcomes: list[asyncio.Future[bool]] = []
         with suppress(AmqpError):
             for dead_letter in dead_letters:
-                original = envelope_of(dead_letter.record, declared.name)
+                seals = self._context.cluster.image.users.seals
+                original = envelope_of(dead_letter.record, declared.name, seals, dead_letter.append_time_ms)
                 envelope, keys = dead_letter_envelope(
                     original, declared.name, _REASONS.get(dead_letter.reason, REJECTED), exchange, key
                 )

@@ -94,7 +94,7 @@ class Envelope:
         self.headers: Mapping[str, Any] = small_table(table) if len(table) <= SMALL_BYTES else fields.table_of(table)
         self.priority = found["priority"][0] if "priority" in found else 0
         self.ttl_ms = _ttl_ms(found["expiration"]) if "expiration" in found else None
-        self.as_record: bytes | None = None
+        self.as_record: tuple[bool, bytes] | None = None
         """A cache that belongs to the module ``records``."""
 
     @classmethod
@@ -108,8 +108,12 @@ class Envelope:
         return self.route + self.written
 
     @property
+    def raw_exchange(self) -> bytes:
+        return self.route[1 : 1 + self.route[0]]
+
+    @property
     def exchange(self) -> str:
-        return self.route[1 : 1 + self.route[0]].decode(errors="replace")
+        return self.raw_exchange.decode(errors="replace")
 
     @property
     def raw_key(self) -> bytes:

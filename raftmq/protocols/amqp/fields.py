@@ -22,11 +22,11 @@ Table = dict[str, Any]
 Entries = dict[str, bytes]
 """The encoded values of a table, each with its type byte."""
 
-_NUMBERS = {
+NUMBERS = {
     ord(kind): struct.Struct(f">{code}") for kind, code in zip("tbBsuUIilLfd", "?bBhHhiIqqfd", strict=True)
 }  # fmt: skip
 _TEXT, _BYTES, _TABLE, _LIST, _TIME, _DECIMAL, _VOID = b"SxFATDV"
-_SIZES = {kind: number.size for kind, number in _NUMBERS.items()} | {_TIME: 8, _DECIMAL: 5, _VOID: 0}
+_SIZES = {kind: number.size for kind, number in NUMBERS.items()} | {_TIME: 8, _DECIMAL: 5, _VOID: 0}
 _WITH_LENGTH = frozenset((_TEXT, _BYTES, _TABLE, _LIST))
 _CUT = "a field is longer than what holds it"
 
@@ -73,14 +73,14 @@ def value_of(written: bytes, depth: int = 0) -> Any:
             return written[5:].decode()
         except UnicodeDecodeError:
             return written[5:]
-    if (number := _NUMBERS.get(kind)) is not None:
+    if (number := NUMBERS.get(kind)) is not None:
         return number.unpack_from(written, 1)[0]
     if kind in (_TABLE, _LIST):
         if depth >= DEPTH_MAX:
             raise malformed(f"tables and lists are more than {DEPTH_MAX} deep")
         if kind == _TABLE:
             return table_of(written[5:], depth + 1)
-        return [value_of(item, depth + 1) for item in _items_of(written)]
+        return [value_of(item, depth + 1) for item in items_of(written)]
     if kind == _TIME:
         return Timestamp.from_bytes(written[1:], "big")
     if kind == _DECIMAL:
@@ -88,7 +88,8 @@ def value_of(written: bytes, depth: int = 0) -> Any:
     return written[5:] if kind == _BYTES else None
 
 
-def _items_of(written: bytes) -> list[bytes]:
+def items_of(written: bytes) -> list[bytes]:
+    """Split an encoded array into its encoded items."""
     items, at = [], 5
     while at < len(written):
         begin, at = at, _end_of_value(written, at)

@@ -14,8 +14,9 @@ from itertools import count
 from typing import Any
 
 from raftmq.common.ids import GroupId
+from raftmq.core.metadata.features import AMQP_HEADERS
 from raftmq.core.metadata.image import TopicRecord
-from raftmq.core.records.batch import HEADER_BYTES_MAX, PRIORITY_MAX, seal_batch
+from raftmq.core.records.batch import HEADER_BYTES_MAX, PRIORITY_MAX, partition_for_key, seal_batch
 from raftmq.errors import (
     MessageTooLarge,
     Outcome,
@@ -36,7 +37,7 @@ from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.leased_queue import ReceiveResult
 from raftmq.protocols.amqp.outbox import BATCH_BYTES, BATCH_MAX, Outbox
 from raftmq.protocols.amqp.queue import Message, Receipt, Settlement
-from raftmq.protocols.amqp.records import envelope_of, written_record
+from raftmq.protocols.amqp.records import envelope_of, key_of, written_record
 from raftmq.protocols.context import CALL_MS
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
@@ -44,8 +45,8 @@ from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 REJECTED = "rejected"
 """The reason with which a message is parked when a client rejects it."""
 _LEASE = milliseconds(LEASE_MS)
-_Item = tuple[bytes, int]
-"""A serialized record and its priority."""
+_Item = tuple[bytes, int, bytes | None]
+"""A serialized record, its priority and its key."""
 
 
 def declared_of(topic: TopicRecord) -> Declaration:
@@ -94,8 +95,12 @@ class Topic(Outbox[_Item]):
             deliver_at_ms = due_ms if delay_ms else 0
             if ttl_ms is not None:
                 expires_at_ms = due_ms + (ttl_ms or (AT_ONCE_MS if delay_ms or self._has_consumers() else -AT_ONCE_MS))
-        record = written_record(envelope, body, priority, deliver_at_ms, expires_at_ms)
-        self._add((record, priority), len(record), receipt)
+        image = self._context.cluster.image
+        seals, is_legacy = image.users.seals, image.cluster_version < AMQP_HEADERS
+        record = written_record(
+            envelope, body, priority, deliver_at_ms, expires_at_ms, seals=seals, is_legacy=is_legacy
+        )
+        self._add((record, priority, key_of(envelope)), len(record), receipt)
 
     def _limits(self) -> tuple[int, int]:
         """Keep batches within the queue's length limit, because an empty queue accepts a batch of any size."""
@@ -110,16 +115,34 @@ class Topic(Outbox[_Item]):
         return most, free_bytes
 
     async def _send(self, items: list[_Item]) -> Sequence[RaftmqError | None]:
+        """Send each keyed record to its key's partition, and all others to the next partition in turn."""
+        topic = self._context.cluster.image.topics.get(self._name)
+        if (partitions := 1 if topic is None else len(topic.partitions)) == 1:
+            return await self._send_to(0, items)
+        self._turn += 1
+        positions: dict[int, list[int]] = {}
+        for position, (_, _, key) in enumerate(items):
+            partition = self._turn % partitions if key is None else partition_for_key(key, partitions)
+            positions.setdefault(partition, []).append(position)
+        errors: dict[int, RaftmqError | None] = {}
+        for partition, some in positions.items():
+            errors.update(zip(some, await self._send_to(partition, [items[at] for at in some]), strict=False))
+        return [errors.get(position) for position in range(len(items))]
+
+    async def _send_to(self, partition: int, items: list[_Item]) -> Sequence[RaftmqError | None]:
         try:
-            await self._append(items)
+            await self._append(partition, items)
         except QueueFull as error:
             if len(items) == 1:
                 return [error]
             # The first messages may still fit. Once one is rejected, all later ones are too.
             half = len(items) // 2
-            first = await self._send(items[:half]) or [None] * half
+            first = await self._send_to(partition, items[:half]) or [None] * half
             rest = len(items) - half
-            return [*first, *([error] * rest if first[-1] else await self._send(items[half:]) or [None] * rest)]
+            return [
+                *first,
+                *([error] * rest if first[-1] else await self._send_to(partition, items[half:]) or [None] * rest),
+            ]
         except MessageTooLarge:
             text = f"message size is larger than what queue {self.declared.name!r} takes"
             return [MessageTooLarge(text)] * len(items)
@@ -127,12 +150,10 @@ class Topic(Outbox[_Item]):
             return [error] * len(items)
         return ()
 
-    async def _append(self, items: list[_Item]) -> None:
+    async def _append(self, partition: int, items: list[_Item]) -> None:
         """Append a batch, with retries. Raise RaftmqError if the error is permanent or the queue rejects it as full."""
-        header = types_pb2.BatchHeader(count=len(items), priority=max(priority for _, priority in items))
-        batch = seal_batch(header, b"".join(record for record, _ in items))
-        self._turn += 1
-        partition = self._turn % len(self._record().partitions)
+        header = types_pb2.BatchHeader(count=len(items), priority=max(priority for _, priority, _ in items))
+        batch = seal_batch(header, b"".join(record for record, _, _ in items))
         request = broker_pb2.ProduceRequest(topic=self._name, partition=partition, batch=batch)
         is_in_doubt = False
         for tries in count(1):
@@ -182,10 +203,11 @@ class Topic(Outbox[_Item]):
         rest = acks[len(request.acks) :]
         late = await self.settle(Settlement.ACK, rest) if rest else 0
         response = await self._call(rpc.RECEIVE, request, wait_ms)
-        name, messages = self.declared.name, []
+        name, seals, messages = self.declared.name, self._context.cluster.image.users.seals, []
         for message in response.messages:
             record = message.record
-            messages.append(Message(envelope_of(record, name), record.value, message.attempt - 1, message.token))
+            envelope = envelope_of(record, name, seals, message.append_time_ms)
+            messages.append(Message(envelope, record.value, message.attempt - 1, message.token))
         return ReceiveResult(messages, response.ready, late + len(response.acked.failures))
 
     async def leave(self, worker: str) -> None:

@@ -17,7 +17,7 @@ from raftmq.protocols.amqp import fields, methods
 from raftmq.protocols.amqp.dead_letters import closes_circle, dead_letter_envelope
 from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
 from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.records import ENVELOPE, PROPERTIES_BYTES_MAX, envelope_of, written_record
+from raftmq.protocols.amqp.records import PROPERTIES_BYTES_MAX, envelope_of, written_record
 from raftmq.v1 import types_pb2
 
 SEEDED = settings(max_examples=100, derandomize=True, deadline=None)
@@ -140,16 +140,22 @@ def test_a_change_leaves_all_other_headers_byte_for_byte() -> None:
     assert envelope.changed(headers={"BCC": None}).written == write_properties({"headers": narrow, "type": b"t"})
 
 
-def test_other_readers_get_what_is_text_or_number() -> None:
+def test_other_readers_get_headers_as_text() -> None:
     headers = {"shop": "eu", "n": 3, "paid": True, "items": [1], "amqp": "mine", "": "nameless"}
     properties = written(
         headers=headers, content_type="text/plain", reply_to="back", timestamp=datetime.fromtimestamp(9, UTC)
     )
     record = record_of(Envelope(route_of("shop", "orders.new"), properties))
     assert {one.name: one.value for one in record.headers[1:]} == {
-        "raftmq-routing-key": b"orders.new", "content-type": b"text/plain", "raftmq-reply-to": b"back", "shop": b"eu",
-        "n": b"3", "paid": b"true",
-    }  # fmt: skip
+        "raftmq-routing-key": b"orders.new",
+        "content-type": b"text/plain",
+        "raftmq-reply-to": b"back",
+        "shop": b"eu",
+        "n": b"3",
+        "paid": b"true",
+        "items": b"[1]",
+        "amqp": b"mine",
+    }
     assert record.timestamp_ms == 9_000
 
 
@@ -164,7 +170,7 @@ def test_properties_beyond_what_one_header_holds_come_back() -> None:
 @given(st.binary(max_size=40), st.integers(0, 6))
 def test_whatever_others_write_into_a_topic_is_a_message_that_clients_can_read(forged: bytes, large: int) -> None:
     headers = [
-        {"name": ENVELOPE, "value": forged},
+        {"name": "amqp", "value": forged},
         *({"name": f"h{n}", "value": b"\xff" * 60_000} for n in range(large)),
     ]
     envelope = envelope_of(types_pb2.Record(headers=headers, key=b"k", priority=200, timestamp_ms=-1), "q")

@@ -34,10 +34,11 @@ TRICKLE_S = 2.0
 def record_of(delivery: Delivery, queue: Declaration | None, now_ms: int) -> NewRecord:
     """Convert a delivery to a record. `queue` is None if the topic was not declared as an AMQP queue.
 
-    The message's TTL restarts, because AMQP does not report how much of it is left. Raises AmqpError.
+    The message's TTL restarts, because AMQP does not report how much of it is left. The record has the legacy
+    format, which clusters of every version can read. Raises AmqpError.
     """
     envelope = Envelope(delivery.route, delivery.properties)
-    (record,) = types_pb2.RecordSet.FromString(written_record(envelope, b"")).records
+    (record,) = types_pb2.RecordSet.FromString(written_record(envelope, b"", is_legacy=True)).records
     return NewRecord(
         delivery.body,
         headers=[(header.name, header.value) for header in record.headers],

@@ -1,0 +1,64 @@
+"""The record format of AMQP messages before cluster version 13. This does no IO.
+
+The first header, "amqp", holds the whole envelope. The other headers repeat the routing key, some properties, and the
+message's headers that are strings or numbers. Nodes write this format until the cluster version has risen, and read it
+for as long as such records exist.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from decimal import Decimal
+
+from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX, RECORD_HEADERS_MAX
+from raftmq.core.records.headers import LEGACY_AMQP_ENVELOPE, ROUTING_KEY, Header
+from raftmq.protocols.amqp import fields
+from raftmq.protocols.amqp.envelopes import Envelope
+from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.layout import PROPERTY_HEADERS, Layout, TableLayout, other_properties
+
+
+def legacy_headers(envelope: Envelope) -> list[Header]:
+    """Return the record headers of a message."""
+    properties = envelope.properties.items()
+    return [
+        (LEGACY_AMQP_ENVELOPE, envelope.whole),
+        (ROUTING_KEY, envelope.raw_key),
+        *[(PROPERTY_HEADERS[name], value) for name, value in properties if name in PROPERTY_HEADERS],
+        *_repeated(envelope),
+    ]
+
+
+def _repeated(envelope: Envelope) -> list[Header]:
+    """Return the entries of the header table that are repeated as record headers."""
+    found = []
+    for name, value in envelope.headers.items():
+        if isinstance(value, bool):
+            value = b"true" if value else b"false"
+        elif isinstance(value, str | int | float | Decimal):
+            value = str(value).encode()
+        is_valid_name = name and name.isprintable() and name != LEGACY_AMQP_ENVELOPE
+        if is_valid_name and isinstance(value, bytes) and len(value) <= HEADER_VALUE_BYTES_MAX:
+            found.append((name, value))
+    return found[: RECORD_HEADERS_MAX - 16]
+
+
+def legacy_envelope(headers: Sequence[Header]) -> Envelope | None:
+    """Return the envelope in the first header, or None if there is no valid one."""
+    if not headers or headers[0][0] != LEGACY_AMQP_ENVELOPE:
+        return None
+    try:
+        return Envelope.parse(headers[0][1])
+    except AmqpError:
+        return None
+
+
+def legacy_layout(envelope: Envelope) -> Layout:
+    """Return the parts of an envelope that the other headers do not repeat, for a record whose headers have changed."""
+    table = None
+    if "headers" in envelope.properties:
+        repeated, entries = dict(_repeated(envelope)), fields.entries_of(envelope.properties["headers"])
+        types = {name: chr(entries[name][0]) for name in repeated}
+        unmapped = [(at, fields.short(name) + entries[name]) for at, name in enumerate(entries) if name not in types]
+        table = TableLayout(types, tuple(unmapped))
+    return Layout(envelope.raw_exchange, other_properties(envelope.properties), table)
