@@ -40,6 +40,37 @@ async def test_the_example(amazon: Amazon) -> None:
     assert got == {"billing": ["socks", "voucher"], "shipping": ["socks"]}
 
 
+async def test_topic_attributes_are_stored_and_the_size_limit_applies(amazon: Amazon) -> None:
+    topic = await amazon.topic("shop")
+    default = (await amazon.get_topic_attributes(TopicArn=topic))["Attributes"]["Policy"]
+    assert [statement["Resource"] for statement in json.loads(default)["Statement"]] == [topic]
+    wanted = {
+        "Policy": '{"Statement": [{"Effect": "Allow"}]}',
+        "MaximumMessageSize": "300000",
+        "TracingConfig": "PassThrough",
+        "SignatureVersion": "2",
+    }
+    for name, value in wanted.items():
+        await amazon.set_topic_attributes(TopicArn=topic, AttributeName=name, AttributeValue=value)
+        invalid = value.replace("Allow", "Deny") if name == "Policy" else "3"
+        assert name in await refused(
+            amazon.set_topic_attributes(TopicArn=topic, AttributeName=name, AttributeValue=invalid)
+        )
+    assert wanted.items() <= (await amazon.get_topic_attributes(TopicArn=topic))["Attributes"].items()
+    await amazon.subscribed(topic, "raw", **RAW)
+    many = {f"ä{number}": ATTRIBUTES["kind"] for number in range(11)}
+    await amazon.publish(TopicArn=topic, Message="x" * 299_000, MessageAttributes=many)
+    assert [len(body) for body in await amazon.bodies("raw")] == [299_000]
+    assert "too long" in await refused(amazon.publish(TopicArn=topic, Message="x" * 300_001))
+
+
+async def test_an_existing_exchange_with_a_dot_is_a_topic(cluster: LocalCluster, amazon: Amazon) -> None:
+    assert "Name" in await refused(amazon.topic("shop.events"))
+    async with raftmq.connect(cluster.bootstrap) as client:
+        await client.exchanges.declare("shop.events", "fanout")
+    assert (await amazon.topic("shop.events")).endswith(":shop.events")
+
+
 async def test_each_queue_gets_what_its_filter_takes_as_it_asks_for_it(amazon: Amazon) -> None:
     topic, text = await amazon.topic("shop"), "<ü> & \r\n"
     await amazon.subscribed(topic, "raw", **RAW)

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
+import json
 import sys
 from collections.abc import AsyncIterator
 from functools import partial
+from urllib.parse import urlsplit
 
 import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.common.ids import NodeId
+from raftmq.core.records.batch import partition_for_key
 from tests.protocols.amqp.client import connected, until
 from tests.protocols.sqs.speaker import Json, Speaker, arn, entries, metric, redrive, refused, speaking
 from tests.support.integration.exchanges import EXAMPLES
@@ -109,7 +112,11 @@ async def test_each_message_is_hidden_for_its_own_time(sqs: Speaker, other: Spea
     first = "ApproximateFirstReceiveTimestamp"
     assert again["Attributes"][first] == b["Attributes"][first]
     await sqs.delete(queue, b)  # too late: it succeeds, and does nothing
-    assert await refused(sqs.hide(queue, b, 5)) == "MessageNotInflight"
+    await sqs.hide(queue, b, 0)  # so does a late nack
+    assert await refused(sqs.hide(queue, b, 5)) == "InvalidParameterValue"
+    late = entries([{"ReceiptHandle": b["ReceiptHandle"], "VisibilityTimeout": seconds} for seconds in (0, 5)])
+    said = await sqs.ask("ChangeMessageVisibilityBatch", queue, Entries=late)
+    assert [(one["Id"], one["Code"]) for one in said["Failed"]] == [("1", "ReceiptHandleIsInvalid")]
     assert await sqs.counts(queue) == (0, 2, 0)
 
 
@@ -294,9 +301,59 @@ async def test_other_protocols_have_the_same_queue(cluster: LocalCluster, sqs: S
     assert binary["MessageAttributes"] == {
         "raw": {"DataType": "Binary", "BinaryValue": "/w=="},
         "raftmq-body-encoding": {"DataType": "String", "StringValue": "base64"},
+        "raftmq-other-headers": {"DataType": "String", "StringValue": '[{"name":"no name","value":"x"}]'},
     }
     assert (text["Body"], text["MessageAttributes"]["shop"]["StringValue"]) == ("text", "eu")
     assert "amqp" not in text["MessageAttributes"]
+
+
+async def test_a_fifo_message_from_another_protocol_has_a_group_and_its_encoding(
+    sqs: Speaker, client: raftmq.Client
+) -> None:
+    queue = await sqs.create("steps.fifo")
+    async with client.producer(queue) as producer:
+        await producer.send_batch([raftmq.NewRecord(b"\xff"), raftmq.NewRecord(b"text", b"\0\7")], partition=0)
+    got = await sqs.receive(queue, MessageAttributeNames=[])
+    assert [(one["Attributes"]["MessageGroupId"], list(one.get("MessageAttributes", ()))) for one in got] == [
+        ("raftmq-no-key", ["raftmq-body-encoding"]),
+        ("base64:AAc=", []),
+    ]
+
+
+async def test_an_amqp_key_chooses_the_partition(cluster: LocalCluster, client: raftmq.Client) -> None:
+    await client.admin.create_topic("keyed", partitions=2)
+    keys = [b"%d" % number for number in range(6)]
+    async with connected(cluster) as rabbit:
+        for key in keys:
+            await rabbit.publish("keyed", b"x", headers={"raftmq-key": key.decode()})
+    async with client.queue("keyed", "workers") as worker:
+        got = [await anext(aiter(worker)) for _ in keys]
+    assert {one.key: one.partition for one in got} == {key: partition_for_key(key, 2) for key in keys}
+
+
+async def test_ten_large_messages_arrive_together(sqs: Speaker) -> None:
+    queue = await sqs.create("large")
+    for count in (4, 4, 2):
+        await sqs.send(queue, *["x" * 250_000] * count)
+    assert len(await sqs.receive(queue)) == 10
+
+
+async def test_the_trace_header_of_a_request_is_the_default(sqs: Speaker) -> None:
+    queue = await sqs.create("traced")
+    sqs.session.headers["X-Amzn-Trace-Id"] = "Root=request"
+    own = {"AWSTraceHeader": {"DataType": "String", "StringValue": "Root=own"}}
+    await sqs.send(queue, "a")
+    await sqs.send(queue, "b", MessageSystemAttributes=own)
+    assert [one["Attributes"]["AWSTraceHeader"] for one in await sqs.receive(queue)] == ["Root=request", "Root=own"]
+
+
+async def test_queue_urls_keep_the_path_of_a_proxy(sqs: Speaker) -> None:
+    body, paths = json.dumps({"QueueName": await sqs.create("orders")}), []
+    for path, prefix in (("/aws/sqs/", ""), ("/", "/aws/sqs"), ("/aws/sqs/000000000000/other", ""), ("/", "<b>")):
+        headers = {"X-Amz-Target": "AmazonSQS.GetQueueUrl", "X-Forwarded-Prefix": prefix}
+        async with sqs.session.post(path, data=body, headers=headers) as response:
+            paths.append(urlsplit(json.loads(await response.read())["QueueUrl"]).path)
+    assert paths == ["/aws/sqs/000000000000/orders"] * 3 + ["/000000000000/orders"]
 
 
 async def test_a_topic_becomes_a_queue_and_outlives_it(sqs: Speaker, client: raftmq.Client) -> None:

@@ -62,7 +62,7 @@ async def operations_need_what_the_same_calls_of_grpc_need(ann: Speaker, admin: 
         assert await refused(asked) == "AccessDenied"
 
 
-async def move_tasks_have_the_rights_of_who_started_them(ann: Speaker, client: raftmq.Client) -> None:
+async def move_tasks_have_the_rights_of_who_started_them(ann: Speaker, admin: Speaker, client: raftmq.Client) -> None:
     await ann.send("anns-dead", "mine")
     await ann.ask("StartMessageMoveTask", SourceArn=arn("anns-dead"), DestinationArn=arn("anns-work"))
     await comes_to(status_of, ann, "anns-dead", value="COMPLETED")
@@ -73,13 +73,33 @@ async def move_tasks_have_the_rights_of_who_started_them(ann: Speaker, client: r
         await producer.send(b"smuggled", headers=[("raftmq-dead-letter-topic", b"seen")])
     await ann.ask("StartMessageMoveTask", SourceArn=arn("anns-dead"))
     await comes_to(status_of, ann, "anns-dead", value="FAILED")
-    assert "may not write" in (await ann.task("anns-dead"))["FailureReason"]
+    assert "CouldNotDetermineMessageSource" in (await ann.task("anns-dead"))["FailureReason"]
+
+    await admin.ask(
+        "SetQueueAttributes", "seen", Attributes={"RedrivePolicy": redrive(await ann.create("anns-bin"), 1)}
+    )
+    await admin.hide("seen", (await admin.receive("seen"))[0], 0)
+    [dead] = await ann.receive("anns-bin", wait=20)
+    assert (dead["Attributes"]["DeadLetterQueueSourceArn"], dead["Attributes"]["SenderId"]) == (arn("seen"), "admin")
+    await ann.hide("anns-bin", dead, 0)
+    await ann.ask("StartMessageMoveTask", SourceArn=arn("anns-bin"))
+    await comes_to(status_of, ann, "anns-bin", value="FAILED")
+    assert "may not write" in (await ann.task("anns-bin"))["FailureReason"]
+    await admin.ask("StartMessageMoveTask", SourceArn=arn("anns-bin"))
+    await comes_to(status_of, ann, "anns-bin", value="COMPLETED")
 
     label = label_of((await client.admin.describe_topic("anns-dead")).sqs_settings)
     forged = label.moves[0].model_copy(update={"id": "forged", "status": "RUNNING", "user": "admin", "seal": "ä"})
     await client.admin.alter_topic("anns-dead", sqs_settings=label.model_copy(update={"moves": (forged,)}).text)
     await comes_to(status_of, ann, "anns-dead", value="FAILED")
     assert "no user has started" in (await ann.task("anns-dead"))["FailureReason"]
+
+
+async def a_sender_cannot_be_claimed(ann: Speaker, client: raftmq.Client) -> None:
+    async with client.producer(await ann.create("anns-claims")) as producer:
+        await producer.send(b"refund", headers=[("sqs:sender", b"admin")])
+    [claimed] = await ann.receive("anns-claims")
+    assert claimed["Attributes"]["SenderId"] == "000000000000"
 
 
 async def test_rights_and_the_audit_log(tmp_path: Path) -> None:
@@ -101,7 +121,8 @@ async def test_rights_and_the_audit_log(tmp_path: Path) -> None:
         ):
             await client.admin.add_rules(RULES)
             await operations_need_what_the_same_calls_of_grpc_need(ann, admin)
-            await move_tasks_have_the_rights_of_who_started_them(ann, anns_client)
+            await move_tasks_have_the_rights_of_who_started_them(ann, admin, anns_client)
+            await a_sender_cannot_be_claimed(ann, anns_client)
             assert bodies(await admin.receive("seen")) == ["secret"]
         await cluster.stop_all()
     finally:

@@ -217,15 +217,23 @@ def _text(name: str, value: str, *, is_fifo: bool) -> str:
     return value
 
 
+CANNOT_DENY = "A policy has no effect here, so it cannot deny anything: see 'raftmq acl'."
+
+
+def only_allows(policy: Mapping[str, object]) -> bool:
+    """Return whether every statement of an access policy has the effect Allow."""
+    statements = policy.get("Statement", [])
+    listed = statements if isinstance(statements, list) else [statements]
+    return all(isinstance(statement, dict) and statement.get("Effect") == "Allow" for statement in listed)
+
+
 def _check_policy(name: str, value: str) -> None:
     policy = json_object(value) if len(value) <= POLICY_MAX else None
     if policy is None:
         raise _bad(name, f"It is a JSON object of at most {POLICY_MAX} characters.")
     if name == "Policy":
-        statements = policy.get("Statement", [])
-        for statement in statements if isinstance(statements, list) else [statements]:
-            if not isinstance(statement, dict) or statement.get("Effect") != "Allow":
-                raise _bad(name, "A policy has no effect here, so it cannot deny anything: see 'raftmq acl'.")
+        if not only_allows(policy):
+            raise _bad(name, CANNOT_DENY)
         return
     permission, sources = policy.get("redrivePermission"), policy.get("sourceQueueArns") or []
     is_listed = isinstance(sources, list) and all(map(name_in_arn, sources))

@@ -12,9 +12,13 @@ from raftmq.errors import RaftmqError
 SHOWN = 200
 """The maximum number of characters of a request that an error message quotes."""
 _PREFIXED = (
-    "BatchEntryIdsNotDistinct", "BatchRequestTooLong", "EmptyBatchRequest", "InvalidBatchEntryId", "MessageNotInflight",
-    "TooManyEntriesInBatchRequest", "UnsupportedOperation",
-)  # fmt: skip
+    "BatchEntryIdsNotDistinct",
+    "BatchRequestTooLong",
+    "EmptyBatchRequest",
+    "InvalidBatchEntryId",
+    "TooManyEntriesInBatchRequest",
+    "UnsupportedOperation",
+)
 _CODES = {
     "QueueDoesNotExist": "AWS.SimpleQueueService.NonExistentQueue",
     "QueueNameExists": "QueueAlreadyExists",
@@ -25,7 +29,7 @@ _BY_KIND: tuple[tuple[type[RaftmqError], str, int], ...] = (
     (errors.PermissionDenied, "AccessDenied", 403),
     (errors.Exhausted, "RequestThrottled", 403),
     (errors.OverflowDropped, "OverLimit", 403),
-    (errors.LeaseExpired, "MessageNotInflight", 400),
+    (errors.LeaseExpired, "ReceiptHandleIsInvalid", 400),
     (errors.ClusterTooOld, "UnsupportedOperation", 400),
     (errors.Unimplemented, "UnsupportedOperation", 400),
     (errors.PreconditionFailed, "OverLimit", 403),

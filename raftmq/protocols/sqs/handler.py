@@ -23,7 +23,7 @@ from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import SqsError, shown, to_sqs_error
 from raftmq.protocols.sqs.fields import Json, json_object, text
 from raftmq.protocols.sqs.operations import OPERATIONS
-from raftmq.protocols.sqs.records import new_id
+from raftmq.protocols.sqs.records import TRACE_MAX, new_id
 from raftmq.protocols.sqs.session import REGION, Session
 from raftmq.protocols.sqs.sns import operations as sns
 
@@ -31,6 +31,9 @@ _log = structlog.get_logger(__name__)
 
 TARGET = "AmazonSQS."
 _HOST = re.compile(r"[A-Za-z0-9._:\[\]-]{1,261}")
+_PATH = re.compile(r"/[A-Za-z0-9._~%/-]{0,255}")
+_QUEUE_PATH = re.compile(r"/[0-9]{12}/[^/]*/?$")
+"""Some SDKs send a request to the queue's URL, which adds this to the endpoint."""
 _REGION = re.compile(r"/[0-9]{8}/([a-z0-9-]{1,40})/")
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circular=False).encode
 
@@ -60,7 +63,7 @@ class RequestHandler:
             del body
             if name == "ReceiveMessage":
                 connection.require_memory(0)
-            session = Session(self._context, caller, connection.host, *_place(request))
+            session = Session(self._context, caller, connection.host, *_place(request), _trace(request))
             operation = (sns.OPERATIONS if service is query.SNS else OPERATIONS)[name](session, params)
             result = await (
                 self._authenticator.while_known(signed, operation) if name == "ReceiveMessage" else operation
@@ -125,7 +128,23 @@ def _place(request: web.BaseRequest) -> tuple[str, str]:
     host = headers.get("Host", "")
     scheme = "https" if request.secure or headers.get("X-Forwarded-Proto") == "https" else "http"
     region = _REGION.search(headers.get("Authorization", ""))
-    return f"{scheme}://{host if _HOST.fullmatch(host) else 'localhost'}", region[1] if region else REGION
+    address = f"{scheme}://{host if _HOST.fullmatch(host) else 'localhost'}{_endpoint_path(request)}"
+    return address, region[1] if region else REGION
+
+
+def _endpoint_path(request: web.BaseRequest) -> str:
+    """Return the path under which a proxy serves this listener, without a trailing slash.
+
+    A proxy either forwards the path, or removes it and names it in X-Forwarded-Prefix.
+    """
+    path = request.headers.get("X-Forwarded-Prefix") or _QUEUE_PATH.sub("", request.raw_path.partition("?")[0])
+    return path.rstrip("/") if _PATH.fullmatch(path) else ""
+
+
+def _trace(request: web.BaseRequest) -> str:
+    """Return the request's trace header, or an empty string if it has no valid one."""
+    trace = request.headers.get("X-Amzn-Trace-Id", "")
+    return trace if len(trace) <= TRACE_MAX and trace.isascii() and trace.isprintable() else ""
 
 
 def _error_of(error: Exception) -> SqsError:

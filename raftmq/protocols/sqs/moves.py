@@ -28,6 +28,7 @@ import structlog
 from raftmq.common.auth.callers import Caller
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.maps import differences
+from raftmq.core.records.seals import Seals
 from raftmq.errors import PermissionDenied, RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.protocols import grants
@@ -290,7 +291,7 @@ class _Run:
         due = [message for message in leased if message.offset < _until(move, message.partition)]
         left = {message.token for message in leased}
         try:
-            for destination, messages in _by_destination(move, due).items():
+            for destination, messages in _by_destination(move, due, session.seals).items():
                 await self._copy(session, source, destination, messages)
                 acks = queue_pb2.AckRequest(topic=source.name, group=GROUP, tokens=[one.token for one in messages])
                 await session.call(rpc.ACK, acks, group=only_group(source), retry=True)
@@ -320,8 +321,10 @@ class _Run:
         copies, ids = [], []
         for message in messages:
             record, place = message.record, (message.partition, message.offset)
-            headers = {header.name: header.value for header in record.headers}
-            copies.append(records.moved(record, records.message_id(record, headers, origin, *place)))
+            system = records.system_headers(record, session.seals, message.append_time_ms)
+            copies.append(
+                records.moved(record, system, records.message_id(record, system, origin, *place), session.seals)
+            )
             ids.append(f"move {records.id_at(origin, *place)}")  # no deduplication id has a space
         for partition, positions in by_partition(destination, copies, ids).items():
             request = broker_pb2.ProduceRequest(
@@ -337,10 +340,12 @@ def _until(move: Move, partition: int) -> int:
     return move.until[partition] if partition < len(move.until) else 0
 
 
-def _by_destination(move: Move, messages: Sequence[queue_pb2.QueueMessage]) -> dict[str, list[queue_pb2.QueueMessage]]:
-    """Group messages by destination. The key is empty for those that do not record their source queue."""
+def _by_destination(
+    move: Move, messages: Sequence[queue_pb2.QueueMessage], seals: Seals
+) -> dict[str, list[queue_pb2.QueueMessage]]:
+    """Group messages by destination. The key is empty for those without a verified source queue."""
     found: dict[str, list[queue_pb2.QueueMessage]] = {}
     for message in messages:
-        source = {header.name: header.value for header in message.record.headers}.get(records.SOURCE)
+        source = records.system_headers(message.record, seals, message.append_time_ms).get(records.SOURCE)
         found.setdefault(move.destination or records.text_of(source) or "", []).append(message)
     return found

@@ -7,7 +7,6 @@ every other queue rejects it as invalid.
 from __future__ import annotations
 
 import asyncio
-import base64
 import os
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Sequence
@@ -18,7 +17,7 @@ from typing import Any
 from raftmq.common import grpc_status
 from raftmq.errors import InvalidArgument, LeaseExpired, QueuePaused, RaftmqError, ShuttingDown, Unavailable
 from raftmq.node.broker import rpc
-from raftmq.node.broker.queues.receive import in_background, partition_of, release_unused
+from raftmq.node.broker.queues.receive import BYTES_MAX, in_background, partition_of, release_unused
 from raftmq.protocols.context import CALL_MS, RETRY_PAUSE_S
 from raftmq.protocols.sqs import fields, records
 from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, VISIBILITY_S_MAX, Queue, lease_ms_of
@@ -33,6 +32,7 @@ PAUSED_S = 1.0
 """The interval at which a long poll checks whether its queue is still paused."""
 _GROUP_BYTES = 8
 _HANDLE_MAX = 1_024
+_NOT_IN_FLIGHT = "Message does not exist or is not available for visibility timeout change."
 _NOTHING = queue_pb2.ReceiveResponse()
 
 
@@ -46,7 +46,7 @@ async def receive_message(session: Session, params: Json) -> Json:
     visibility_s = fields.number(params, "VisibilityTimeout", 0, VISIBILITY_S_MAX, queue.visibility_s)
     formatter = MessageFormatter(session, queue, params)
     request = queue_pb2.ReceiveRequest(
-        topic=queue.name, group=GROUP, max_messages=count, worker=GROUP, only_existing_group=True
+        topic=queue.name, group=GROUP, max_messages=count, max_bytes=BYTES_MAX, worker=GROUP, only_existing_group=True
     )
     request.lease.FromMilliseconds(lease_ms_of(visibility_s))
     if queue.is_fifo:
@@ -135,6 +135,7 @@ class MessageFormatter:
 
     def __init__(self, session: Session, queue: Queue, params: Json) -> None:
         self._session = session
+        self._seals = session.seals
         self._is_fifo = queue.is_fifo
         self._group = queue.group.id.to_bytes(_GROUP_BYTES, "big")
         self._origin = records.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id)
@@ -142,20 +143,21 @@ class MessageFormatter:
         self._system = {*fields.texts(params, "AttributeNames"), *fields.texts(params, "MessageSystemAttributeNames")}
 
     def format(self, message: queue_pb2.QueueMessage) -> Json:
+        """Format a message. An attribute that says how to read its body is included even if it was not requested."""
         record = message.record
-        headers, value = {header.name: header.value for header in record.headers}, record.value
-        text = records.text_of(value)
-        if text is None:
-            value, headers[records.ENCODING] = base64.b64encode(value), b"base64"
+        headers = records.system_headers(record, self._seals, message.append_time_ms)
+        body, attributes = records.body_in(record)
         result: Json = {
             "MessageId": records.message_id(record, headers, self._origin, message.partition, message.offset),
             "ReceiptHandle": b2a_base64(self._group + message.token, newline=False).decode(),
-            "MD5OfBody": records.digest(value),
-            "Body": value.decode() if text is None else text,
+            "MD5OfBody": records.digest(body.encode()),
+            "Body": body,
         }
         if self._system and (system := self._system_attributes(message, headers)):
             result["Attributes"] = system
-        if self._selection and (attributes := self._selection.of(records.attributes_in(record, headers))):
+        if self._selection:
+            attributes = self._selection.of(records.attributes_in(record, headers, attributes)) | attributes
+        if attributes:
             result["MessageAttributes"] = records.attributes_as_json(attributes)
             result["MD5OfMessageAttributes"] = records.attributes_digest(attributes)
         return result
@@ -168,7 +170,7 @@ class MessageFormatter:
             "SentTimestamp": str(message.append_time_ms),
             "ApproximateReceiveCount": str(message.attempt),
             "ApproximateFirstReceiveTimestamp": str(first_ms),
-            "MessageGroupId": records.text_of(message.record.key),
+            "MessageGroupId": records.group_id(message.record, is_fifo=self._is_fifo),
             "MessageDeduplicationId": records.text_of(headers.get(records.DEDUPLICATION_ID)),
             "SequenceNumber": records.sequence_number(message.offset) if self._is_fifo else None,
             "AWSTraceHeader": records.text_of(headers.get(records.TRACE)),
@@ -261,7 +263,11 @@ async def change_message_visibility_batch(session: Session, params: Json) -> Jso
 
 
 async def _change(session: Session, queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[Json | SqsError]:
-    """Change visibility timeouts, with one broker call for each distinct timeout."""
+    """Change visibility timeouts, with one broker call for each distinct timeout.
+
+    Giving a message back after its timeout has ended succeeds, because that has already happened. Extending such a
+    timeout fails as it does in SQS for a message that is gone: libraries treat any other error as fatal.
+    """
     outcomes: list[Json | SqsError] = [{} for _ in entries]
     by_time: dict[int, dict[int, bytes]] = {}
     for position, token in enumerate(_tokens(queue, entries, is_batch=is_batch)):
@@ -276,7 +282,12 @@ async def _change(session: Session, queue: Queue, entries: Sequence[Json], *, is
     for seconds, tokens in by_time.items():
         positions = list(tokens)
         for number, error in (await _hide(session, queue, list(tokens.values()), seconds)).items():
-            outcomes[positions[number]] = to_sqs_error(error)
+            position = positions[number]
+            if not isinstance(error, LeaseExpired):
+                outcomes[position] = to_sqs_error(error)
+            elif seconds:
+                gone = invalid("ReceiptHandle", entries[position]["ReceiptHandle"], _NOT_IN_FLIGHT)
+                outcomes[position] = SqsError("ReceiptHandleIsInvalid", gone.text) if is_batch else gone
     return outcomes
 
 

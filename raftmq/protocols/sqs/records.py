@@ -5,7 +5,8 @@
     headers "sqs:..."   SQS's system attributes; no message attribute can have such a name
     other headers       the message attributes, as plain names and values for readers of other protocols
 
-Any producer can write any header, so every record must convert to a valid message.
+Any producer can write any header, so every record must convert to a valid message, and the headers that speak for the
+broker count only with a valid seal. docs/message-format.md describes the mapping for users.
 """
 
 from __future__ import annotations
@@ -15,36 +16,52 @@ import json
 import os
 import re
 from collections.abc import Mapping, Sequence
-from hashlib import blake2b, md5
+from hashlib import blake2b, md5, sha256
 
-from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX
-from raftmq.node.broker.queues.dead_letter_copies import PREFIX
+from raftmq.core.records.batch import HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX
+from raftmq.core.records.headers import (
+    DEAD_LETTER_PREFIX,
+    LEGACY_AMQP_ENVELOPE,
+    OTHER_HEADERS,
+    ROUTING_KEY,
+    SQS_ID,
+    TOMBSTONE,
+    describe_headers,
+    headers_of,
+    last_by_name,
+    split_long_value,
+)
+from raftmq.core.records.seals import DEAD_LETTER_SEAL, SEAL_HEADERS, SQS_SEAL, Seals
 from raftmq.protocols.sqs import fields
 from raftmq.protocols.sqs.errors import SqsError, missing, shown
 from raftmq.protocols.sqs.fields import FORBIDDEN, Json
 from raftmq.v1 import types_pb2
 
-ID, ORIGIN = "sqs:id", "sqs:origin"
+ID, ORIGIN = SQS_ID, "sqs:origin"
 """A record carries its MessageId, or the identity of the topic from which the id is derived. See ``message_id``."""
 TYPES = "sqs:types"
 """This header holds JSON with the DataType of each attribute that is not a plain string in a single header."""
 SENDER, DEDUPLICATION_ID, TRACE = "sqs:sender", "sqs:deduplication-id", "sqs:trace"
-SOURCE = PREFIX + "topic"
+SOURCE = DEAD_LETTER_PREFIX + "topic"
 ENCODING = "raftmq-body-encoding"
 """This attribute marks a body that is base64-encoded, because the record's value is not text that SQS can carry."""
+NO_KEY_GROUP = "raftmq-no-key"
+"""The MessageGroupId of a record without a key in a FIFO queue."""
 ATTRIBUTES_MAX = 10
+OTHER_HEADERS_BYTES = 256 * 1024
 TRACE_MAX = 4_096
 
 Attributes = dict[str, tuple[str, bytes]]
 """The DataType and value of each attribute, by name."""
 
-_NAME = re.compile(r"[A-Za-z0-9_.-]{1,256}")
-_RESERVED = re.compile(rf"(?i:aws\.|amazon\.)|{PREFIX}|\.|.*\.\.|.*\.$")
+_NAME = re.compile(r"[A-Za-z0-9_.\u00c0-\u017f-]{1,256}")
+"""SQS also accepts accented Latin letters, although its documentation does not list them."""
+_RESERVED = re.compile(rf"(?i:aws\.|amazon\.)|{DEAD_LETTER_PREFIX}|\.|.*\.\.|.*\.$")
 _TYPE = re.compile(r"(String|Number|Binary)(\.[\x20-\x7e]{1,249})?")
 _NUMBER = re.compile(r"[+-]?([0-9]{1,200}(\.[0-9]{0,200})?|\.[0-9]{1,200})([eE][+-]?[0-9]{1,3})?")
-_OF_AMQP = "amqp"
-"""The header in which the AMQP front end stores its envelope, which repeats other headers."""
-_PLACE = (PREFIX + "partition", PREFIX + "offset")
+_SEALED = (ID, ORIGIN, SENDER, DEDUPLICATION_ID)
+_PLACE = (DEAD_LETTER_PREFIX + "partition", DEAD_LETTER_PREFIX + "offset")
+_GROUP_ID_MAX = 128
 
 
 # -- sending -----------------------------------------------------------------------------------------------------------
@@ -60,13 +77,13 @@ def body_of(params: Json) -> bytes:
     return body.encode()
 
 
-def attributes_of(params: Json) -> Attributes:
+def attributes_of(params: Json, count_max: int = ATTRIBUTES_MAX) -> Attributes:
     """Return the message attributes. Raise SqsError if they are invalid."""
     given = fields.mapping(params, "MessageAttributes")
-    if len(given) > ATTRIBUTES_MAX:
-        raise _bad(f"Number of message attributes [{len(given)}] exceeds the allowed maximum [{ATTRIBUTES_MAX}].")
+    if len(given) > count_max:
+        raise _bad(f"Number of message attributes [{len(given)}] exceeds the allowed maximum [{count_max}].")
     for name in given:
-        if not _NAME.fullmatch(name):
+        if not _NAME.fullmatch(name) or len(name.encode()) > HEADER_NAME_BYTES_MAX:
             raise _bad(
                 f"The message attribute name '{shown(name)}' is invalid. Attribute name can contain A-Z, a-z, 0-9, "
                 "underscore (_), hyphen (-), and period (.) characters."
@@ -115,7 +132,7 @@ def _bad(problem: str) -> SqsError:
 
 def size_of(attributes: Attributes) -> int:
     """Return how many bytes the attributes add to the size of a message."""
-    return sum(len(name) + len(kind) + len(value) for name, (kind, value) in attributes.items())
+    return sum(len(name.encode()) + len(kind) + len(value) for name, (kind, value) in attributes.items())
 
 
 def add_attributes(record: types_pb2.Record, attributes: Attributes) -> None:
@@ -125,12 +142,16 @@ def add_attributes(record: types_pb2.Record, attributes: Attributes) -> None:
     """
     types = {}
     for name, (kind, value) in attributes.items():
-        if kind != "String" or len(value) > HEADER_VALUE_BYTES_MAX or name == _OF_AMQP:
+        if kind != "String" or len(value) > HEADER_VALUE_BYTES_MAX or name == LEGACY_AMQP_ENVELOPE:
             types[name] = kind
-        for start in range(0, len(value), HEADER_VALUE_BYTES_MAX):
-            record.headers.add(name=name, value=value[start : start + HEADER_VALUE_BYTES_MAX])
+        _add_header(record, name, value)
     if types:
-        record.headers.add(name=TYPES, value=json.dumps(types, separators=(",", ":")).encode())
+        _add_header(record, TYPES, json.dumps(types, separators=(",", ":")).encode())
+
+
+def _add_header(record: types_pb2.Record, name: str, value: bytes) -> None:
+    for piece in split_long_value(value):
+        record.headers.add(name=name, value=piece)
 
 
 # -- digests and ids ---------------------------------------------------------------------------------------------------
@@ -192,10 +213,42 @@ def text_of(value: bytes | None) -> str | None:
     return None if text is None or FORBIDDEN.search(text) else text
 
 
+def body_in(record: types_pb2.Record) -> tuple[str, Attributes]:
+    """Return the body of a record's message, and the attribute that marks it if it differs from the record's value."""
+    if not record.HasField("value"):
+        return "", {TOMBSTONE: ("String", b"true")}
+    if (text := text_of(record.value)) is not None:
+        return text, {}
+    return base64.b64encode(record.value).decode(), {ENCODING: ("String", b"base64")}
+
+
+def group_id(record: types_pb2.Record, *, is_fifo: bool) -> str | None:
+    """Return a record's MessageGroupId. Every message of a FIFO queue has one, because client libraries rely on it."""
+    if not record.HasField("key"):
+        return NO_KEY_GROUP if is_fifo else None
+    if text := text_of(record.key):
+        return text
+    encoded = "base64:" + base64.b64encode(record.key).decode()
+    return encoded if len(encoded) <= _GROUP_ID_MAX else "sha256:" + sha256(record.key).hexdigest()
+
+
+def system_headers(record: types_pb2.Record, seals: Seals, append_time_ms: int) -> dict[str, bytes]:
+    """Return the headers from which system attributes are taken, except those that lack their seal."""
+    found = {name: value for name, value in headers_of(record) if name in _SEALED or name in (SOURCE, TRACE)}
+    if not found.keys().isdisjoint(_SEALED) and not seals.vouch_for(SQS_SEAL, record, append_time_ms):
+        found = {name: value for name, value in found.items() if name not in _SEALED}
+    if SOURCE in found and not seals.vouch_for(DEAD_LETTER_SEAL, record, append_time_ms):
+        del found[SOURCE]
+    return found
+
+
 def message_id(
     record: types_pb2.Record, headers: Mapping[str, bytes], origin: bytes, partition: int, offset: int
 ) -> str:
-    """Return the MessageId of the record at this offset of the topic `origin`. A dead letter keeps its original id."""
+    """Return the MessageId of the record at this offset of the topic `origin`. A dead letter keeps its original id.
+
+    `headers` is the result of ``system_headers``.
+    """
     if known := text_of(headers.get(ID)):
         return known
     first = headers.get(ORIGIN, origin)
@@ -205,25 +258,43 @@ def message_id(
     return id_at(origin, partition, offset)
 
 
-def attributes_in(record: types_pb2.Record, headers: Mapping[str, bytes]) -> Attributes:
-    """Return a record's headers as attributes.
+def attributes_in(record: types_pb2.Record, system: Mapping[str, bytes], marks: Attributes) -> Attributes:
+    """Return a record's headers as attributes, followed by the `marks` of ``body_in``.
 
-    Headers from other protocols become String or Binary, and those that cannot be attributes are omitted.
+    Headers from other protocols become String or Binary. Those that cannot be attributes, and are not represented by
+    the `system` headers, are listed in the attribute `OTHER_HEADERS`.
     """
-    types = (fields.json_object(headers[TYPES]) or {}) if TYPES in headers else {}
+    headers = headers_of(record)
+    types = (fields.json_object(dict(headers).get(TYPES, b"{}")) or {}) if headers else {}
+    if len(headers) > 1 and headers[0][0] == LEGACY_AMQP_ENVELOPE not in types and ROUTING_KEY in dict(headers):
+        del headers[0]  # it repeats the other headers
+    values, other = last_by_name(
+        (name, value)
+        for name, value in headers
+        if not (name in system or name in SEAL_HEADERS or (name == TYPES and types))
+        and not (SOURCE in system and name.startswith(DEAD_LETTER_PREFIX))
+    )
     found: Attributes = {}
-    for name, value in headers.items():
-        if not value or not _NAME.fullmatch(name) or name.startswith(PREFIX):
-            continue
-        kind = types.get(name)
-        if not isinstance(kind, str) or not _TYPE.fullmatch(kind):
-            if name == _OF_AMQP:
-                continue
-            kind = "String"
-        elif len(headers) < len(record.headers):
-            value = b"".join(header.value for header in record.headers if header.name == name)
-        found[name] = (kind if kind[0] == "B" or text_of(value) else "Binary", value)
-    return found
+    for name, value in values.items():
+        if value and _NAME.fullmatch(name) and not name.startswith(DEAD_LETTER_PREFIX) and name not in marks:
+            found[name] = _data_type(types.get(name), value), value
+        elif name not in marks or marks[name][1] != value:
+            other.append((name, value))
+    if other:
+        if OTHER_HEADERS in found:
+            other.append((OTHER_HEADERS, found[OTHER_HEADERS][1]))
+        found[OTHER_HEADERS] = "String", describe_headers(other, OTHER_HEADERS_BYTES)
+    return found | marks
+
+
+def _data_type(stored: object, value: bytes) -> str:
+    """Return the stored DataType if `value` still has it, and otherwise String or Binary."""
+    kind = stored if isinstance(stored, str) and _TYPE.fullmatch(stored) else "String"
+    if kind[0] == "B":
+        return kind
+    if (text := text_of(value)) is None:
+        return "Binary"
+    return "String" if kind[0] == "N" and not _NUMBER.fullmatch(text) else kind
 
 
 class Selection:
@@ -253,16 +324,26 @@ def attributes_as_json(attributes: Attributes) -> Json:
     }
 
 
-def moved(record: types_pb2.Record, message_id: str) -> types_pb2.Record:
-    """Return a dead letter as a new message with the given MessageId."""
+def moved(record: types_pb2.Record, system: Mapping[str, bytes], message_id: str, seals: Seals) -> types_pb2.Record:
+    """Return a dead letter as a new message with the given MessageId.
+
+    Of the headers that the new seal protects, it keeps only those among the verified `system` headers.
+    """
+    replaced = (*_SEALED, SQS_SEAL)
     copy = types_pb2.Record(
         key=record.key if record.HasField("key") else None,
         value=record.value if record.HasField("value") else None,
-        headers=[one for one in record.headers if one.name not in (ID, ORIGIN) and not one.name.startswith(PREFIX)],
         timestamp_ms=record.timestamp_ms,
         priority=record.priority,
     )
-    copy.headers.add(name=ID, value=message_id.encode())
+    for name, value in headers_of(record):
+        if name not in replaced and not name.startswith(DEAD_LETTER_PREFIX):
+            _add_header(copy, name, value)
+    for name in (SENDER, DEDUPLICATION_ID):
+        if name in system:
+            _add_header(copy, name, system[name])
+    _add_header(copy, ID, message_id.encode())
+    seals.add(SQS_SEAL, copy)
     return copy
 
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from raftmq.core.records.batch import partition_for_key, seal_batch
+from raftmq.core.records.seals import SQS_SEAL
 from raftmq.node.broker import rpc
 from raftmq.protocols.sqs import fields, records
 from raftmq.protocols.sqs.attributes import Queue
@@ -97,18 +98,22 @@ def _token(params: Json, name: str) -> str:
     return value
 
 
-def outgoing(session: Session, queue: Queue, params: Json) -> OutgoingMessage:
+def outgoing(
+    session: Session, queue: Queue, params: Json, attributes_max: int = records.ATTRIBUTES_MAX
+) -> OutgoingMessage:
     """Validate the message of SendMessage or of a batch entry, and raise SqsError if it is invalid."""
     body = records.body_of(params)
     record = types_pb2.Record(value=body)
     message = OutgoingMessage(record, len(body), {"MD5OfMessageBody": records.digest(body)})
-    if "MessageAttributes" in params and (attributes := records.attributes_of(params)):
+    if "MessageAttributes" in params and (attributes := records.attributes_of(params, attributes_max)):
         message.size += records.size_of(attributes)
         message.result["MD5OfMessageAttributes"] = records.attributes_digest(attributes)
         records.add_attributes(record, attributes)
     if "MessageSystemAttributes" in params and (trace := records.trace_of(params)):
         message.result["MD5OfMessageSystemAttributes"] = records.attributes_digest(trace)
         record.headers.add(name=records.TRACE, value=trace["AWSTraceHeader"][1])
+    elif session.trace:
+        record.headers.add(name=records.TRACE, value=session.trace.encode())
     if session.caller.name:
         record.headers.add(name=records.SENDER, value=session.caller.name.encode())
     if group := _token(params, "MessageGroupId"):
@@ -135,6 +140,7 @@ def outgoing(session: Session, queue: Queue, params: Json) -> OutgoingMessage:
     else:
         message.result["MessageId"] = message_id = records.new_id()
         record.headers.add(name=records.ID, value=message_id.encode())
+    session.seals.add(SQS_SEAL, record)
     if delay_s := queue.label.delay_s if delay_s is None else delay_s:
         record.deliver_at_ms = session.context.view.local_partitions.wall_ms() + delay_s * 1000
     return message

@@ -10,6 +10,7 @@ from typing import Any
 
 from raftmq.common.auth.callers import ANONYMOUS, Caller
 from raftmq.common.ids import GroupId
+from raftmq.core.records.seals import Seals
 from raftmq.errors import NotReady, UnexpectedVersion
 from raftmq.node.broker import rpc
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -30,18 +31,30 @@ REGION = "us-east-1"
 class Session(ClientContext):
     """The client context of one SQS or SNS request, or of one step of a move task.
 
-    `address` is the URL at which the client reached this node, as "http://HOST:PORT". `region` is the region that the
-    client signed for. Both appear in the names of resources, and nothing else depends on them.
+    `address` is the endpoint URL at which the client reached this node, and `region` is the region that it signed for.
+    Both appear in the names of resources, and nothing else depends on them. `trace` is the request's X-Amzn-Trace-Id,
+    which the messages that it sends inherit.
     """
 
     def __init__(
-        self, context: SqsContext, caller: Caller = ANONYMOUS, host: str = "", address: str = "", region: str = REGION
+        self,
+        context: SqsContext,
+        caller: Caller = ANONYMOUS,
+        host: str = "",
+        address: str = "",
+        region: str = REGION,
+        trace: str = "",
     ) -> None:
         super().__init__(context.calls, context.call_counts, host, caller, context.leaders)
         self.context = context
         self.address = address
         self.region = region
+        self.trace = trace
         self.has_quota = bool(host)
+
+    @property
+    def seals(self) -> Seals:
+        return self.context.cluster.image.users.seals
 
     def url(self, queue: str) -> str:
         return f"{self.address}/{ACCOUNT}/{queue}"

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from raftmq import errors
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.core.records.batch import check_records
+from raftmq.core.records.seals import NO_SEALS
 from raftmq.protocols.sqs import attributes, fields, records
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.label import Label, label_of
@@ -94,7 +95,7 @@ def test_values_are_counted_before_they_are_made_and_strings_are_not(tricky: Any
 
 
 def attributes_in(record: types_pb2.Record) -> records.Attributes:
-    return records.attributes_in(record, {header.name: header.value for header in record.headers})
+    return records.attributes_in(record, records.system_headers(record, NO_SEALS, 0), {})
 
 
 def test_attributes_come_back_also_long_ones() -> None:
@@ -132,8 +133,9 @@ def test_any_headers_make_a_message_that_keeps_its_id_when_it_is_moved(headers: 
     record = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
     told = records.attributes_as_json(found := attributes_in(record))
     assert records.attributes_of({"MessageAttributes": told}) == found
-    known_by = records.message_id(record, dict(headers), b"here", 0, 7)
-    copy = records.moved(record, known_by)
+    system = records.system_headers(record, NO_SEALS, 0)
+    known_by = records.message_id(record, system, b"here", 0, 7)
+    copy = records.moved(record, system, known_by, NO_SEALS)
     assert records.message_id(copy, {one.name: one.value for one in copy.headers}, b"there", 1, 8) == known_by
 
 

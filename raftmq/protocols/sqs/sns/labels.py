@@ -6,22 +6,35 @@ without such a label is a subscription with raw delivery and no filter, which a 
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Literal
+from typing import Annotated, Literal
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from raftmq.core.metadata.exchanges import SNS, ExchangeKind, ExchangeRecord
-from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, TAG_KEY_MAX, TAG_VALUE_MAX, TAGS_MAX
+from raftmq.protocols.sqs.attributes import (
+    ACCOUNT,
+    CANNOT_DENY,
+    FIFO_SUFFIX,
+    TAG_KEY_MAX,
+    TAG_VALUE_MAX,
+    TAGS_MAX,
+    only_allows,
+)
 from raftmq.protocols.sqs.errors import SqsError, shown
+from raftmq.protocols.sqs.fields import json_object
+from raftmq.protocols.sqs.label import MESSAGE_BYTES_MAX
 from raftmq.protocols.sqs.records import as_uuid
 from raftmq.protocols.sqs.sns.filters import BadPolicy, Policy, compiled
 
 BODY, ATTRIBUTES = "MessageBody", "MessageAttributes"
 DISPLAY_NAME_MAX = 100
+MESSAGE_BYTES_MIN, MESSAGE_BYTES_DEFAULT = 1_024, 256 * 1024
+_CHOICES = {"TracingConfig": ("PassThrough", "Active"), "SignatureVersion": ("1", "2")}
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,249}|[A-Za-z0-9_-]{1,244}\.fifo")
 
 
@@ -45,8 +58,7 @@ def _flag(name: str, value: str) -> bool:
 def _require_empty(name: str, value: str) -> None:
     """Reject an unsupported attribute unless it is empty or 0, as tools set those that they do not use."""
     if value not in ("", "0"):
-        hint = ": 'raftmq acl' says who may do what" if name == "Policy" else ""
-        raise bad(f"Attributes: {shown(name)} is not offered{hint}")
+        raise bad(f"Attributes: {shown(name)} is not offered")
 
 
 # -- topics ------------------------------------------------------------------------------------------------------------
@@ -60,16 +72,27 @@ class TopicLabel(_Stored):
     deduplicates_in_group: bool = False
     display_name: str = ""
     tags: dict[str, str] = {}
+    message_bytes: Annotated[int, Field(ge=0, le=MESSAGE_BYTES_MAX)] = 0
+    """The MaximumMessageSize, or 0 if it is not set."""
+    texts: dict[str, str] = {}
+    """The attributes that are stored without effect, by their SNS names."""
 
     @property
     def label(self) -> str:
         return self._label()
 
-    def attributes(self) -> dict[str, str]:
+    @property
+    def bytes_max(self) -> int:
+        """The size limit of a message with its attributes, and also of a whole batch."""
+        return self.message_bytes or MESSAGE_BYTES_DEFAULT
+
+    def attributes(self, arn: str) -> dict[str, str]:
+        found = {"DisplayName": self.display_name, "Policy": _default_policy(arn), **self.texts}
+        if self.message_bytes:
+            found["MaximumMessageSize"] = str(self.message_bytes)
         if not self.is_fifo:
-            return {"DisplayName": self.display_name}
-        return {
-            "DisplayName": self.display_name,
+            return found
+        return found | {
             "FifoTopic": "true",
             "ContentBasedDeduplication": str(self.deduplicates_by_content).lower(),
             "FifoThroughputScope": "MessageGroup" if self.deduplicates_in_group else "Topic",
@@ -77,7 +100,8 @@ class TopicLabel(_Stored):
 
     def changed(self, attributes: Mapping[str, str]) -> TopicLabel:
         """Return a copy with these attributes. Raise SqsError if one is invalid."""
-        changes: dict[str, object] = {}
+        texts = dict(self.texts)
+        changes: dict[str, object] = {"texts": texts}
         for name, value in attributes.items():
             if name == "DisplayName":
                 if len(value) > DISPLAY_NAME_MAX:
@@ -92,6 +116,13 @@ class TopicLabel(_Stored):
                 if value not in ("Topic", "MessageGroup"):
                     raise bad("FifoThroughputScope: is Topic or MessageGroup")
                 changes["deduplicates_in_group"] = value != "Topic"
+            elif name == "MaximumMessageSize":
+                changes["message_bytes"] = _message_bytes(value)
+            elif name == "Policy" or name in _CHOICES:
+                if value in ("", "0"):
+                    texts.pop(name, None)
+                else:
+                    texts[name] = _checked_text(name, value)
             else:
                 _require_empty(name, value)
         label = self.model_copy(update=changes)
@@ -106,6 +137,38 @@ class TopicLabel(_Stored):
         if any(not 1 <= len(key) <= TAG_KEY_MAX or len(value) > TAG_VALUE_MAX for key, value in tags.items()):
             raise bad(f"Tags: a key has 1 to {TAG_KEY_MAX} characters, and a value at most {TAG_VALUE_MAX}")
         return self.model_copy(update={"tags": dict(tags)})
+
+
+def _message_bytes(value: str) -> int:
+    if value in ("", "0"):
+        return 0
+    if not re.fullmatch("[0-9]{4,7}", value) or not MESSAGE_BYTES_MIN <= int(value) <= MESSAGE_BYTES_MAX:
+        raise bad(f"MaximumMessageSize: must be a number from {MESSAGE_BYTES_MIN} to {MESSAGE_BYTES_MAX}")
+    return int(value)
+
+
+def _checked_text(name: str, value: str) -> str:
+    if name in _CHOICES:
+        if value not in _CHOICES[name]:
+            raise bad(f"{name}: must be {' or '.join(_CHOICES[name])}")
+    elif (policy := json_object(value)) is None:
+        raise bad("Policy: must be a JSON object")
+    elif not only_allows(policy):
+        raise bad(f"Policy: {CANNOT_DENY}")
+    return value
+
+
+def _default_policy(arn: str) -> str:
+    """Return the policy of a topic that has none. SNS always reports one, and Terraform fails without it."""
+    statement = {
+        "Sid": "__default_statement_ID",
+        "Effect": "Allow",
+        "Principal": {"AWS": "*"},
+        "Action": "SNS:*",
+        "Resource": arn,
+        "Condition": {"StringEquals": {"AWS:SourceOwner": ACCOUNT}},
+    }
+    return json.dumps({"Version": "2008-10-17", "Id": "__default_policy_ID", "Statement": [statement]})
 
 
 @lru_cache(1_024)

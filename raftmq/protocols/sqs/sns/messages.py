@@ -15,8 +15,8 @@ from raftmq.protocols.sqs.fields import Json
 from raftmq.protocols.sqs.sns import filters
 from raftmq.protocols.sqs.sns.labels import TopicLabel, bad
 
-BYTES_MAX = 256 * 1024
-"""The size limit of a message with its attributes, and also of a whole batch."""
+ATTRIBUTES_MAX = 100
+"""SNS limits attributes only for raw delivery, to 10. This limit keeps a copy within the headers of a record."""
 SUBJECT_MAX = 100
 _TOKEN = re.compile(r"[\x21-\x7e]{0,128}")
 
@@ -83,8 +83,8 @@ def message_of(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -
         raise bad("Empty message")
     if len(subject) > SUBJECT_MAX or any(character < " " for character in subject):
         raise bad(f"Subject: has at most {SUBJECT_MAX} characters, in one line")
-    attributes = records.attributes_of(params)
-    if (size := len(given.encode()) + records.size_of(attributes)) > BYTES_MAX:
+    attributes = records.attributes_of(params, ATTRIBUTES_MAX)
+    if (size := len(given.encode()) + records.size_of(attributes)) > topic.bytes_max:
         raise bad("Message too long")
     group, deduplication_id = (_token(params, name) for name in ("MessageGroupId", "MessageDeduplicationId"))
     if not topic.is_fifo and deduplication_id:

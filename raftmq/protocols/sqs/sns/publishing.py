@@ -28,7 +28,7 @@ from raftmq.protocols.sqs.fields import Json
 from raftmq.protocols.sqs.label import Label
 from raftmq.protocols.sqs.session import Session
 from raftmq.protocols.sqs.sns.labels import BODY, bad, subscription_label, topic_arn, topic_label
-from raftmq.protocols.sqs.sns.messages import BYTES_MAX, Message, message_of
+from raftmq.protocols.sqs.sns.messages import ATTRIBUTES_MAX, Message, message_of
 from raftmq.protocols.sqs.sns.subscriptions import subscription_arn
 from raftmq.protocols.sqs.sns.topics import name_at, topic_named
 from raftmq.settings import QueueSettings
@@ -75,8 +75,8 @@ async def publish_batch(session: Session, params: Json) -> Json:
             if topic_label(topic.label).is_fifo:
                 raise  # those behind it would overtake it
             outcomes.append(SqsError("InvalidParameter", sqs_error.text))
-    if sum(message.size for message in messages) > BYTES_MAX:
-        raise SqsError("BatchRequestTooLong", f"The messages of a batch have at most {BYTES_MAX} bytes together.")
+    if sum(message.size for message in messages) > (bytes_max := topic_label(topic.label).bytes_max):
+        raise SqsError("BatchRequestTooLong", f"The messages of a batch have at most {bytes_max} bytes together.")
     await _send(session, topic, messages)
     return fields.results(entries, outcomes)
 
@@ -181,7 +181,7 @@ def _copy(session: Session, topic: ExchangeRecord, queue: Queue, delivery: Deliv
             "MessageGroupId": message.group or "sns",
             "MessageDeduplicationId": message.deduplication_id or message.id,
         }
-    copy = sending.outgoing(session, queue, params)
+    copy = sending.outgoing(session, queue, params, ATTRIBUTES_MAX)
     if message.deduplication_id:
         # A topic keeps nothing, so each queue remembers its ids for it, apart from those of its other senders.
         group = message.group if topic_label(topic.label).deduplicates_in_group else ""

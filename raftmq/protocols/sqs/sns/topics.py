@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from raftmq.common.auth.rules import Resource
 from raftmq.core.metadata.exchanges import SNS, ExchangeRecord
+from raftmq.core.metadata.features import SNS_ATTRIBUTES
 from raftmq.errors import AlreadyExists, NotReady, PreconditionFailed, UnknownExchange
 from raftmq.node.broker import rpc
 from raftmq.protocols.sqs import fields
@@ -67,10 +68,10 @@ def page(params: Json, field: str, names: Iterable[str], describe: Callable[[str
 async def create_topic(session: Session, params: Json) -> Json:
     """Create a topic.
 
-    Programs call this at every start, so an existing topic needs only the permission to describe it.
+    Programs call this at every start, so an existing topic needs only the permission to describe it. It may have
+    any name that an exchange can have.
     """
     name, given = fields.text(params, "Name"), fields.text_mapping(params, "Attributes")
-    labels.check_name(name)
     if fields.text(params, "DataProtectionPolicy"):
         raise bad("DataProtectionPolicy is not offered")
     tags = fields.text_mapping(params, "Tags")
@@ -78,8 +79,9 @@ async def create_topic(session: Session, params: Json) -> Json:
     await session.catch_up()
     is_seen = session.sees(Resource.EXCHANGE, name)
     if not is_seen or name not in session.context.cluster.image.exchanges:
+        labels.check_name(name)
         request = exchanges_pb2.DeclareExchangeRequest(
-            name=name, kind=exchanges_pb2.EXCHANGE_KIND_FANOUT, label=wanted.label, brief=True
+            name=name, kind=exchanges_pb2.EXCHANGE_KIND_FANOUT, label=_stored(session, wanted), brief=True
         )
         with suppress(AlreadyExists):
             await session.call(rpc.DECLARE_EXCHANGE, request, retry=True)
@@ -92,6 +94,13 @@ async def create_topic(session: Session, params: Json) -> Json:
     if present.changed(given) != present or not tags.items() <= present.tags.items():
         raise bad("Attributes: Topic already exists with different attributes or tags")
     return {"TopicArn": topic_arn(session.region, name)}
+
+
+def _stored(session: Session, label: TopicLabel) -> str:
+    """Serialize a label. Raise ClusterTooOld if some node would ignore one of its attributes."""
+    if label.texts or label.message_bytes:
+        session.context.view.expect_version(SNS_ATTRIBUTES)
+    return label.label
 
 
 async def delete_topic(session: Session, params: Json) -> Json:
@@ -123,7 +132,7 @@ async def get_topic_attributes(session: Session, params: Json) -> Json:
         "SubscriptionsConfirmed": str(len(subscribed(session, topic))),
         "SubscriptionsDeleted": "0",
     }
-    return {"Attributes": known | topic_label(topic.label).attributes()}
+    return {"Attributes": known | topic_label(topic.label).attributes(known["TopicArn"])}
 
 
 async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], TopicLabel]) -> Json:
@@ -134,7 +143,7 @@ async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], T
     while True:
         if topic.label and not topic.label.startswith(SNS):
             raise bad("the exchange of this name has the label of another program, and no room for attributes")
-        request.replaced_label, request.label = topic.label, change(topic_label(topic.label)).label
+        request.replaced_label, request.label = topic.label, _stored(session, change(topic_label(topic.label)))
         try:
             await session.call(rpc.DECLARE_EXCHANGE, request, retry=True)
         except PreconditionFailed as error:
