@@ -268,7 +268,6 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         generated = (await other.declare()).queue
         await user.declare("mine.work")
         await user.publish("mine.work", b"allowed", user_id="rabbit")
-        assert (await user.get("mine.work")).properties.user_id == "rabbit"
         await user.declare(lasts=False, exclusive=True)  # a queue for replies takes no rule
         for call in (
             user.declare("theirs"), user.declare("new", lasts=False), user.publish("theirs", b""), user.get("theirs"),
@@ -281,6 +280,7 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         ):  # fmt: skip
             assert (await amqp.rejection(call)).code in (403, 404)
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
+        assert (await other.get("mine.work")).properties.user_id == "rabbit"
         await user.consume("mine.work")
         await user.delivery()
         await admin.admin.remove_rules(rules[1:])
