@@ -77,7 +77,7 @@ limits:
   # max_topics: 10000               # in the whole cluster
   # max_partitions: 20000           # in all topics together
 
-# Serve gRPC reflection to anyone on the client port, for tools like grpcurl.
+# Serve gRPC reflection to anyone on the client port, for tools like grpcurl. Default: only on loopback.
 # reflection: true
 
 # Create a missing topic when a Kafka client requests it, unless the client opts out.

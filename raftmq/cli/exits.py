@@ -66,7 +66,7 @@ _HINTS: tuple[tuple[type[RaftmqError], str], ...] = (
     ),
     (
         errors.UnknownExchange,
-        "'raftmq exchange list' shows the exchanges; 'raftmq exchange declare NAME --kind KIND' creates one",
+        "'raftmq exchange list' shows the exchanges; 'raftmq exchange declare NAME --type TYPE' creates one",
     ),
     (errors.UnknownBinding, "'raftmq exchange list' shows the bindings: specify one exactly as it is listed"),
     (errors.Unroutable, "'raftmq exchange trace EXCHANGE --routing-key KEY' shows why"),

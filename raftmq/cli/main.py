@@ -16,46 +16,71 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import typer
 
-VERBS = {
-    "init": "Write a commented cluster.yml, by default for three nodes on this machine.",
-    "up": "Start all configured nodes on this machine, and show their status until Ctrl-C stops them.",
-    "down": "Stop the nodes that 'raftmq up' started, one at a time.",
-    "serve": "Run one node in the foreground. On SIGTERM, it transfers its leaderships before it exits.",
-    "topic": "Manage topics, search their records, and list their producers.",
-    "exchange": "Manage exchanges and bindings, and trace routes.",
-    "produce": "Send each input line as a record, and wait until all are acknowledged.",
-    "publish": "Publish each input line to an exchange, which routes it to topics.",
-    "request": "Send a request, and print the first reply to it.",
-    "consume": "Print the records of a topic. With --follow, keep printing new ones.",
-    "group": "Manage consumer groups and their offsets.",
-    "queue": "Use topics as queues: receive messages, and manage queue groups and dead letters.",
-    "transaction": "List, describe and abort transactions.",
-    "apply": "Run exactly the plan that --dry-run printed. Nothing is changed if the plan is out of date.",
-    "quota": "Manage client quotas.",
-    "acl": "Manage access control lists (ACLs).",
-    "user": "Manage users, passwords and access keys.",
-    "whoami": "Show the user that this command is authenticated as.",
-    "cluster": "Show the cluster's status, and manage nodes, replicas and leaders.",
-    "explain": "Diagnose the cluster, a partition, a group, a node or a record.",
-    "config": "Validate a configuration file.",
-    "certs": "Create, renew and list TLS certificates.",
-    "backup": "Back up a running cluster: topics, records, consumer offsets, queues, exchanges and quotas.",
-    "restore": "Create the data directories of a new cluster from a backup. No node needs to be running.",
-    "verify": "Check a stopped node's data directory, or a backup, for lost or damaged data.",
-    "rabbitmq": "Migrate from RabbitMQ: import definitions and move messages.",
-    "completion": "Print a shell completion script.",
-    "demo": "Show that no acknowledged record is lost when a node is killed.",
-    "sim": "Simulate clusters under faults, and check that no acknowledged data is lost.",
-    "chaos": "Run chaos experiments on real processes, and check the results.",
-    "bench": "Run benchmarks, and compare the results with raw gRPC and disk performance on the same machine.",
+SECTIONS = {
+    "Run nodes": {
+        "init": "Write a commented cluster.yml, by default for three nodes on this machine.",
+        "up": "Start all configured nodes on this machine, and show their status until Ctrl-C stops them.",
+        "down": "Stop the nodes that 'raftmq up' started, one at a time.",
+        "serve": "Run one node in the foreground. On SIGTERM, it transfers its leaderships before it exits.",
+        "logs": "Print the logs of the nodes that 'raftmq up' started, merged by time.",
+        "config": "Validate a configuration file.",
+    },
+    "Send and receive": {
+        "produce": "Send each input line as a record, and wait until all are acknowledged.",
+        "consume": "Print the records of a topic. With --follow, keep printing new ones.",
+        "publish": "Publish each input line to an exchange, which routes it to topics.",
+        "request": "Send a request, and print the first reply to it.",
+    },
+    "Manage topics and queues": {
+        "topic": "Manage topics, search their records, and list their producers.",
+        "queue": "Use topics as queues: receive messages, and manage queue groups and dead letters.",
+        "exchange": "Manage exchanges and bindings, and trace routes.",
+        "group": "Manage consumer groups and their offsets.",
+        "transaction": "List, describe and abort transactions.",
+        "apply": "Run exactly the plan that --dry-run printed. Nothing is changed if the plan is out of date.",
+    },
+    "Operate a cluster": {
+        "cluster": "Show the cluster's status, and manage nodes, replicas and leaders.",
+        "explain": "Diagnose the cluster, a partition, a group, a node or a record.",
+        "backup": "Back up a running cluster: topics, records, consumer offsets, queues, exchanges and quotas.",
+        "restore": "Create the data directories of a new cluster from a backup. No node needs to be running.",
+        "verify": "Check a stopped node's data directory, or a backup, for lost or damaged data.",
+        "rabbitmq": "Migrate from RabbitMQ: import definitions and move messages.",
+    },
+    "Control access": {
+        "user": "Manage users, passwords and access keys.",
+        "acl": "Manage access control lists (ACLs).",
+        "quota": "Manage client quotas.",
+        "certs": "Create, renew and list TLS certificates.",
+        "whoami": "Show the user that this command is authenticated as.",
+    },
+    "Test and measure": {
+        "demo": "Show that no acknowledged record is lost when a node is killed.",
+        "chaos": "Run chaos experiments on real processes, and check the results.",
+        "sim": "Simulate clusters under faults, and check that no acknowledged data is lost.",
+        "bench": "Run benchmarks, and compare the results with raw gRPC and disk performance on the same machine.",
+    },
+    "Tools": {
+        "protos": "Write the .proto files and the descriptor set of the gRPC API to a directory.",
+        "completion": "Print a shell completion script.",
+        "version": "Print the version of raftmq.",
+        "help": "Show the help of a command, or list all commands.",
+    },
 }
-"""The summary of each command, equal to the first paragraph of its own help. The overview uses these copies, because
-importing all commands takes seconds."""
+"""The commands by their section in ``--help``. Each summary equals the first paragraph of the command's own help. The
+overview uses these copies, because importing all commands takes seconds."""
+VERBS = {verb: summary for section in SECTIONS.values() for verb, summary in section.items()}
 
 _MODULES = {
-    "up": "nodes", "down": "nodes", "request": "publish", "demo": "demo.command", "bench": "bench.command",
+    "up": "nodes",
+    "down": "nodes",
+    "request": "publish",
+    "demo": "demo.command",
+    "bench": "bench.command",
     "rabbitmq": "rabbitmq.command",
-}  # fmt: skip
+    "version": "about",
+    "help": "about",
+}
 """The modules of ``raftmq.cli.commands`` that are not named after their verb."""
 
 COMPLETING = "_RAFTMQ_COMPLETE"
@@ -81,15 +106,16 @@ def build(verbs: Iterable[str] = tuple(VERBS)) -> typer.Typer:
     return app
 
 
-def _asked_for(first: str) -> typer.Typer:
-    """The command line for a first argument, with as few verbs as it takes."""
+def command_line_for(first: str) -> typer.Typer:
+    """Build the command line for a first argument, importing only the commands that it needs."""
     if first in VERBS:
         return build([first])
     if COMPLETING in os.environ:
         return build()
     overview = build(())
-    for verb, summary in VERBS.items():
-        overview.command(verb, help=summary)(lambda: None)  # which never runs
+    for title, section in SECTIONS.items():
+        for verb, summary in section.items():
+            overview.command(verb, help=summary, rich_help_panel=title)(lambda: None)  # listed, but never run
     return overview
 
 
@@ -127,7 +153,7 @@ def main() -> None:
         # Imports make no garbage, and the collector would look at all that they have made, again and again.
         gc.set_threshold(100_000, 20, 20)
         _serve_if_plainly_asked()
-        command = _asked_for(sys.argv[1] if len(sys.argv) > 1 else "")
+        command = command_line_for(sys.argv[1] if len(sys.argv) > 1 else "")
         gc.freeze()
         command(prog_name="raftmq")
     except SystemExit as end:

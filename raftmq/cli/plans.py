@@ -39,7 +39,7 @@ def tables(plan: OperationPlan) -> RenderableType:
     if moves:
         tables.insert(0, output.table("", ("replica of", "#from node", "#to node", "#size"), moves))
     if more := len(plan.moves) - len(moves):
-        tables.insert(1, f"and {more:,} more, which --check --json lists")
+        tables.insert(1, f"and {more:,} more, which --dry-run --json lists")
     return output.stack(*tables)
 
 

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.conventions import RootGroup
 from raftmq.cli.exits import EXIT_CODES_HELP
 from raftmq.version import __version__
 
@@ -15,6 +16,7 @@ def app() -> typer.Typer:
     """Make the command line without verbs."""
     made = typer.Typer(
         name="raftmq",
+        cls=RootGroup,
         epilog=EXIT_CODES_HELP,
         no_args_is_help=True,
         pretty_exceptions_enable=False,

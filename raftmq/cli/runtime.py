@@ -60,7 +60,7 @@ BootstrapOption = Annotated[
 Work = Coroutine[Any, Any, None]
 """What a command does in the event loop."""
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
-TopicArgument = Annotated[str, typer.Argument(metavar="NAME", help="The topic's name.", show_default=False)]
+TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)]
 PartitionsOption = Annotated[
     list[int] | None,
     typer.Option("--partition", "-p", min=0, help="Limit the command to this partition. Can be repeated."),
@@ -92,7 +92,7 @@ class RetryNotifier:
 
     def __init__(self, name: str, *, reads: bool = False, clock: Callable[[], float] = time.monotonic) -> None:
         self._name = name
-        self._verb = "gives" if reads else "takes"
+        self._access = "readable" if reads else "writable"
         self._clock = clock
         self._quiet_until = 0.0
 
@@ -104,7 +104,7 @@ class RetryNotifier:
         if isinstance(error, QueueFull):
             output.notice(f"{self._name} is full: waiting for capacity ({error.message})")
         else:
-            output.notice(f"{self._name} {self._verb} nothing now: trying again ({error.reason}: {error.message})")
+            output.notice(f"{self._name} is not {self._access} right now, retrying ({error.reason}: {error.message})")
 
 
 def certificates(cluster: ClusterConfig) -> Path | raftmq.Tls | None:

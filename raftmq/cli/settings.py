@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from raftmq.cli import output
+from raftmq.cli import durations, output
 from raftmq.common.schema import Kind, Schema, Setting, SettingsT, Value
 from raftmq.settings import TOPIC_SETTINGS
 
@@ -84,11 +84,11 @@ def with_topic_settings(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _option(setting: Setting, option: str) -> Any:
-    flag = f"--{option.replace('_', '-')}"
+    flag = f"--{option.removesuffix('_ms').replace('_', '-')}"
     if setting.kind is Kind.CHOICE:
         choices: Any = Literal[tuple(word.replace("_", "-") for word in setting.choices)]
         return Annotated[choices | None, typer.Option(flag, help=setting.help)]
-    metavar = {Kind.BYTES: "BYTES", Kind.MILLISECONDS: "MS", Kind.TEXT: "TEXT"}.get(setting.kind, "NUMBER")
+    metavar = {Kind.BYTES: "BYTES", Kind.MILLISECONDS: durations.METAVAR, Kind.TEXT: "TEXT"}.get(setting.kind, "NUMBER")
     return Annotated[str | None, typer.Option(flag, help=setting.help, metavar=metavar)]
 
 

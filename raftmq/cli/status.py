@@ -84,8 +84,8 @@ def _software(snapshot: Snapshot, node: int) -> str:
 
 
 def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription]) -> str:
-    """Say which version the cluster uses, which nodes a newer version waits for, and whether nodes can go back to an
-    older raftmq. Empty for a cluster that was just formed: it uses the newest version in a moment."""
+    """Describe the cluster version and, during an upgrade, which nodes it waits for and whether they can be rolled
+    back. Empty for a cluster that was just formed: it uses the newest version in a moment."""
     if version.version == _NEW_CLUSTER and not (version.behind or version.unheard or version.hold):
         return ""
     known = {node.info.node_id: node.max_cluster_version for node in nodes}
@@ -99,7 +99,6 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
     if version.newest > version.version:
         waits_for = f"version {version.newest} waits for {', '.join(waits) or 'the controller'}"
         return f"{line}; {waits_for}; until it is used, nodes can be rolled back to their previous release"
-    line += f"; no node can be rolled back to a release that does not support {version.version}"
     return f"{line}; the next one would wait for {', '.join(waits)}" if waits else line
 
 

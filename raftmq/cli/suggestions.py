@@ -10,19 +10,19 @@ _COMMANDS = {
     "nodes": "'raftmq cluster status' shows the nodes",
     "start": "'raftmq up' starts the nodes on this machine, 'raftmq serve' a single one",
     "stop": "'raftmq down' stops the nodes that 'raftmq up' started",
-    "subscribe": "'raftmq consume NAME --follow' prints new records as they arrive",
-    "send": "'raftmq produce NAME' sends each line of standard input",
+    "subscribe": "'raftmq consume TOPIC --follow' prints new records as they arrive",
+    "send": "'raftmq produce TOPIC' sends each line of standard input",
 }
 _OPTIONS = {
     "--from-beginning": "'--from earliest' reads from the first record on",
     "--bootstrap-server": "'--bootstrap HOST:PORT' names a node",
     "--bootstrap-servers": "'--bootstrap HOST:PORT[,...]' names nodes",
     "--broker-list": "'--bootstrap HOST:PORT[,...]' names nodes",
-    "--topic": "the topic is a positional argument: raftmq {verb} NAME",
-    "-t": "the topic is a positional argument: raftmq {verb} NAME",
+    "--topic": "the topic is a positional argument: raftmq {verb} TOPIC",
+    "-t": "the topic is a positional argument: raftmq {verb} TOPIC",
     "--max-messages": "'--max N' stops after N records",
-    "-m": "records come from files or standard input: echo hello | raftmq {verb} NAME",
-    "--message": "records come from files or standard input: echo hello | raftmq {verb} NAME",
+    "-m": "records come from files or standard input: echo hello | raftmq {verb} TOPIC",
+    "--message": "records come from files or standard input: echo hello | raftmq {verb} TOPIC",
 }
 
 

@@ -386,6 +386,11 @@ class Producer:
         if size > self._max_record_bytes:
             raise _too_large(size, self._max_record_bytes)
 
+    def rotate_partition(self) -> None:
+        """Send the following records without a key to the next partition, without waiting for the batch to fill."""
+        if self._sticky >= 0:
+            self._sticky = self._next_sticky(self._sticky)
+
     def _keyless(self) -> int:
         """The partition of records without a key. Raises KeyRequired."""
         if self._needs_keys:

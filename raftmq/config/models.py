@@ -232,7 +232,8 @@ class ClusterConfig(Model):
     defaults: Defaults = Defaults()
     timeouts: Timeouts = Timeouts()
     limits: Limits = Limits()
-    reflection: bool = False
+    reflection: bool | None = None
+    """Whether nodes serve gRPC reflection on their client ports. With None, only nodes that listen on loopback do."""
     kafka_create_topics: bool = True
     console: bool | None = None
     """Whether nodes serve the console on their HTTP ports. With None, only nodes that listen on loopback do."""
@@ -366,6 +367,11 @@ class NodeConfig:
     def serves_console(self) -> bool:
         wanted = self.cluster.console
         return is_loopback(self.http_bind.host) if wanted is None else wanted
+
+    @property
+    def serves_reflection(self) -> bool:
+        wanted = self.cluster.reflection
+        return is_loopback(self.client_bind.host) if wanted is None else wanted
 
     @property
     def http_bind(self) -> Address:

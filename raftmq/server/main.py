@@ -177,7 +177,7 @@ class Node:
             max_connections=room - for_kafka - for_amqp - for_sqs,
             counts=self._counts,
             budget=node_core.local_partitions.budget,
-            reflection=config.cluster.reflection,
+            reflection=config.serves_reflection,
             credentials=security.listening(
                 client_certificates=config.cluster.tls is not None and config.cluster.tls.client_certificates
             ),

@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
 from raftmq.common.tls.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority
@@ -21,7 +22,7 @@ from raftmq.config.certificates import CertificateDirectory, make, write
 app = typer.Typer(help="Create, renew and list TLS certificates.", no_args_is_help=True)
 
 DaysOption = Annotated[
-    int, typer.Option(min=1, max=36500, metavar="N", help="Validity period of the new certificates, in days.")
+    int, duration_option("--valid-for", "Validity period of the new certificates.", unit="d", low=1, high=36500)
 ]
 
 

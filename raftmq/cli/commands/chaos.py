@@ -18,6 +18,7 @@ import typer
 from rich.table import Table
 
 from raftmq.cli import output
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, edge, run
 from raftmq.cli.supervisor import LocalCluster
@@ -90,7 +91,7 @@ def run_experiment(
     ] = None,
     duration: Annotated[
         float | None,
-        typer.Option(min=1, metavar="SECONDS", help="How long to run the workload with faults, in seconds."),
+        duration_option("--duration", "How long to run the workload with faults.", unit="s", low=1, whole=False),
     ] = None,
     directory: Annotated[
         Path | None,

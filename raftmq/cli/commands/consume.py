@@ -91,7 +91,7 @@ async def consume(
     names: Annotated[
         list[str],
         typer.Argument(
-            metavar="NAME", help="The topic to read. With --group, you can give several.", show_default=False
+            metavar="TOPIC", help="The topic to read. With --group, you can give several.", show_default=False
         ),
     ],
     start: Annotated[
@@ -112,16 +112,13 @@ async def consume(
     partition: PartitionsOption = None,
     form: Annotated[
         Literal["text", "json"],
-        typer.Option(
-            "--format",
-            help="Output format. text prints one value per line, and json prints one object per line with all fields.",
-        ),
+        typer.Option("--format", hidden=True, help="The old spelling of --json."),
     ] = "text",
     key_separator: Annotated[
         str,
         typer.Option(
             metavar="TEXT",
-            help="In text format, print the key and this separator before each value. Use '\\t' for a tab.",
+            help="Print the key and this separator before each value. Use '\\t' for a tab.",
         ),
     ] = "",
     rack: Annotated[
@@ -129,6 +126,9 @@ async def consume(
     ] = "",
     *,
     member: Membership,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print each record as one line of JSON, with its key, headers and offset.")
+    ] = False,
 ) -> None:
     """Print the records of a topic. With --follow, keep printing new ones.
 
@@ -137,7 +137,7 @@ async def consume(
     """
     begin = start_of(start, datetime.now(UTC))
     member.check(names, is_placed=bool(partition) or begin not in ("earliest", "latest"))
-    line = _json_line if form == "json" else _text_line(separator_of(key_separator))
+    line = _json_line if as_json or form == "json" else _text_line(separator_of(key_separator))
     printer = _Printer(line, maximum, write_taken if member.group else _write)
     try:
         async with target.client(RetryNotifier(", ".join(names), reads=True)) as client:

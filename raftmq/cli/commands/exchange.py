@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Annotated, Any
 
@@ -19,7 +20,7 @@ from raftmq.client.exchanges import (
     HeaderMatchName,
     RouteDescription,
 )
-from raftmq.errors import AlreadyExists
+from raftmq.errors import AlreadyExists, UnknownExchange
 
 app = typer.Typer(help="Manage exchanges and bindings, and trace routes.", no_args_is_help=True)
 
@@ -70,6 +71,7 @@ async def declare(
     kind: Annotated[
         ExchangeKindName,
         typer.Option(
+            "--type",
             help="The exchange type. direct matches equal routing keys, fanout matches everything, topic matches "
             "routing key patterns, and headers matches headers.",
             show_default=False,
@@ -150,14 +152,32 @@ async def list_exchanges(target: Target, as_json: JsonOption = False) -> None:
         output.show_json([_plain(asdict(exchange)) for exchange in exchanges])
         return
     if not exchanges:
-        output.notice("no exchanges yet; 'raftmq exchange declare NAME --kind KIND' creates one")
+        output.notice("no exchanges yet; 'raftmq exchange declare NAME --type TYPE' creates one")
         return
+    _show_bindings(exchanges)
+
+
+@app.command()
+@client_command
+async def describe(target: Target, name: ExchangeArgument, as_json: JsonOption = False) -> None:
+    """Show an exchange's type, its alternate exchange and its bindings."""
+    async with target.look_up() as client:
+        found = [exchange for exchange in await client.exchanges.list() if exchange.name == name]
+    if not found:
+        raise UnknownExchange(f"there is no exchange '{name}'")
+    if as_json:
+        output.show_json(_plain(asdict(found[0])))
+    else:
+        _show_bindings(found)
+
+
+def _show_bindings(exchanges: Sequence[ExchangeDescription]) -> None:
     rows = [
         (exchange.name, exchange.kind, exchange.alternate, *row)
         for exchange in exchanges
         for row in ([_row(binding) for binding in exchange.bindings] or [("", "")])
     ]
-    output.show(output.table("", ("exchange", "kind", "alternate", "fits", "leads to"), rows))
+    output.show(output.table("", ("exchange", "type", "alternate", "matches", "destination"), rows))
 
 
 @app.command()
@@ -200,9 +220,9 @@ def _story(route: RouteDescription) -> str:
         for fits, leads_to in map(_row, step.bindings):
             lines.append(f"  {fits or '(everything)'} -> {leads_to}")
         if step.alternate:
-            lines.append(f"  nothing fits -> alternate exchange {step.alternate}")
+            lines.append(f"  no binding matches -> alternate exchange {step.alternate}")
         elif not step.bindings:
-            lines.append("  nothing fits")
+            lines.append("  no binding matches")
     lines.append(f"reaches: {', '.join(route.topics)}" if route.topics else "unroutable: it reaches no topic")
     return "\n".join(lines)
 

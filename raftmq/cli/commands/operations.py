@@ -32,7 +32,7 @@ class Mode:
     """These options choose whether an operation is only validated, started, or awaited."""
 
     check: Annotated[
-        bool, typer.Option("--check", help="Only check whether the operation is possible, and show what would move.")
+        bool, typer.Option("--dry-run", help="Only check whether the operation is possible, and show what would move.")
     ] = False
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Return as soon as the operation has started.")] = False
 

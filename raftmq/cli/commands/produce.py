@@ -25,6 +25,8 @@ from raftmq.errors import OverflowDropped, RaftmqError
 
 ONCE_MAX = 10_000
 """Most records that can be sent under one message id."""
+RUN_RECORDS = 100
+"""Records without a key move on to the next partition after at most this many lines."""
 DRAIN_TIMEOUT_S = 5
 """How long an interrupted command waits for records that are not acknowledged yet."""
 
@@ -64,6 +66,7 @@ async def produce(
     ] = None,
     key_separator: options.KeySeparatorOption = "",
     delimiter: options.DelimiterOption = None,
+    quoting: options.QuotingOption = "auto",
     encoding: options.EncodingOption = None,
     exact: options.ExactOption = False,
     acks: AcksOption = AcksName.ALL,
@@ -91,7 +94,8 @@ async def produce(
     deletions: Annotated[
         bool,
         typer.Option(
-            "--deletions", help="Treat each line as a key, and send a tombstone that deletes it from a compacted topic."
+            "--tombstones",
+            help="Treat each line as a key, and send a tombstone that deletes it from a compacted topic.",
         ),
     ] = False,
     *,
@@ -99,6 +103,9 @@ async def produce(
     as_json: JsonOption = False,
 ) -> None:
     """Send each input line as a record, and wait until all are acknowledged.
+
+    Records with the same key go to the same partition. Records without a key are spread over the partitions in runs of
+    up to 100; use --partition to keep all of them in order.
 
     With --key-separator, a line without the separator becomes a record without a key. A JSON object is sent unchanged.
     A CSV row is sent as a JSON object with the column names as fields. With --deliver-at, the summary lists each
@@ -108,11 +115,14 @@ async def produce(
     """
     sources = files or [lines.STDIN]
     _check_format(form, key, key_separator, delimiter, deletions)
+    if form != "csv" and quoting != "auto":
+        raise typer.BadParameter("requires --format csv", param_hint="--quoting")
     sender = _Sender(name, Acks[acks.name], extras.parsed())
     reading = options.reading_of(encoding, exact=exact, is_text=form != "text")
-    given = Input(form, key, separator_of(key_separator), options.delimiter_of(delimiter), reading, deletions)
+    given = Input(form, key, separator_of(key_separator), options.delimiter_of(delimiter), reading, deletions, quoting)
     if message_id is not None and compression != "none":
         raise typer.BadParameter("not with --message-id: the node makes the batch", param_hint="--compression")
+    await _check_files(sources, given)
     try:
         async with target.client(RetryNotifier(name)) as client:
             if message_id is not None:
@@ -131,7 +141,7 @@ def _check_format(
     form: InputFormat, key: str | None, key_separator: str, delimiter: str | None, deletions: bool
 ) -> None:
     if deletions and (form != "text" or key_separator):
-        raise typer.BadParameter("each line is a key, and nothing else", param_hint="--deletions")
+        raise typer.BadParameter("each line is a key, and nothing else", param_hint="--tombstones")
     if form == "text" and key is not None:
         raise typer.BadParameter("it names a field of --format json or csv", param_hint="--key")
     if form != "text" and key_separator:
@@ -195,6 +205,8 @@ class _Sender:
                         priority=extras.priority,
                     )
                     self.enqueued += 1
+                    if self.enqueued % RUN_RECORDS == 0:
+                        producer.rotate_partition()
                     receipt.add_done_callback(self._settled)
                 self.raise_failure()
                 progress.update(task, completed=self.acknowledged)
@@ -286,12 +298,21 @@ class _Sender:
             self._failure = error
 
 
-async def _rows(sources: list[Path], given: Input) -> AsyncIterator[list[Row]]:
+async def _check_files(sources: list[Path], given: Input) -> None:
+    """Parse all CSV and JSON files once, so that an invalid row raises CommandError before anything is sent. Pipes can
+    be read only once, and are checked as they are sent."""
+    if given.form != "text":
+        files = [source for source in sources if source != lines.STDIN and source.is_file()]
+        async for _ in _rows(files, given, quiet=True):
+            pass
+
+
+async def _rows(sources: list[Path], given: Input, *, quiet: bool = False) -> AsyncIterator[list[Row]]:
     """Yield the records of files in chunks. Raises CommandError for a wrong line, after all rows before it."""
     for source in sources:
-        parser = given.parser(lines.noting(source))
+        parser = given.parser(lines.noting(source, quiet=quiet))
         number = 0
-        async for chunk in lines.read_lines([source], given.reading):
+        async for chunk in lines.read_lines([source], given.reading, quiet=quiet):
             found: list[Row] = []
             try:
                 for line in chunk:

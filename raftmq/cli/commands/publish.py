@@ -14,6 +14,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.commands.exchange import ExchangeArgument, RoutingKeyOption
 from raftmq.cli.commands.produce import AcksName, AcksOption
+from raftmq.cli.durations import duration_option
 from raftmq.cli.input import lines, options
 from raftmq.cli.input.line_splitter import ReadOptions, bytes_of
 from raftmq.cli.input.rows import separator_of, split
@@ -184,7 +185,7 @@ async def request(
     ] = False,
     routing_key: RoutingKeyOption = "",
     key: Annotated[str, typer.Option(metavar="KEY", help="The record key of the request.")] = "",
-    timeout_ms: Annotated[int, typer.Option(min=1, help="How long to wait for the reply, in milliseconds.")] = 30_000,
+    timeout_ms: Annotated[int, duration_option("--timeout", "How long to wait for the reply.", low=1)] = 30_000,
 ) -> None:
     """Send a request, and print the first reply to it.
 

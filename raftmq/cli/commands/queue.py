@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
+from shlex import quote
 from typing import Annotated, Any
 
 import typer
@@ -24,6 +25,7 @@ from raftmq.cli.commands.queue_messages import (
     release,
     retry,
 )
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.positions import check_reached, now_of, start_of
 from raftmq.cli.runtime import (
@@ -41,7 +43,7 @@ from raftmq.cli.settings import SettingsArgument, changes_of, show_settings
 from raftmq.cli.times import moment, time_option
 from raftmq.client.queue_admin import QueueCounts, QueueGroupDescription, QueueSettings
 from raftmq.client.temporary_queues import TemporaryQueue
-from raftmq.errors import RaftmqError
+from raftmq.errors import RaftmqError, UnknownTopic
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
@@ -56,6 +58,43 @@ for command in (receive, ack, release, retry, park, extend, peek, pipe, processe
 # -- groups ------------------------------------------------------------------------------------------------------------
 
 
+@app.command()
+@client_command
+async def create(
+    target: Target,
+    name: TopicArgument,
+    group: GroupArgument,
+    settings: SettingsArgument = None,
+    exist_ok: Annotated[
+        bool, typer.Option("--exist-ok", help="Succeed without changing anything if the queue group exists.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Create a queue: a queue group on a topic. A missing topic is created with the cluster's defaults.
+
+    The consumers of one group share the topic's messages, and each group receives every message.
+    """
+    changes: dict[str, Any] = changes_of(QUEUE_GROUP_SETTINGS, settings or ())
+    async with target.client() as client:
+        try:
+            known = [found for found in await client.queues.list_groups(name) if found.group == group]
+            await client.admin.describe_topic(name)
+        except UnknownTopic:
+            known = []
+            await client.admin.create_topic(name, exist_ok=True)
+            output.notice(f"created topic {name}")
+        if known and not exist_ok:
+            raise CommandError(
+                f"group {group} of topic {name} already exists",
+                hint="use 'raftmq queue set' to change its settings, or --exist-ok to ignore this",
+                code=ExitCode.REFUSED,
+            )
+        queue = known[0] if known else await client.queues.set_group(name, group, QueueSettings(**changes))
+    said = f"group {group} of topic {name} already exists" if known else f"created group {group} of topic {name}"
+    output.show_result(asdict(queue), said, as_json=as_json)
+    _warn_of_retention(name, {} if known else changes)
+
+
 @app.command("set")
 @client_command
 async def set_group(
@@ -66,7 +105,7 @@ async def set_group(
     if_version: Annotated[
         int, typer.Option(min=0, help="Apply the change only if the group has this version. 0 accepts any version.")
     ] = 0,
-    dry_run: Annotated[bool, typer.Option(help="Validate the change without applying it.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Validate the change without applying it.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Create or alter a queue group. Omitted settings stay unchanged, or get their defaults in a new group."""
@@ -81,9 +120,13 @@ async def set_group(
         if dry_run:
             change = {"topic": name, "group": group, "settings": QUEUE_GROUP_SETTINGS.words(changes)}
             await offer(client, **{"alter_queue_group" if known else "create_queue_group": change})
-    verb = "would be" if dry_run else "is"
-    said = f"group {group} of topic {name} {verb} of version {altered.version}"
+    verb = "would be" if dry_run else "is now"
+    said = f"group {group} of topic {name} {verb} at version {altered.version}"
     output.show_result(asdict(altered), said, as_json=as_json)
+    _warn_of_retention(name, changes)
+
+
+def _warn_of_retention(name: str, changes: dict[str, Any]) -> None:
     if changes.get("retention") == "delete_on_ack":
         output.notice(
             f"unless {name} is compacted, messages are removed once all its queue groups have acknowledged them, even "
@@ -179,7 +222,17 @@ async def temporary(
 @app.command()
 @client_command
 async def describe(target: Target, name: TopicArgument, group: GroupArgument, as_json: JsonOption = False) -> None:
-    """Show a queue group's message counts by state and partition, and its circuit breaker if it has one."""
+    """Show a queue group's message counts, whether it is paused, and the state of its circuit breaker.
+
+    \b
+    unseen    not yet read from the topic by this group
+    ready     can be delivered now
+    waiting   queued behind an earlier message with the same key
+    leased    delivered, but not yet acknowledged
+    delayed   scheduled, or waiting for a retry
+    parked    dead letters
+    done      finished
+    """
     name = topic_of(name, group)
     async with target.look_up() as client:
         described, counts = await client.queues.describe_group(name, group)
@@ -200,6 +253,8 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
             row.append(_breaker(partition))
         rows[-1].append("")
     output.show(output.table(f"{name} for {group}", headings, rows))
+    if described.settings.paused:
+        output.say(f"paused: no messages are delivered until you run 'raftmq queue resume {name} {quote(group)}'")
     if declared is not None:
         output.say(f"declared as {in_words(declared)}")
 
@@ -281,9 +336,11 @@ async def redrive(
     ] = 0,
     timeout_ms: Annotated[
         int,
-        typer.Option(min=1, max=300_000, help="Stop after this many milliseconds, and report the rest as remaining."),
+        duration_option("--timeout", "Stop after this long, and report the rest as remaining.", low=1, high=300_000),
     ] = 30_000,
-    dry_run: Annotated[bool, typer.Option(help="Count the matching dead letters without redriving them.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Count the matching dead letters without redriving them.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Return dead letters to the queue, so that they are delivered again."""
@@ -313,8 +370,7 @@ async def redrive(
             )
     columns = ("partition", "matched", "redriven", "looping", "remaining")
     rows = [[getattr(result, column) for column in columns] for result in results]
-    document = [dict(zip(columns, row, strict=True)) for row in rows]
-    output.show_result(document, output.table("", [f"#{column}" for column in columns], rows), as_json=as_json)
+    _show_counts(columns, rows, as_json=as_json)
     _raise_first(result.error for result in results)
 
 
@@ -330,6 +386,7 @@ def drop(
         bool, typer.Option("--dry-run", help="Count the matching dead letters without dropping them.")
     ] = False,
     yes: YesOption = False,
+    as_json: JsonOption = False,
 ) -> Work:
     """Discard dead letters from a queue group. The records stay in the topic.
 
@@ -354,10 +411,15 @@ def drop(
             if dry_run:
                 await offer(client, drop=dead_letters.change(name, group, maximum))
         rows = [(result.partition, result.matched, result.dropped) for result in results]
-        output.show(output.table("", ("#partition", "#matched", "#dropped"), rows))
+        _show_counts(("partition", "matched", "dropped"), rows, as_json=as_json)
         _raise_first(result.error for result in results)
 
     return work()
+
+
+def _show_counts(columns: Sequence[str], rows: Sequence[Sequence[int]], *, as_json: bool) -> None:
+    document = [dict(zip(columns, row, strict=True)) for row in rows]
+    output.show_result(document, output.table("", [f"#{column}" for column in columns], rows), as_json=as_json)
 
 
 def _raise_first(errors: Iterable[RaftmqError | None]) -> None:
@@ -407,6 +469,7 @@ def seek(
     ],
     partition: PartitionsOption = None,
     yes: YesOption = False,
+    as_json: JsonOption = False,
 ) -> Work:
     """Restart a queue group at a position. This ends its leases and discards its dead letters.
 
@@ -422,19 +485,41 @@ def seek(
             wanted = start_of(position, now_of(client))
             await check_reached(client, name, wanted, partition, "the position")
             sought = await client.queues.seek(name, group, wanted, partitions=partition or [])
-        output.show(output.table("", ("#partition", "#begins at"), sought.items()))
+        _show_counts(("partition", "offset"), list(sought.items()), as_json=as_json)
 
     return work()
 
 
 @app.command()
 @client_command
-async def resume(target: Target, name: TopicArgument, group: GroupArgument, partition: PartitionOption = None) -> None:
-    """Close a queue group's circuit breaker early. To unpause a group, use 'queue set TOPIC GROUP paused=false'."""
+async def pause(target: Target, name: TopicArgument, group: GroupArgument) -> None:
+    """Stop delivering messages to a queue group's consumers. Producers can still send."""
     async with target.client() as client:
+        await client.queues.alter_group(name, group, paused=True)
+    output.say(f"paused group {group} of topic {name}")
+
+
+@app.command()
+@client_command
+async def resume(target: Target, name: TopicArgument, group: GroupArgument, partition: PartitionOption = None) -> None:
+    """Resume delivery to a queue group: end its pause, and close its circuit breaker.
+
+    A pause applies to the whole group, so --partition only closes the circuit breaker of that partition.
+    """
+    async with target.client() as client:
+        paused = any(found.group == group and found.settings.paused for found in await client.queues.list_groups(name))
+        if paused and partition is None:
+            await client.queues.alter_group(name, group, paused=False)
+            output.say(f"resumed group {group} of topic {name}")
         await client.queues.resume(name, group, partitions=[] if partition is None else [partition])
-    where = "every partition" if partition is None else f"partition {partition}"
-    output.say(f"group {group} of topic {name} has its breaker closed in {where}")
+    if not paused:
+        where = "every partition" if partition is None else f"partition {partition}"
+        output.say(f"group {group} of topic {name} is not paused, and its circuit breaker is closed in {where}")
+    elif partition is not None:
+        raise CommandError(
+            f"the circuit breaker of partition {partition} is closed, but group {group} is still paused",
+            hint="run the command without --partition to resume the whole group",
+        )
 
 
 @app.command()

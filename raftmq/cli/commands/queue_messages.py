@@ -20,6 +20,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.amqp_queues import envelope_field, envelope_in, topic_of
 from raftmq.cli.commands.consume import bytes_field, json_line
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.input.line_splitter import bytes_of
 from raftmq.cli.runtime import (
@@ -55,7 +56,7 @@ async def receive(
     name: TopicArgument,
     group: GroupArgument,
     maximum: Annotated[int, typer.Option("--max", min=1, metavar="N", help="Stop after this many messages.")] = 1,
-    wait_ms: Annotated[int, typer.Option(min=0, help="How long to wait for each message, in milliseconds.")] = 1_000,
+    wait_ms: Annotated[int, duration_option("--wait", "How long to wait for each message.")] = 1_000,
     then: Annotated[
         Then,
         typer.Option(
@@ -66,8 +67,11 @@ async def receive(
     ] = "ack",
     lease_ms: Annotated[
         int | None,
-        typer.Option(
-            min=LEASE_MS_MIN, max=LEASE_MS_MAX, help="Lease duration in milliseconds. Default: the group's setting."
+        duration_option(
+            "--lease",
+            "How long each message is hidden from other consumers. Default: the group's setting.",
+            low=LEASE_MS_MIN,
+            high=LEASE_MS_MAX,
         ),
     ] = None,
     partition: Annotated[
@@ -130,7 +134,7 @@ async def why_nothing_comes(client: Client, topic: str, group: str) -> str:
         for state in ("leased", "delayed", "waiting", "parked")
     ]
     states = ", ".join(f"{count:,} are {state}" for count, state in held if count)
-    return f"no messages there{f' ({states})' if states else ''}; --wait-ms waits longer"
+    return f"no messages there{f' ({states})' if states else ''}; --wait waits longer"
 
 
 # -- by token ----------------------------------------------------------------------------------------------------------
@@ -223,7 +227,7 @@ async def retry(
     target: Target,
     held: LeasedMessages,
     delay_ms: Annotated[
-        int | None, typer.Option(min=0, help="Delay before redelivery, in milliseconds. Default: the group's back-off.")
+        int | None, duration_option("--delay", "Delay before redelivery. Default: the group's back-off.")
     ] = None,
     error: ErrorOption = "",
 ) -> None:
@@ -251,10 +255,8 @@ async def extend(
     held: LeasedMessages,
     lease_ms: Annotated[
         int | None,
-        typer.Option(
-            min=0,
-            max=LEASE_MS_MAX,
-            help="New lease duration in milliseconds, counted from now. Default: the group's setting.",
+        duration_option(
+            "--lease", "New lease duration, counted from now. Default: the group's setting.", high=LEASE_MS_MAX
         ),
     ] = None,
     alone: Annotated[
@@ -268,7 +270,7 @@ async def extend(
 ) -> None:
     """Extend the leases of messages."""
     if lease_ms is not None and lease_ms < LEASE_MS_MIN and not alone:
-        raise typer.BadParameter(f"is at least {LEASE_MS_MIN}, unless --alone", param_hint="--lease-ms")
+        raise typer.BadParameter(f"must be at least {LEASE_MS_MIN}ms without --alone", param_hint="--lease")
     known = held.decoded()
     async with target.client() as client:
         held.check(await client.queues.extend(held.name, held.group, known, lease_ms, alone=alone))
@@ -396,9 +398,7 @@ async def pipe(
     maximum: Annotated[
         int, typer.Option("--max", min=0, metavar="N", help="Stop after this many messages. 0 means no limit.")
     ] = 0,
-    wait_ms: Annotated[
-        int, typer.Option(min=0, help="Stop when no message has arrived for this many milliseconds.")
-    ] = 1_000,
+    wait_ms: Annotated[int, duration_option("--wait", "Stop when no message has arrived for this long.")] = 1_000,
     reply: Annotated[
         bool,
         typer.Option(

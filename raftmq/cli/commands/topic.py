@@ -59,7 +59,7 @@ async def search(
 ) -> None:
     """Search recent records for a text, and print the matches, newest first.
 
-    Each match is one JSON object per line, as in 'consume --format json'. The search runs on the nodes, which send only
+    Each match is one JSON object per line, as in 'consume --json'. The search runs on the nodes, which send only
     the matches.
     """
     async with target.look_up() as client:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftmq.cli.input.csv_dialect import SEP_LINE, IncompleteRow, Layout, find, given, layout_of, name_of, no_column
+from raftmq.cli.input.csv_quoting import OFTEN_UNQUOTED, Quoting, quoting_of
 from raftmq.cli.input.line_splitter import Note, RowError, text_of
 from raftmq.cli.output import plural
 
@@ -25,6 +26,7 @@ csv.field_size_limit(ROW_BYTES_MAX)
 HEAD_LINES_MAX = 40
 HEAD_CHARACTERS_MAX = 64 * 1024
 """The layout is found out from at most this many lines and characters."""
+_QUOTING_HINT = "; if quotes are ordinary characters in this file, use --quoting none"
 _MARK = "\N{ZERO WIDTH NO-BREAK SPACE}"
 """The byte order mark, in text."""
 
@@ -32,7 +34,8 @@ _MARK = "\N{ZERO WIDTH NO-BREAK SPACE}"
 class CsvTable:
     """Parses CSV lines into mappings from column names to fields. A quoted field may span several lines (RFC 4180).
 
-    A quote inside an unquoted field is an ordinary character, as in ``5" pipe``.
+    A quote inside an unquoted field is an ordinary character, as in ``5" pipe``. In tab-separated files, all quotes
+    may be (``csv_quoting.py``).
     """
 
     def __init__(
@@ -40,6 +43,7 @@ class CsvTable:
         key: str | None = None,
         delimiter: str | None = None,
         *,
+        quoting: Quoting = "auto",
         exact: bool = False,
         note: Note = lambda _: None,
     ) -> None:
@@ -49,7 +53,12 @@ class CsvTable:
         self._exact = exact
         self._note = note
         self._layout = Layout(delimiter or ",") if exact else None
-        self._dialect = _dialect(self._layout or Layout())
+        self._quoting: Quoting = "csv" if exact and quoting == "auto" else quoting
+        self._undecided: list[str] = []
+        """Lines that are held back until it is known whether their quotes enclose fields."""
+        self._unquoted_at = 0
+        """The first line whose quotes were removed while the quoting was unknown, or 0."""
+        self._dialect = _dialect(self._layout or Layout(), self._quoting)
         self._head: list[str] = []
         """The first lines, until the layout is known."""
         self._columns: list[str] | None = None
@@ -86,18 +95,21 @@ class CsvTable:
     def end(self) -> list[dict[str, str]]:
         """Return the last rows, at the end of the file. Raises RowError if a quoted field has not ended."""
         found = self._begin(final=True) if self._layout is None and self._head else []
+        if self._undecided:
+            found += self._decide_quoting(final=True)
         if self._begun:
-            raise RowError(f"the file ends within a quoted field{self._since()}")
+            raise RowError(f"the file ends within a quoted field{self._since()}{_QUOTING_HINT}")
         if self._empty_rows:
             self._note(f"{self._empty_rows:,} rows with nothing in any column are left out")
         return found
 
     def _begin(self, *, final: bool) -> list[dict[str, str]]:
         """Return the rows of the first lines once the layout is known; until then, no rows."""
-        self._layout = layout_of(self._head, self.key, self._delimiter, final=final)
+        sample = [line.replace('"', "'") for line in self._head] if self._quoting == "none" else self._head
+        self._layout = layout_of(sample, self.key, self._delimiter, final=final)
         if self._layout is None:
             return []
-        self._dialect = _dialect(self._layout)
+        self._dialect = _dialect(self._layout, self._quoting)
         if self._layout.delimiter not in (",", self._delimiter):
             self._note(f"its columns are separated by {name_of(self._layout.delimiter)}")
         if self._layout.blanks:
@@ -114,6 +126,44 @@ class CsvTable:
         return found
 
     def _next(self, text: str) -> list[dict[str, str]]:
+        if self._quoting == "auto" and (self._undecided or '"' in text):
+            columns = self._columns or ()  # none yet: the header itself has quotes
+            if self._dialect.delimiter in OFTEN_UNQUOTED and len(columns) > 1:
+                self._undecided.append(text)
+                return self._decide_quoting(final=False)
+            self._quoting = "csv"
+        return self._parse(text)
+
+    def _decide_quoting(self, *, final: bool) -> list[dict[str, str]]:
+        """Return the rows of the lines that were held back, once they show how their quotes are meant."""
+        assert self._layout is not None
+        assert self._columns is not None
+        delimiter, first = self._layout.delimiter, self._line - len(self._undecided) + 1
+        quoting = quoting_of(self._undecided, delimiter, len(self._columns) + self._nameless, final=final)
+        if quoting is None:
+            return []
+        held, self._undecided = self._undecided, []
+        if quoting == "auto" and not self._unquoted_at and f'{delimiter}"' in delimiter + held[0]:
+            self._unquoted_at = first
+            self._note(f"removing the quotes around fields, first in line {first}; use --quoting none to keep them")
+        elif quoting == "none":
+            if self._unquoted_at:
+                raise RowError(
+                    f"a quote looks like an ordinary character here, but quotes enclose a field in line "
+                    f"{self._unquoted_at}; choose with --quoting none or --quoting csv",
+                    first,
+                )
+            self._note(f"reading quotes as ordinary characters because of line {first}; --quoting csv overrides this")
+            self._dialect = _dialect(self._layout, quoting)
+        self._quoting = quoting
+        found = []
+        self._line = first - 1
+        for text in held:
+            self._line += 1
+            found += self._parse(text)
+        return found
+
+    def _parse(self, text: str) -> list[dict[str, str]]:
         if text.startswith(_MARK) and not self._begun and not self._exact:
             text = text.removeprefix(_MARK)
             if text == self._header_line:
@@ -132,8 +182,9 @@ class CsvTable:
                 raise RowError(f"more than {ROW_BYTES_MAX:,} bytes within quotes{self._since()}") from None
             return []
         except csv.Error as error:
+            hint = "" if "new-line" in str(error) else _QUOTING_HINT
             reason = "a CR stands outside quotes; do all lines end alike?" if "new-line" in str(error) else str(error)
-            raise RowError(f"{reason}{self._since() if self._begun else ''}") from None
+            raise RowError(f"{reason}{self._since() if self._begun else ''}{hint}") from None
         is_one_line = not self._begun
         self._begun, self._begun_size = [], 0
         if self._columns is not None and len(fields) == len(self._columns) and any(fields):
@@ -192,13 +243,16 @@ class CsvTable:
         raise RowError(f"{plural(len(fields), 'field')}, the header has {count}")
 
 
-def _dialect(layout: Layout) -> Dialect:
+def _dialect(layout: Layout, quoting: Quoting) -> Dialect:
     """Return the dialect of a layout. It is made once for a file: else csv would make one for every row."""
-    return csv.reader((), strict=True, delimiter=layout.delimiter, skipinitialspace=layout.blanks).dialect
+    quote = None if quoting == "none" else '"'
+    return csv.reader(
+        (), strict=True, quotechar=quote, delimiter=layout.delimiter, skipinitialspace=layout.blanks
+    ).dialect
 
 
 def _fields(lines: Sequence[str], dialect: Dialect) -> list[str]:
-    """Return the fields of the first row; empty: the line is empty. Raises GoesOn, csv.Error."""
+    """Return the fields of the first row; empty: the line is empty. Raises IncompleteRow, csv.Error."""
     if len(lines) == 1 and '"' not in lines[0] and not dialect.skipinitialspace:  # most lines, in half the time
         line = lines[0].removesuffix("\n").removesuffix("\r")
         if line and "\r" not in line and "\n" not in line:

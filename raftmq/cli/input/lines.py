@@ -26,7 +26,9 @@ Unreadable = (OSError, EOFError, zlib.error)
 Item = bytes | Exception | None
 
 
-async def read_lines(files: Sequence[Path], reading: ReadOptions | None = None) -> AsyncIterator[list[bytes]]:
+async def read_lines(
+    files: Sequence[Path], reading: ReadOptions | None = None, *, quiet: bool = False
+) -> AsyncIterator[list[bytes]]:
     """Yield lines without their ends, those of a chunk at a time. Raises CommandError, also for a line that is too long
     for any topic: a file without line ends must not fill the memory."""
     reading = reading or ReadOptions()
@@ -35,7 +37,7 @@ async def read_lines(files: Sequence[Path], reading: ReadOptions | None = None) 
         unpacks = not reading.exact and (is_known_text or file.suffix.lower() == ".gz")
         if is_known_text and file != STDIN and file.is_file():
             await _check_encoding(file, reading, unpacks=unpacks)
-        note = noting(file)
+        note = noting(file, quiet=quiet)
         lines = Lines(reading, note, is_stream=file == STDIN)
         try:
             async for chunk in _chunks(file, unpacks=unpacks, note=note):
@@ -65,9 +67,9 @@ async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) ->
         raise faulty(file, error) from None
 
 
-def noting(file: Path) -> Note:
-    """Return a function that prints notes about how a file is read."""
-    return lambda said: output.notice(f"{file}: {said}")
+def noting(file: Path, *, quiet: bool = False) -> Note:
+    """Return a function that prints notes about how a file is read, or that discards them if `quiet` is set."""
+    return lambda said: None if quiet else output.notice(f"{file}: {said}")
 
 
 def faulty(file: Path, error: RowError, line: int | None = None) -> CommandError:

@@ -9,6 +9,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from raftmq.cli.input.csv_quoting import Quoting
 from raftmq.cli.input.line_splitter import ReadOptions, bytes_of, encoding_of
 from raftmq.cli.times import When, when_option
 from raftmq.client import NewRecord
@@ -41,6 +42,13 @@ DelimiterOption = Annotated[
         metavar="CHARACTER",
         help="The CSV field delimiter. Use '\\t' for a tab. By default, it is detected from the first rows, or "
         "else a comma.",
+    ),
+]
+QuotingOption = Annotated[
+    Quoting,
+    typer.Option(
+        help="How to read quotes in CSV. csv: they enclose fields, as in RFC 4180. none: they are ordinary characters, "
+        "as in most database dumps. auto: detect this in files separated by tabs or '|', and otherwise use csv."
     ),
 ]
 ExactOption = Annotated[

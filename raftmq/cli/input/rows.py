@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import field
 from typing import Literal, NamedTuple
 
+from raftmq.cli.input.csv_quoting import Quoting
 from raftmq.cli.input.csv_reader import CsvTable
 from raftmq.cli.input.line_splitter import UTF8_MARK, Note, ReadOptions, RowError, bytes_of, shown, text_of
 from raftmq.common.frozen import frozen
@@ -39,6 +40,7 @@ class Input:
     reading: ReadOptions = field(default_factory=ReadOptions)
     deletes: bool = False
     """Each line of text is a key that is to be deleted."""
+    quoting: Quoting = "auto"
 
     def parser(self, note: Note = lambda _: None) -> Parser:
         """Make a parser for one file. `note` takes messages for the user."""
@@ -51,7 +53,7 @@ class Input:
             case "json":
                 return Parser(lambda line: _json_rows(line, self.key, exact=exact))
             case "csv":
-                table = CsvTable(self.key, self.delimiter, exact=exact, note=note)
+                table = CsvTable(self.key, self.delimiter, quoting=self.quoting, exact=exact, note=note)
                 return Parser(lambda line: _csv_rows(table, table.take(line)), lambda: _csv_rows(table, table.end()))
 
 

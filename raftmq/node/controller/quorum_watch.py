@@ -18,6 +18,8 @@ from raftmq.node.replica.membership import SILENT_AFTER_MS, missing
 _log = structlog.get_logger(__name__)
 
 INTERVAL_S = 1.0
+STARTUP_CHECKS = 60
+"""During this many checks after the start, a node that has not been heard yet is assumed to be starting too."""
 NAMED = 5
 """A log line names at most this many partitions."""
 
@@ -32,6 +34,8 @@ class QuorumWatch:
         self._partition_of = partition_of
         self._seen: dict[tuple[NodeId, ...], list[GroupId]] = {}
         self._logged: dict[tuple[NodeId, ...], list[GroupId]] = {}
+        self._checks = 0
+        self._heard: set[NodeId] = set()
 
     async def run(self) -> None:
         while True:
@@ -40,6 +44,7 @@ class QuorumWatch:
 
     def look(self) -> None:
         """Check once. A loss is logged when two consecutive checks agree, because leaderships end one after another."""
+        self._checks += 1
         seen, before = self._lost(), self._seen
         self._seen = seen
         if seen != before or seen == self._logged:
@@ -54,6 +59,9 @@ class QuorumWatch:
     def _lost(self) -> dict[tuple[NodeId, ...], list[GroupId]]:
         """Return the groups that can elect no leader, by the nodes that are missing."""
         silent = {node for node in self._replicas.heartbeats.nodes if self._replicas.silence(node) >= SILENT_AFTER_MS}
+        self._heard.update(node for node in self._replicas.heartbeats.nodes if node not in silent)
+        if self._checks <= STARTUP_CHECKS:
+            silent &= self._heard
         found: dict[tuple[NodeId, ...], list[GroupId]] = {}
         for group_id, group in self._replicas.groups.items() if silent else ():
             if group.halted is None and group.node.leader is None:

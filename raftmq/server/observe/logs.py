@@ -186,13 +186,18 @@ class _Handler(logging.Handler):
 
 @contextmanager
 def logging_to(descriptor: int, node: NodeId) -> Iterator[LogSink]:
-    """Send all log lines of this process to `descriptor`, and name the node in each, for the time of a block."""
+    """Send all log lines of this process to `descriptor`, and name the node in each, for the time of a block.
+
+    Debug lines are written only with RAFTMQ_DEBUG=1.
+    """
     sink = LogSink(descriptor)
+    level = logging.INFO if os.environ.get("RAFTMQ_DEBUG", "") in ("", "0") else logging.DEBUG
     before, handler = (sys.stderr, structlog.get_config()), _Handler(logging.WARNING)
     sys.stderr = _Stderr(sink, descriptor, node)
     logging.getLogger().addHandler(handler)
     structlog.configure(
         processors=_processors(node, sink),
+        wrapper_class=structlog.make_filtering_bound_logger(level),
         logger_factory=lambda *_: _Logger(sink),
         cache_logger_on_first_use=True,
     )

@@ -40,7 +40,7 @@ app.command("all")(everything)
 def show_floor(seconds: SecondsOption = 3, directory: DirectoryOption = DIRECTORY, as_json: JsonOption = False) -> None:
     """Measure only the machine's baseline: gRPC echo between two processes, and fdatasync.
 
-    --seconds applies to each measurement.
+    --duration applies to each measurement.
     """
 
     async def command() -> None:

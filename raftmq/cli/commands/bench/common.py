@@ -19,6 +19,7 @@ from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster
 from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.result import Result
 from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, BootstrapOption, ConfigOption, JsonOption, Target, run
 from raftmq.config import load
@@ -41,7 +42,9 @@ ChartOption = Annotated[
     Path | None,
     typer.Option("--chart", metavar="FILE.svg", help="Write a chart of throughput and latency over time to this file."),
 ]
-SecondsOption = Annotated[float, typer.Option("--seconds", min=0.1, help="Duration of the measurement, in seconds.")]
+SecondsOption = Annotated[
+    float, duration_option("--duration", "Duration of the measurement.", unit="s", low=0.1, whole=False)
+]
 RecordsOption = Annotated[
     int | None,
     typer.Option("--records", min=1, metavar="N", help="Stop after N records instead of after a fixed time."),

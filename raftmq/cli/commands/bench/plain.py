@@ -125,7 +125,7 @@ class PlainProgram:
 def plain(seconds: SecondsOption = 3, size: SizeOption = 100) -> Benchmark:
     """Measure a typical Python application: one process, one partition and default settings.
 
-    --seconds applies to each way of sending.
+    --duration applies to each way of sending.
     """
     return lambda cluster, floors: measure(cluster, floors, size, seconds)
 

@@ -47,7 +47,7 @@ LEASE_MS = 12 * 3600 * 1000
 class QueueBenchmark:
     """Measure queue throughput, the memory used by leased messages, scheduled delivery and offset commit latency.
 
-    --seconds applies to receiving and acknowledging. The commit measurement takes half as long.
+    --duration applies to receiving and acknowledging. The commit measurement takes half as long.
     """
 
     seconds: SecondsOption = 10

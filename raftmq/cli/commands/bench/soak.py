@@ -23,6 +23,7 @@ from raftmq.cli.commands.bench.loads import Setting
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.usage import Usage
 from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.durations import duration_option
 from raftmq.client import Acks
 from raftmq.testing.history import statistics
 
@@ -32,7 +33,9 @@ KEPT_MEGABYTES = 500
 
 
 def soak(
-    minutes: Annotated[float, typer.Option("--minutes", min=0.01, help="Duration of the run, in minutes.")] = MINUTES,
+    minutes: Annotated[
+        float, duration_option("--duration", "Duration of the run.", unit="m", low=0.01, whole=False)
+    ] = MINUTES,
     keep: Annotated[
         int,
         typer.Option("--keep", min=0, metavar="MB", help="Megabytes to retain per partition. 0 retains everything."),

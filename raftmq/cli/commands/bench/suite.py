@@ -33,6 +33,7 @@ from raftmq.cli.commands.bench.produce import produce
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.restart import VOLUME_MEGABYTES, restart
 from raftmq.cli.commands.bench.result import Result
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import CommandError, ExitCode, explain
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, run
 from raftmq.errors import RaftmqError
@@ -51,10 +52,12 @@ QUEUED_PER_SECOND = 50_000
 def everything(
     seconds: Annotated[
         float,
-        typer.Option(
-            min=0.1,
-            help="Duration of each timed benchmark, in seconds. The produce and end-to-end benchmarks run three times "
-            "as long.",
+        duration_option(
+            "--duration",
+            "Duration of each timed benchmark. The produce and end-to-end benchmarks run three times as long.",
+            unit="s",
+            low=0.1,
+            whole=False,
         ),
     ] = 20,
     kills: Annotated[int, typer.Option(min=1, help="Number of times that the failover benchmark kills a node.")] = 30,

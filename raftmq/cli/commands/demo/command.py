@@ -18,6 +18,7 @@ from raftmq.cli.commands.demo.dataset import Dataset, DatasetError
 from raftmq.cli.commands.demo.flash_sale import FlashSale, Sale
 from raftmq.cli.commands.demo.flights import Demo, Report
 from raftmq.cli.commands.demo.view import View
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.input.options import DelimiterOption, EncodingOption, delimiter_of, reading_of
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, run
@@ -58,7 +59,9 @@ def demo(
     records: Annotated[
         int | None, typer.Option(min=ROWS_MIN, metavar="N", help="Use only the first N rows of the data.")
     ] = None,
-    seconds: Annotated[int, typer.Option(min=2, max=600, help="Duration of the flash sale, in seconds.")] = 10,
+    seconds: Annotated[
+        int, duration_option("--duration", "Duration of the flash sale.", unit="s", low=2, high=600)
+    ] = 10,
     tls: Annotated[bool, typer.Option("--tls", help="Run on a secured cluster, with TLS and ACLs.")] = False,
     keep: Annotated[
         bool, typer.Option("--keep", help="Leave the cluster running afterwards, and keep its data.")
