@@ -88,42 +88,42 @@ class TopicSettings(_WithDepth):
 
     min_in_sync_replicas: int = setting(
         0, COUNT, zero_is_default=True,
-        help="Replicas that must be in sync for a write: from the majority to all of them. 0: the cluster's default, "
-        "or the majority where the topic has a replication factor of its own.",
+        help="Minimum number of in-sync replicas for a write, from a majority to all. 0 uses the cluster's default, "
+        "or a majority if the topic sets its own replication factor.",
     )  # fmt: skip
     max_batch_bytes: int = setting(
         0, BYTES, low=_BATCH_BYTES_MIN, high=_BATCH_BYTES_MAX, zero_is_default=True,
-        help="Largest batch. 0: the cluster's default.",
+        help="Maximum size of a batch. 0 uses the cluster's default.",
     )  # fmt: skip
     retention_ms: int = setting(
-        0, MILLISECONDS, high=AGE_MAX_MS, help="Records older than this may be removed; 0: never."
+        0, MILLISECONDS, high=AGE_MAX_MS, help="Records older than this may be deleted. 0 keeps them forever."
     )
     retention_bytes: int = setting(
-        0, BYTES, help="A partition's oldest records may be removed while this many bytes of newer ones stay; 0: never."
+        0, BYTES, help="Size to retain per partition; older records may be deleted. 0 means no limit."
     )
     message_id_window_ms: int = setting(
         0, MILLISECONDS, low=1_000, high=7 * 86_400_000, zero_is_default=True,
-        help="How long a partition remembers message ids. 0: the cluster's default, 10 minutes.",
+        help="How long message ids are kept for deduplication. 0 uses the cluster's default, 10 minutes.",
     )  # fmt: skip
     message_id_window_count: int = setting(
         0, COUNT, low=1, high=1_000_000, zero_is_default=True,
-        help="How many message ids a partition remembers, in memory. 0: the cluster's default, 10,000.",
+        help="How many message ids a partition keeps in memory for deduplication. 0 uses the default, 10,000.",
     )  # fmt: skip
     max_depth_records: int = setting(
         0, COUNT, since=2, api="depth.max_records", log="depth.max_records",
-        help="Most records in a partition that its slowest reader has yet to read; 0: no limit.",
+        help="Maximum backlog of the slowest group in each partition, in records. 0 means no limit.",
     )  # fmt: skip
     max_depth_bytes: int = setting(
         0, BYTES, since=2, api="depth.max_bytes", log="depth.max_bytes",
-        help="Most bytes of such records, as compressed; 0: no limit.",
+        help="Maximum backlog of the slowest group in each partition, in compressed bytes. 0 means no limit.",
     )  # fmt: skip
     max_depth_age_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=2, api="depth.max_age", log="depth.max_age_ms",
-        help="Highest age of the oldest such record; 0: no limit.",
+        help="Maximum age of the oldest record in the slowest group's backlog. 0 means no limit.",
     )  # fmt: skip
     overflow: OverflowPolicy = setting(
         "reject", CHOICE, choices=_OVERFLOWS, since=2, api="depth.overflow", log="depth.overflow",
-        help="What happens beyond the depth limit: producers are rejected or wait, or records are dropped.",
+        help="What happens when a backlog limit is reached: producers are rejected or wait, or records are dropped.",
     )  # fmt: skip
     sample_one_in: int = setting(
         10, COUNT, low=2, high=_SAMPLE_MAX, since=2, zero_is_default=True,
@@ -132,12 +132,12 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     kafka_settings: str = setting(
         "", TEXT, high=4_096, since=9,
-        help="What [Kafka's clients](kafka.md#settings-of-topics) have set and raftmq has no setting for.",
+        help="Stores the [Kafka topic configs](kafka.md#settings-of-topics) that have no raftmq equivalent.",
     )  # fmt: skip
     cleanup_policy: CleanupPolicy = setting(
         "delete", CHOICE, choices=("delete", "compact", "compact_delete"), since=10,
-        help="`delete`: old records are removed as `retention_ms` and `retention_bytes` say. `compact`: the newest "
-        "record of each key stays forever. `compact_delete`: until it is too old.",
+        help="`delete`: remove old records by `retention_ms` and `retention_bytes`. `compact`: keep the latest "
+        "record per key forever. `compact_delete`: compact, and also apply retention.",
     )  # fmt: skip
     delete_retention_ms: int = setting(
         86_400_000, MILLISECONDS, high=AGE_MAX_MS, since=10,
@@ -146,27 +146,27 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     min_compaction_lag_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=10,
-        help="With `compact`: how long at least every record can be read, replaced or not.",
+        help="With `compact`: the minimum time before a record can be compacted away.",
     )  # fmt: skip
     max_compaction_lag_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=10,
-        help="With `compact`: replaced records are removed after this time, however few they are; 0: no limit.",
+        help="With `compact`: the maximum time before a superseded record is removed. 0 means no limit.",
     )  # fmt: skip
     min_dirty_percent: int = setting(
         50, COUNT, high=100, since=10,
-        help="With `compact`: how much of a partition has to be new before replaced records are removed again.",
+        help="With `compact`: the percentage of a partition that must be uncompacted to start a compaction.",
     )  # fmt: skip
     amqp_settings: str = setting(
         "", TEXT, high=8_192, since=11,
-        help="What RabbitMQ's clients have declared a queue with, and raftmq has no setting for.",
+        help="Stores the AMQP queue arguments that have no raftmq equivalent.",
     )  # fmt: skip
     unused_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=11,
-        help="The topic is deleted, with its records, once nobody has read it for this long; 0: never.",
+        help="Delete the topic and its records once nobody has read it for this long. 0 never deletes it.",
     )  # fmt: skip
     sqs_settings: str = setting(
         "", TEXT, high=65_536, since=12,
-        help="What [SQS's clients](sqs.md) have given a queue, and raftmq has no setting for.",
+        help="Stores the [SQS queue attributes](sqs.md) that have no raftmq equivalent.",
     )  # fmt: skip
 
     @property

@@ -48,6 +48,21 @@ def test_the_file_of_the_repository_is_three_nodes_on_loopback() -> None:
     assert len({node.rack for node in loaded.nodes}) == 3
 
 
+@pytest.mark.parametrize(
+    ("host", "setting", "expected"),
+    [
+        ("127.0.0.1", "", True),
+        ("127.0.0.1", "reflection: false", False),
+        ("10.0.0.1", "", False),
+        ("10.0.0.1", "reflection: true", True),
+    ],
+)
+def test_reflection_is_on_by_default_only_on_loopback(host: str, setting: str, expected: bool, tmp_path: Path) -> None:
+    node = f"{{id: 1, host: {host}, client_port: 9401, peer_port: 9501, http_port: 9601, data: n1}}"
+    (tmp_path / "cluster.yml").write_text(f"cluster: c\ninsecure: true\nnodes: [{node}]\n{setting}\n")
+    assert config.load(tmp_path / "cluster.yml").node(1).serves_reflection is expected
+
+
 def test_what_the_repository_file_shows_as_default_is_the_default() -> None:
     text = (Path(__file__).parent.parent / "cluster.yml").read_text()
     shown = text.replace("  # heartbeat", "  heartbeat")
@@ -148,7 +163,7 @@ def test_the_seed_digest_covers_initial_voters_only() -> None:
         ),
         pytest.param(
             NODES + "defaults: {replication_factor: 5}",
-            "defaults.replication_factor: 5 replicas need as many nodes; there are 3",
+            "defaults.replication_factor: 5 replicas need the same number of nodes, but there are 3",
             id="replication-factor",
         ),
         pytest.param(
@@ -164,7 +179,7 @@ def test_the_seed_digest_covers_initial_voters_only() -> None:
         pytest.param(
             NODES + "timeouts: {election_timeout_ms: 999}",
             "timeouts.election_timeout_ms: 999 must be at least ten times heartbeat_interval_ms (1000), "
-            "or lost heartbeats will cost leaders",
+            "or lost heartbeats will cause needless elections",
             id="election-timeout",
         ),
         pytest.param(
@@ -186,12 +201,13 @@ def test_the_seed_digest_covers_initial_voters_only() -> None:
         ),
         pytest.param(
             NODES + "permissions: {administrators: [admin]}",
-            "permissions: they need the key 'tls': without certificates any client could claim to be any user",
+            "permissions: this section requires 'tls', because without certificates "
+            "any client could claim to be any user",
             id="permissions-of-the-nameless",
         ),
         pytest.param(
             NODES + "tls:\npermissions: {administrators: ['*']}",
-            "permissions.administrators[0]: '*': '*' stands for all users",
+            "permissions.administrators[0]: '*': '*' is reserved, and means all users",
             id="administrator-without-a-name",
         ),
         pytest.param(
@@ -241,12 +257,13 @@ def test_the_seed_digest_covers_initial_voters_only() -> None:
         pytest.param("cluster: test\nnodes: []", "nodes: there must be at least one", id="no-nodes"),
         pytest.param(
             changed("cluster: test", "cluster: -x"),
-            "cluster: '-x' is no name: 1 to 63 of a-z, A-Z, 0-9, '.', '_', '-', no sign first",
+            "cluster: '-x' is not a valid name: use 1 to 63 of a-z, A-Z, 0-9, '.', '_' and '-', "
+            "starting with a letter or digit",
             id="name",
         ),
         pytest.param(
             changed("data: n1", "data: n1, host: 0.0.0.0"),
-            "nodes[0].host: 0.0.0.0 is no address that others can dial; put it under 'bind'",
+            "nodes[0].host: 0.0.0.0 is not an address that others can connect to; put it under 'bind'",
             id="wildcard-host",
         ),
         pytest.param(
@@ -254,7 +271,7 @@ def test_the_seed_digest_covers_initial_voters_only() -> None:
             "nodes[0].host: 'a b' is not a host name or IP address",
             id="host",
         ),
-        pytest.param(changed("data: n1", "data: ''"), "nodes[0].data: names no directory", id="no-directory"),
+        pytest.param(changed("data: n1", "data: ''"), "nodes[0].data: must name a directory", id="no-directory"),
     ],
 )
 def test_a_mistake_is_named_by_its_path(text: str, problem: str) -> None:
@@ -306,8 +323,8 @@ def test_a_key_that_stands_twice_is_refused() -> None:
 @pytest.mark.parametrize(
     ("entry", "place", "told"),
     [
-        ("id: 010", 10, "010 is 8 to YAML: write 10, or 8 if that is meant"),
-        ("id: 1, client_port: 7:04:41", 26, "7:04:41 is 25481 to YAML: write a number without colons"),
+        ("id: 010", 10, "YAML reads 010 as 8: write 10, or 8 if that is meant"),
+        ("id: 1, client_port: 7:04:41", 26, "YAML reads 7:04:41 as 25481: write a number without colons"),
         ("id: 1, client_port: 7:04:41.5", 26, "7:04:41.5 is 25481.5 to YAML"),
     ],
 )
@@ -353,7 +370,7 @@ def test_merges_of_merges_do_not_grow_without_end() -> None:
 def test_a_home_that_is_not_there_is_named_by_its_place() -> None:
     (problem,) = problems(changed("data: n1", "data: ~no-such-user/n1"))
     assert problem.startswith("nodes[0].data: '~no-such-user/n1' leads nowhere")
-    assert problem.endswith("write the whole path")
+    assert problem.endswith("write the full path")
 
 
 @pytest.mark.parametrize("text", ["", "- 1", "just text"])

@@ -85,7 +85,7 @@ def test_words_as_people_type_them(words: list[str], meaning: dict[str, object])
     [
         ("retension_ms=7d", "did you mean retention_ms?"),
         ("colour=blue", "settings are min_in_sync_replicas, "),
-        ("retention_ms", "'retention_ms' is no SETTING=VALUE"),
+        ("retention_ms", "'retention_ms' is not in the form SETTING=VALUE"),
         ("retention_ms=-1", "retention_ms is a number of milliseconds, or a time such as"),
         ("retention_bytes=7d", "retention_bytes is a number of bytes"),
         ("max_depth_records=1GiB", "max_depth_records is a number, not '1GiB'"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import islice
 from typing import Any
 
 from typer.core import TyperGroup
@@ -88,11 +89,10 @@ def with_current_names(command: Any, arguments: Sequence[str]) -> list[str]:
             result = [earlier for earlier in result if earlier != "--dry-run"]
         elif option is None:
             result.append(word)
+        elif name in current:
+            result += [word] if equals or option.is_flag else [word, *islice(words, 1)]
         else:
-            new_name, unit = (name, "") if name in current else (option.opts[0], OLD_OPTIONS[name])
             given = value if equals else None if option.is_flag else next(words, None)
-            if given is None:
-                result.append(new_name)
-            else:
-                result.append(f"{new_name}={given}{unit if _BARE_NUMBER.fullmatch(given) else ''}")
+            unit = OLD_OPTIONS[name] if _BARE_NUMBER.fullmatch(given or "") else ""
+            result.append(option.opts[0] if given is None else f"{option.opts[0]}={given}{unit}")
     return result

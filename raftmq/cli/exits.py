@@ -131,7 +131,7 @@ def explain(error: Exception) -> CommandError:
         # After a timeout, the error that caused the retries says more than the timeout itself.
         cause = RaftmqError.by_reason.get(error.metadata.get("last_reason", ""), type(error))
         hint = next((hint for cls, hint in _HINTS if issubclass(cause, cls)), "")
-        applied = {Outcome.UNKNOWN: " (it may have happened)", Outcome.APPLIED: " (it has happened)"}
+        applied = {Outcome.UNKNOWN: " (the request may have succeeded)", Outcome.APPLIED: " (it has happened)"}
         return CommandError(f"{error.reason}: {error}{applied.get(error.outcome, '')}", hint=hint, code=_code(error))
     if isinstance(error, OSError) and error.strerror:
         return CommandError(f"{error.filename}: {error.strerror}" if error.filename else error.strerror)
@@ -141,7 +141,7 @@ def explain(error: Exception) -> CommandError:
         )
     return CommandError(
         f"{type(error).__name__}: {error}",
-        hint=f"this is a bug in raftmq: {DEBUG_VARIABLE}=1 shows where",
+        hint=f"this is a bug in raftmq: set {DEBUG_VARIABLE}=1 to see the traceback",
         code=ExitCode.FAILED,
     )
 
@@ -187,7 +187,7 @@ def why_unresolved(host: str) -> str:
         except OSError as error:
             reasons.append(error.strerror or str(error))
         except UnicodeError:
-            reasons.append("it is no host name")
+            reasons.append("it is not a valid host name")
 
     # getaddrinfo has no time limit, so it runs in a thread that the end of the process does not wait for.
     looking = Thread(target=look_up, daemon=True)

@@ -23,13 +23,13 @@ def obstacle(address: Address) -> str:
             probe.bind((address.host, address.port))
             probe.listen(1)
         except socket.gaierror:
-            return "has a host name that is not known here"
+            return "has a host name that cannot be resolved"
         except OSError as error:
             if error.errno == errno.EADDRNOTAVAIL:
-                return "is no address of this machine: start that node on its own, with 'raftmq serve'"
+                return "is not an address of this machine: start that node on its own host, with 'raftmq serve'"
             if error.errno != errno.EADDRINUSE:
                 return f"cannot be listened on: {error.strerror}"
-            by = holder(address.port) or "a process that this user may not look into"
+            by = holder(address.port) or "a process of another user"
             return f"is taken by {by}. End that process or give the node other ports in the configuration"
     return ""
 

@@ -34,7 +34,7 @@ def start_of(text: str, now: datetime, option: str = "--from") -> Position:
         return int(text)
     with contextlib.suppress(ValueError, OverflowError):
         return time_of(text, now, ahead=False)
-    raise typer.BadParameter(f"'{text}' is no offset and no time, nor earliest nor latest", param_hint=option)
+    raise typer.BadParameter(f"'{text}' is not an offset, a time, 'earliest' or 'latest'", param_hint=option)
 
 
 def now_of(client: Client) -> datetime:

@@ -77,7 +77,7 @@ def _name_holders(node: NodeEntry) -> None:
         if by := listeners.holder(port):
             output.complain(
                 f"port {port} is taken by {by}",
-                "end that process, or give the node other ports. If it is this very node and does not answer, it "
-                "hangs: 'kill -9' ends it, and loses nothing",
+                "stop that process, or give the node other ports. If the process is this same node and does not "
+                "respond, it is safe to stop it with 'kill -9'",
             )
             return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import re
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Literal
 
@@ -46,7 +47,7 @@ def changes_of(schema: Schema[Any], words: Iterable[str]) -> dict[str, Value]:
 def _number(name: str, text: str) -> int:
     """Parse a positive integer. Raises typer.BadParameter."""
     if not (text.isascii() and text.isdecimal() and int(text)):
-        raise typer.BadParameter(f"{name} is a number from 1 on, not '{text}'")
+        raise typer.BadParameter(f"{name} must be a positive integer, not '{text}'")
     return int(text)
 
 
@@ -83,13 +84,18 @@ def with_topic_settings(function: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
+def _plain_help(setting: Setting) -> str:
+    """Return a setting's description without the Markdown that the manual uses."""
+    return re.sub(r"\[([^]]+)]\([^)]+\)", r"\1", setting.help).replace("`", "")
+
+
 def _option(setting: Setting, option: str) -> Any:
     flag = f"--{option.removesuffix('_ms').replace('_', '-')}"
     if setting.kind is Kind.CHOICE:
         choices: Any = Literal[tuple(word.replace("_", "-") for word in setting.choices)]
-        return Annotated[choices | None, typer.Option(flag, help=setting.help)]
+        return Annotated[choices | None, typer.Option(flag, help=_plain_help(setting))]
     metavar = {Kind.BYTES: "BYTES", Kind.MILLISECONDS: durations.METAVAR, Kind.TEXT: "TEXT"}.get(setting.kind, "NUMBER")
-    return Annotated[str | None, typer.Option(flag, help=setting.help, metavar=metavar)]
+    return Annotated[str | None, typer.Option(flag, help=_plain_help(setting), metavar=metavar)]
 
 
 def show_settings(schema: Schema[SettingsT], present: SettingsT | None, *, as_json: bool) -> None:
@@ -100,7 +106,7 @@ def show_settings(schema: Schema[SettingsT], present: SettingsT | None, *, as_js
             **({} if present is None else {"value": getattr(present, setting.name)}),
             "default": setting.default,
             "allowed": setting.limits,
-            "meaning": setting.help.replace("`", ""),
+            "meaning": _plain_help(setting),
         }
         for setting in schema
     ]

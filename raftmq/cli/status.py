@@ -91,14 +91,14 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
     known = {node.info.node_id: node.max_cluster_version for node in nodes}
     waits = [
         *(f"node {number} (understands {known[number]})" for number in version.behind if number in known),
-        *(f"node {number} (has yet to register)" for number in version.unheard),
+        *(f"node {number} (not registered yet)" for number in version.unheard),
     ]
     line = f"cluster version {version.version}"
     if version.hold is not None:
         return f"{line}; {held_back(version.hold)}"
     if version.newest > version.version:
         waits_for = f"version {version.newest} waits for {', '.join(waits) or 'the controller'}"
-        return f"{line}; {waits_for}; until it is used, nodes can be rolled back to their previous release"
+        return f"{line}; {waits_for}; until it is enabled, nodes can be rolled back to their previous release"
     return f"{line}; the next one would wait for {', '.join(waits)}" if waits else line
 
 

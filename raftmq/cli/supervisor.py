@@ -145,7 +145,7 @@ class LocalCluster:
         or the log cannot be written."""
         view = self.config.node(node)
         if (pid := self.pid(node)) is not None:
-            raise SupervisorError(f"node {node} runs already (pid {pid}); 'raftmq down' stops it")
+            raise SupervisorError(f"node {node} is already running (pid {pid}); 'raftmq down' stops it")
         _refuse_taken_ports(view)
         try:
             view.data_directory.parent.mkdir(parents=True, exist_ok=True)
@@ -217,7 +217,7 @@ class LocalCluster:
         if pid is not None:
             _signal(pid, signal.SIGKILL)
             if not await self._ended(node, pid, KILL_MARGIN_MS / 1000):
-                raise SupervisorError(f"node {node} (pid {pid}) does not end after SIGKILL: its disk may be stuck")
+                raise SupervisorError(f"node {node} (pid {pid}) did not exit after SIGKILL: its disk may be stuck")
         self._forget(node)
 
     def pause(self, node: NodeId) -> None:
@@ -319,7 +319,7 @@ class LocalCluster:
         Raises AioRpcError, RaftmqError, CertificateError."""
         files = self.config.node(node).tls_files
         if files is None:
-            raise Unauthenticated("this cluster asks who is calling, and has no certificates")
+            raise Unauthenticated("this cluster requires authentication, but has no certificates")
         pems, _ = read_files(files)
         call = access_pb2_grpc.AccessStub(channel).Login(None, timeout=_LOGIN_SECONDS)
         try:
@@ -394,7 +394,7 @@ class LocalCluster:
     def _signal_running(self, node: NodeId, number: signal.Signals) -> None:
         pid = self.pid(node)
         if pid is None:
-            raise SupervisorError(f"node {node} does not run")
+            raise SupervisorError(f"node {node} is not running")
         _signal(pid, number)
 
     def _exit_report(self, node: NodeId) -> str:

@@ -76,7 +76,9 @@ def time_option(text: str | None, option: str, *, ahead: bool = False, now: date
         return time_of(text, now or datetime.now(UTC), ahead=ahead)
     except (ValueError, OverflowError):
         example = meant_by(text) or "2026-01-31T08:00"
-        raise typer.BadParameter(f"'{text}' is no time: {example}, or 90s, 15m, 2h, 7d", param_hint=option) from None
+        raise typer.BadParameter(
+            f"'{text}' is not a valid time: use {example}, or a duration such as 90s, 15m, 2h or 7d", param_hint=option
+        ) from None
 
 
 def meant_by(digits: str) -> str:

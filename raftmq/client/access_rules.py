@@ -155,10 +155,10 @@ def from_rule(rule: Rule) -> AccessRule:
 def _to_rule(rule: AccessRule) -> Rule:
     """Convert a rule to its internal form. Raises InvalidArgument."""
     if rule.resource not in RESOURCES:
-        raise InvalidArgument(f"{rule.resource!r} is none of {', '.join(RESOURCES)}", field="resource")
+        raise InvalidArgument(f"{rule.resource!r} is not one of {', '.join(RESOURCES)}", field="resource")
     for operation in (*rule.allow, *rule.deny):
         if operation not in OPERATIONS:
-            raise InvalidArgument(f"{operation!r} is none of {', '.join(OPERATIONS)}", field="operation")
+            raise InvalidArgument(f"{operation!r} is not one of {', '.join(OPERATIONS)}", field="operation")
     allow, deny = (sum(1 << OPERATIONS.index(word) for word in set(words)) for words in (rule.allow, rule.deny))
     return Rule(rule.user, Resource(RESOURCES.index(rule.resource) + 1), rule.name, allow, deny)
 
@@ -200,7 +200,7 @@ class Users(ClientPart):
 
     async def _set(self, name: str, password: str, *, replace: bool, timeout_ms: int) -> None:
         if len(password) < PASSWORD_CHARACTERS_MIN:
-            raise InvalidArgument(f"has at least {PASSWORD_CHARACTERS_MIN} characters", field="password")
+            raise InvalidArgument(f"must have at least {PASSWORD_CHARACTERS_MIN} characters", field="password")
         request = checked(access_pb2.SetUserRequest)(name=name, replace=replace)
         for one in await asyncio.to_thread(make_verifiers, password):  # takes some milliseconds, by design
             request.verifiers.add(

@@ -79,7 +79,7 @@ def _creation(topic: NewTopic, validate_only: bool, timeout_ms: int) -> admin_pb
     )
     TOPIC_SETTINGS.write(topic.settings, request)
     if not isinstance(topic.queue_groups, Mapping):
-        raise InvalidArgument('has settings by name, as in {"work": QueueSettings()}', field="queue_groups")
+        raise InvalidArgument('must map names to settings, as in {"work": QueueSettings()}', field="queue_groups")
     for name, settings in topic.queue_groups.items():
         request.queue_groups.append(checked(admin_pb2.NewQueueGroup)(name=name, settings=settings_to_proto(settings)))
     return request
@@ -147,7 +147,7 @@ class Admin(RuleAdmin):
             return await self._router.metadata.topic(name)
         if not response.metadata_version and (queue_groups or unused_ms or amqp_settings):
             raise ClusterTooOld(
-                f"a node of an earlier release has answered, which creates topic {name} without queue_groups, "
+                f"the responding node runs an older release, which creates topic {name} without queue_groups, "
                 "unused_ms and amqp_settings: upgrade the cluster first",
                 outcome=Outcome.NOT_APPLIED if validate_only else Outcome.APPLIED,
             )
@@ -171,7 +171,9 @@ class Admin(RuleAdmin):
         the topic's name in ``error.metadata["topic"]``. With `exist_ok`, the call is safe to repeat.
         """
         if isinstance(topics, str):
-            raise InvalidArgument("is a list of names or of NewTopic; create_topic takes one name", field="topics")
+            raise InvalidArgument(
+                "must be a list of names or of NewTopic; use create_topic for a single name", field="topics"
+            )
         wanted = [NewTopic(topic) if isinstance(topic, str) else topic for topic in topics]
         requests = [_creation(topic, validate_only, timeout_ms) for topic in wanted]
         results: list[admin_pb2.CreateTopicResult] = []

@@ -87,9 +87,9 @@ def connect(
     Raises InvalidArgument, naming the parameter.
     """
     if not _CLIENT_ID.fullmatch(client_id):
-        raise InvalidArgument("has 1 to 128 printable characters, no blanks", field="client_id")
+        raise InvalidArgument("must have 1 to 128 printable characters, without spaces", field="client_id")
     if address_map is not None and is_async(address_map):
-        raise InvalidArgument("is to be a plain function: it only names another address", field="address_map")
+        raise InvalidArgument("must be a regular function, not a coroutine function", field="address_map")
     if not isinstance(addresses, str):
         addresses = _joined(addresses)
     credentials = None if tls is None else _credentials(tls)
@@ -410,7 +410,7 @@ class Client(PublishingClient):
         Raises InvalidArgument, naming the parameter.
         """
         if not isinstance(id, str) or not id:
-            raise InvalidArgument(f"a text is expected, not {id!r}", field="id")
+            raise InvalidArgument(f"a string is expected, not {id!r}", field="id")
         if consumer is not None and not isinstance(consumer, GroupConsumer):
             raise InvalidArgument(f"a member of a group is expected, not {consumer!r}", field="consumer")
         in_range(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, timeout_ms=timeout_ms)
@@ -454,7 +454,7 @@ def _joined(addresses: Sequence[str]) -> str:
     try:
         return ",".join(addresses)
     except TypeError:
-        text = f'"host:port,host:port" or a list of such texts is expected, not {addresses!r}'
+        text = f'"host:port,host:port" or a list of such strings is expected, not {addresses!r}'
         raise InvalidArgument(text, field="addresses") from None
 
 

@@ -62,7 +62,7 @@ class _SurveyCollector:
         self._metadata.image.check_cluster(described.header.cluster_id)
         answered = described.header.node_id
         if node not in (0, answered):
-            return f"node {answered}, which reaches it, is too old to ask it"
+            return f"node {answered} can reach it, but is too old to forward the request"
         if not node:
             self.channels[answered] = channel
         self.views[answered] = convert.cluster(described)

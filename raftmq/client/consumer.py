@@ -81,7 +81,7 @@ async def _ask(
     bounds = {p.partition: convert.offsets(p) for p in response.partitions}
     missing = sorted(set(partitions) - set(bounds))
     if missing:
-        raise InternalError(f"the answer leaves out partitions {missing} of {topic}")
+        raise InternalError(f"the response is missing partitions {missing} of {topic}")
     return bounds
 
 
@@ -342,5 +342,5 @@ class Consumer:
 def _position_of(offsets: PartitionOffsets) -> int:
     """The offset for the requested time."""
     if offsets.offset_appended_at is None:
-        raise Unimplemented("the node that leads the partition is of a version that knows nothing of times")
+        raise Unimplemented("the partition's leader runs a release that does not support lookups by time")
     return offsets.offset_appended_at

@@ -252,7 +252,7 @@ def _binding(
     label: str,
 ) -> exchanges_pb2.Binding:
     if bool(topic) == bool(to_exchange):
-        raise InvalidArgument("name either a topic or an exchange that it leads to", field="topic")
+        raise InvalidArgument("specify either a topic or an exchange as the destination", field="topic")
     if match not in _MATCHES:
         raise InvalidArgument(f'match is "all" or "any", not {match!r}', field="match")
     binding = checked(exchanges_pb2.Binding)(

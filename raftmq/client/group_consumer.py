@@ -229,7 +229,7 @@ class GroupConsumer:
         """
         self._affinity.check()
         if self._transaction_reads is not None:
-            raise PreconditionFailed("a transaction is open that commits what this consumer has read")
+            raise PreconditionFailed("an open transaction is committing this consumer's offsets")
         if offsets is None:
             is_late = self._hand is not None and self._hand.is_lost
             raise_first(await self._commits.commit(self._given(), metadata))
@@ -574,10 +574,10 @@ class GroupConsumer:
         """Tie the current record and all following ones to a transaction. They count as processed when it commits."""
         self._affinity.check()
         if self._settings.commit not in ("after", "manual"):
-            text = f'commit="{self._settings.commit}" does not go with transactions: leave it out'
+            text = f'commit="{self._settings.commit}" cannot be used with transactions: remove it'
             raise InvalidArgument(text, field="consumer")
         if self._transaction_reads is not None:
-            raise PreconditionFailed("another transaction is open that commits what this consumer has read")
+            raise PreconditionFailed("another open transaction is committing this consumer's offsets")
         self._transaction_reads = TransactionReads()
         if self._hand is not None:
             self._transaction_reads.add(self._hand, self._after_hand)

@@ -34,7 +34,7 @@ AssignorName = Literal["sticky", "rack_aware", "uniform"]
 _ASSIGNORS = {name: groups_pb2.Assignor.Value(f"ASSIGNOR_{name.upper()}") for name in get_args(AssignorName)}
 _ASSIGNORS[""] = groups_pb2.ASSIGNOR_UNSPECIFIED
 _WITHOUT_GROUP = {
-    "partitions": "a group deals its partitions to its members",
+    "partitions": "a group assigns partitions to its members",
     "until": "a member reads until it is closed",
 }
 """Options that only a consumer without a group has, with the reason. None as their value is accepted."""
@@ -102,7 +102,7 @@ def group_consumer(
     """Validate the options, and create a group consumer. See `Client.group_consumer`."""
     _expect_known(options)
     if not topics:
-        raise InvalidArgument("names no topic", field="topic")
+        raise InvalidArgument("must name at least one topic", field="topic")
     commit, start = options.get("commit", "after"), options.get("start", "earliest")
     if commit not in ("after", "before", "manual", "none"):
         raise InvalidArgument(f'commit is "after", "before", "manual" or "none", not {commit!r}', field="commit")
@@ -334,9 +334,11 @@ class Groups(ClientPart):
         )
         if (to is None) == (shift is None):
             meant = (
-                f": {topic!r} was taken for the topic, which comes before" if topic in ("earliest", "latest") else ""
+                f": {topic!r} was interpreted as the topic, which is an earlier argument"
+                if topic in ("earliest", "latest")
+                else ""
             )
-            raise InvalidArgument(f"give either `to`, the place, or `shift`{meant}", field="to")
+            raise InvalidArgument(f"specify either `to` or `shift`{meant}", field="to")
         if shift is not None:
             request.MergeFrom(checked(groups_pb2.ResetOffsetsRequest)(shift=shift))
         elif isinstance(to, datetime):

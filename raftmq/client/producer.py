@@ -206,7 +206,7 @@ class Producer:
         self._refresh_topic()
         check_are_records(records)
         if partition is None and expected_offset is not None:
-            raise InvalidArgument("an expected offset is one of a partition", field="partition")
+            raise InvalidArgument("an expected offset requires a partition", field="partition")
         checked(broker_pb2.ProduceRequest)(expected_offset=expected_offset)  # raises here, in the caller's task
         if partition is None and any(record.key is not None for record in records):
             raise InvalidArgument("a batch of records with keys needs a partition", field="partition")
@@ -394,7 +394,7 @@ class Producer:
     def _keyless(self) -> int:
         """The partition of records without a key. Raises KeyRequired."""
         if self._needs_keys:
-            raise KeyRequired(f"{self.topic} keeps the newest record of each key: this one has none", field="key")
+            raise KeyRequired(f"{self.topic} is a compacted topic, so every record needs a key", field="key")
         if not 0 <= self._sticky < self._partitions:
             self._sticky = self._next_sticky(-1)
         return self._sticky
@@ -465,4 +465,4 @@ class Producer:
 
 
 def _too_large(size: int, most: int) -> MessageTooLarge:
-    return MessageTooLarge(f"a record of {size} bytes, at most {most}", field="value")
+    return MessageTooLarge(f"the record has {size} bytes, but the limit is {most}", field="value")

@@ -172,7 +172,9 @@ def reply_record(request: Request, value: bytes | None, headers: Headers) -> tup
     """The topic for the reply to `request`, and the reply. Raises InvalidArgument where none is expected."""
     reply_to = header(request, REPLY_TO)
     if not reply_to:
-        raise InvalidArgument(f"the record has no header {REPLY_TO}: nobody waits for a reply", field="record")
+        raise InvalidArgument(
+            f"the record has no {REPLY_TO} header, so there is nowhere to send a reply", field="record"
+        )
     correlation_id = header(request, CORRELATION_ID)
     correlation = [] if correlation_id is None else [(CORRELATION_ID, correlation_id)]
     # The correlation id is also the key, which spreads replies over the partitions.
@@ -212,7 +214,7 @@ class Requester:
         any error from sending or reading.
         """
         if bool(topic) == bool(exchange):
-            raise InvalidArgument("name either a topic or an exchange that the request goes to", field="topic")
+            raise InvalidArgument("specify either a topic or an exchange for the request", field="topic")
         self._affinity.check()
         assert self._reading is not None
         if self._reading.done():

@@ -261,7 +261,7 @@ class QueueWorker:
         UNKNOWN needs no handling: if the call was not applied, the messages are redelivered.
         """
         if len({message.partition for message in messages}) != 1:
-            raise InvalidArgument("are not of one partition, or none at all", field="messages")
+            raise InvalidArgument("must be at least one message, all from the same partition", field="messages")
         return await ack_and_publish(messages, records, processed_keys, acks)
 
     # -- start and stop ----------------------------------------------------------------------------------------------

@@ -556,7 +556,7 @@ class Queues(ClientPart):
         elif position in ("earliest", "latest"):
             setattr(request, position, True)
         else:
-            raise InvalidArgument('is "earliest", "latest", an offset or a time', field="position")
+            raise InvalidArgument('must be "earliest", "latest", an offset or a time', field="position")
         response = await self._write(lambda node: node.queue.SeekGroup, request, timeout_ms)
         for sought in response.partitions:
             if sought.HasField("error"):
@@ -609,7 +609,7 @@ def settings_to_proto(settings: QueueSettings) -> queue_pb2.QueueGroupSettings:
     message = queue_pb2.QueueGroupSettings()
     for setting in QUEUE_GROUP_SETTINGS:
         if setting.low and getattr(settings, setting.name) == 0:  # nodes of earlier versions take 0 for the default
-            text = f"{setting.name} is 0, which is too little; unless it is set, it is {setting.default}"
+            text = f"{setting.name} must be greater than 0; its default is {setting.default}"
             raise InvalidArgument(text, field=f"settings.{setting.name}")
     QUEUE_GROUP_SETTINGS.write(
         {setting.name: getattr(settings, setting.name) for setting in QUEUE_GROUP_SETTINGS}, message, "settings."

@@ -381,7 +381,7 @@ class QueueMessage:
         is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_cancelled()
         with contextlib.suppress(RaftmqError):  # `error` is more important
             if isinstance(error, Exception) or is_cancelled_elsewhere or self.attempt - self.failures > RETURNS_MAX:
-                text = "something that the work waited for was cancelled" if is_cancelled_elsewhere else error
+                text = "an operation that the handler was awaiting was cancelled" if is_cancelled_elsewhere else error
                 return await self.retry(error=f"{type(error).__name__}: {text}")
             await self.release()
         return True

@@ -53,7 +53,7 @@ class Transactions(ClientPart):
         """Return all known transactional ids, or those in `states`, starting with the one that has been open
         longest."""
         if wrong := sorted(set(states) - set(STATES)):
-            raise InvalidArgument(f"{wrong[0]!r} is none of {', '.join(STATES)}", field="states")
+            raise InvalidArgument(f"{wrong[0]!r} is not one of {', '.join(STATES)}", field="states")
         request = transactions_pb2.ListTransactionsRequest()
         request.states.extend(transactions_pb2.TransactionState.ValueType(STATES.index(name) + 1) for name in states)
         response = await self._read(lambda node: node.transactions.ListTransactions, request, timeout_ms)

@@ -153,7 +153,7 @@ class Setting:
             raise InvalidArgument(f"{self.name} is {value!r}, allowed are {self.limits}", field=prefix + self.path)
         if isinstance(value, str) and len(value) > self.high:
             raise InvalidArgument(
-                f"{self.name} has {len(value)} characters, at most {self.high}", field=prefix + self.path
+                f"{self.name} has {len(value)} characters, but the limit is {self.high}", field=prefix + self.path
             )
         if isinstance(value, int) and not low <= value <= self.high:
             allowed = f"{self.text(low)} to {self.text(self.high)}"
@@ -200,7 +200,7 @@ class Schema(Generic[SettingsT]):
             name, separator, text = word.partition("=")
             option = self[name]
             if not separator:
-                raise ValueError(f"'{word}' is no SETTING=VALUE: {option.name} is {option.kind.value}")
+                raise ValueError(f"'{word}' is not in the form SETTING=VALUE: {option.name} is {option.kind.value}")
             found[option.name] = option.parse(text)
         return found
 
@@ -243,14 +243,16 @@ class Schema(Generic[SettingsT]):
             if option.kind is Kind.MILLISECONDS:
                 value = min(value.seconds * 1000 + value.nanos // 1_000_000, AGE_MAX_MS)
                 if value < 0:
-                    raise InvalidArgument(f"{option.name} is {value}, less than no time", field=prefix + option.path)
+                    raise InvalidArgument(
+                        f"{option.name} is {value}, but cannot be negative", field=prefix + option.path
+                    )
             elif option.choices:
                 words = _words(descriptor.enum_type, option)
                 if value not in words:
                     if not strict:
                         continue
                     raise InvalidArgument(
-                        f"{option.name} is {value}, which is not known here", field=prefix + option.path
+                        f"{option.name} is {value}, which this release does not support", field=prefix + option.path
                     )
                 value = words[value]
             elif option.negated:

@@ -128,5 +128,8 @@ def _give(descriptor: int, file: Path, before: os.stat_result) -> None:
         os.fchown(descriptor, before.st_uid, before.st_gid)
     except PermissionError:
         file.with_name(f"{file.name}.new").unlink()
-        why = f"it belongs to user {before.st_uid}, group {before.st_gid}, to whom only root can give a new one"
+        why = (
+            f"it belongs to user {before.st_uid}, group {before.st_gid}, and only root can replace it with the same "
+            "owner"
+        )
         raise PermissionError(errno.EPERM, why, str(file)) from None

@@ -55,7 +55,10 @@ MESSAGE_BYTES_MAX = 64 * MIB
 
 def _check_name(name: str) -> str:
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", name):
-        raise ValueError(f"'{name}' is no name: 1 to 63 of a-z, A-Z, 0-9, '.', '_', '-', no sign first")
+        raise ValueError(
+            f"'{name}' is not a valid name: use 1 to 63 of a-z, A-Z, 0-9, '.', '_' and '-', starting with a letter or "
+            "digit"
+        )
     return name
 
 
@@ -102,17 +105,17 @@ class NodeEntry(Model):
     @classmethod
     def _resolve_data(cls, value: Path, info: ValidationInfo) -> Path:
         if value == Path():
-            raise ValueError("names no directory")
+            raise ValueError("must name a directory")
         try:
             return _beside_the_file(value, info).resolve()
         except RuntimeError as error:  # no home directory, no such user, or a cycle of symbolic links
-            raise ValueError(f"'{value}' leads nowhere ({str(error).rstrip('.')}): write the whole path") from None
+            raise ValueError(f"'{value}' cannot be expanded ({str(error).rstrip('.')}): write the full path") from None
 
     @field_validator("host", "advertised_client_host")
     @classmethod
     def _refuse_wildcard(cls, value: str | None) -> str | None:
         if value is not None and is_wildcard(value):
-            raise ValueError(f"{value} is no address that others can dial; put it under 'bind'")
+            raise ValueError(f"{value} is not an address that others can connect to; put it under 'bind'")
         return value
 
     @property
@@ -211,7 +214,9 @@ class TokenIssuer(Model):
         if value.startswith("https://"):
             return value
         if "://" in value:
-            raise ValueError("is a file or begins with https://, as anyone on the way could replace the keys otherwise")
+            raise ValueError(
+                "must be a file or start with https://, because the keys could otherwise be replaced in transit"
+            )
         return str(_beside_the_file(Path(value), info))
 
 
@@ -421,7 +426,10 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
     yield from _duplicates(config.nodes)
     yield from _unreachable(config)
     if config.permissions is not None and config.tls is None:
-        yield "permissions: they need the key 'tls': without certificates any client could claim to be any user"
+        yield (
+            "permissions: this section requires 'tls', because without certificates any client could claim to be any "
+            "user"
+        )
     yield from _impossible_defaults(config)
     yield from _unsafe_times(config.timeouts)
     limits = config.limits
@@ -460,16 +468,19 @@ def _unreachable(config: ClusterConfig) -> Iterator[str]:
         if not config.is_closed and not config.insecure and not is_loopback(node.bind_host):
             key = "bind" if node.bind else "host"
             yield (
-                f"nodes[{position}].{key}: {node.bind_host} is open to the network, and whoever reaches it may read "
-                "and change everything. The key 'tls' asks for certificates, which 'raftmq certs create' makes; if the "
-                "network itself is trusted, say so with 'insecure: true'"
+                f"nodes[{position}].{key}: {node.bind_host} is open to the network, and anyone who reaches it has "
+                "full access. Enable 'tls' with certificates from 'raftmq certs create' or, if the network is "
+                "trusted, set 'insecure: true'"
             )
 
 
 def _impossible_defaults(config: ClusterConfig) -> Iterator[str]:
     replicas = config.replication_factor
     if replicas > len(config.nodes):
-        yield f"defaults.replication_factor: {replicas} replicas need as many nodes; there are {len(config.nodes)}"
+        yield (
+            f"defaults.replication_factor: {replicas} replicas need the same number of nodes, but there are "
+            f"{len(config.nodes)}"
+        )
     if not majority(replicas) <= config.min_in_sync_replicas <= replicas:
         yield (
             f"defaults.min_in_sync_replicas: {config.min_in_sync_replicas} must lie between the majority "
@@ -482,7 +493,7 @@ def _unsafe_times(timeouts: Timeouts) -> Iterator[str]:
     if timeouts.election_timeout_ms < least:
         yield (
             f"timeouts.election_timeout_ms: {timeouts.election_timeout_ms} must be at least ten times "
-            f"heartbeat_interval_ms ({least}), or lost heartbeats will cost leaders"
+            f"heartbeat_interval_ms ({least}), or lost heartbeats will cause needless elections"
         )
     if timeouts.session_timeout_ms < 2 * timeouts.election_timeout_ms:
         yield (

@@ -43,30 +43,38 @@ def pitfalls(config: ClusterConfig) -> Iterator[str]:
 def _quorum(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
     count = len(config.nodes)
     if count == 1 and not is_local:
-        yield "nodes: there is only one: nothing works while it is down, and its disk has the only copy of everything"
+        yield (
+            "nodes: with a single node, the cluster is unavailable while it is down, and its disk holds the only copy "
+            "of the data"
+        )
     elif count == 2:
-        yield "nodes: of two both are needed: nothing can be written while one is down. Three tolerate one failure"
+        yield "nodes: with two nodes, writes stop when either is down. Three nodes tolerate one failure"
     elif count == 4:
-        yield "nodes: four go on without one of them, as three do; it takes five to go on without two"
+        yield "nodes: four nodes tolerate one failure, the same as three; tolerating two failures takes five"
 
 
 def _node(path: str, node: NodeEntry) -> Iterator[str]:
     for key, port in node.ports.items():
         if port in OUTGOING_PORTS:
             span = f"{OUTGOING_PORTS[0]} to {OUTGOING_PORTS[-1]}"
-            yield f"{path}.{key}: Linux gives outgoing connections ports from {span}: {port} may be taken at a start"
+            yield (
+                f"{path}.{key}: {port} is in Linux's ephemeral port range ({span}), so it may be in use when the node "
+                "starts"
+            )
     for target, address in node.peer_overrides.items():
-        yield f"{path}.peer_overrides.{target}: node {target} is looked for only at {address}: use this for a proxy"
+        yield f"{path}.peer_overrides.{target}: node {target} is contacted only at {address}: use this for a proxy"
 
 
 def _directories(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
     for position, node in enumerate(config.nodes):
         folder = next((folder for folder in EMPTIED_AT_BOOT if Path(folder) in node.data.parents), None)
         if folder and not is_local:
-            yield f"nodes[{position}].data: {folder} is emptied when the machine starts: what is stored there is lost"
+            yield f"nodes[{position}].data: {folder} is cleared on reboot, so the data would be lost"
     for (position, node), (_, other) in permutations(enumerate(config.nodes), 2):
         if node.host == other.host and other.data in node.data.parents:
-            yield f"nodes[{position}].data: it lies in the directory of node {other.id}, which must be that one's alone"
+            yield (
+                f"nodes[{position}].data: it is inside the data directory of node {other.id}, which must not be shared"
+            )
 
 
 def _addresses(config: ClusterConfig) -> Iterator[str]:
@@ -76,13 +84,13 @@ def _addresses(config: ClusterConfig) -> Iterator[str]:
         address = config.node(node.id).client_address
         key = f"nodes[{position}].{'advertised_client_host' if node.advertised_client_host else 'host'}"
         if is_loopback(address.host):
-            yield f"{key}: clients would connect to {address}, where each machine finds only itself"
+            yield f"{key}: clients would connect to {address}, which is a loopback address"
         elif is_loopback(node.host) and len(config.nodes) > 1:
-            yield f"nodes[{position}].host: the other nodes dial {node.host}, where each machine finds only itself"
+            yield (f"nodes[{position}].host: the other nodes would connect to {node.host}, which is a loopback address")
         if (other := first.setdefault(str(address), node.id)) != node.id:
             yield (
-                f"{key}: clients would connect to {address} for node {other}, too. Each node needs an address that "
-                "leads to it alone, not to a load balancer"
+                f"{key}: clients would connect to {address} for node {other}, too. Each node needs its own address, "
+                "not that of a load balancer"
             )
 
 
@@ -90,7 +98,9 @@ def _hosts(config: ClusterConfig) -> Iterator[str]:
     first: dict[str, int] = {}
     for position, node in enumerate(config.nodes):
         if (other := first.setdefault(node.host, node.id)) != node.id:
-            yield f"nodes[{position}].host: node {node.id} is on the machine of node {other}: they fail together"
+            yield (
+                f"nodes[{position}].host: node {node.id} is on the same machine as node {other}, so they fail together"
+            )
 
 
 def _racks(config: ClusterConfig) -> Iterator[str]:
@@ -101,7 +111,7 @@ def _racks(config: ClusterConfig) -> Iterator[str]:
         position = next(position for position, node in enumerate(voters) if node.rack == rack)
         yield (
             f"nodes[{position}].rack: {most} of the {len(voters)} nodes that elect the controller are in rack {rack}: "
-            "without it the cluster stands still"
+            "if it fails, the cluster is unavailable"
         )
     if any(node.rack for node in config.nodes):
         for position, node in enumerate(config.nodes):
@@ -112,21 +122,24 @@ def _racks(config: ClusterConfig) -> Iterator[str]:
 def _defaults(config: ClusterConfig) -> Iterator[str]:
     replicas, nodes = config.replication_factor, len(config.nodes)
     if replicas == 1 and nodes > 1:
-        yield "defaults.replication_factor: there is one copy of each record: it is lost with its disk"
+        yield "defaults.replication_factor: each record has only one copy, which is lost if its disk fails"
     elif 1 < replicas == config.min_in_sync_replicas and nodes > 2:
         key = "replication_factor" if replicas == 2 else "min_in_sync_replicas"
-        yield f"defaults.{key}: all {replicas} replicas are needed: while a node is down, produce is refused"
+        yield f"defaults.{key}: all {replicas} replicas are needed: while a node is down, writes are rejected"
 
 
 def _times(timeouts: Timeouts) -> Iterator[str]:
     election, produce, lag = timeouts.election_timeout_ms, timeouts.produce_timeout_ms, timeouts.replica_lag_max_ms
     heartbeat = timeouts.heartbeat_interval_ms
     if election > ELECTION_LONG_MS:
-        yield f"timeouts.election_timeout_ms: partitions that lose their leader stand still for up to {2 * election} ms"
+        yield (
+            "timeouts.election_timeout_ms: partitions that lose their leader are unavailable for up to "
+            f"{2 * election} ms"
+        )
     if lag < 2 * heartbeat:
         yield (
-            f"timeouts.replica_lag_max_ms: {lag} is less than two heartbeats (each {heartbeat} ms): "
-            "replicas that are well will count as out of sync"
+            f"timeouts.replica_lag_max_ms: {lag} is less than two heartbeats (each {heartbeat} ms): healthy replicas "
+            "will count as out of sync"
         )
     if lag >= produce:
         yield (
@@ -140,8 +153,7 @@ def _times(timeouts: Timeouts) -> Iterator[str]:
         )
     if 0 < timeouts.offsets_retention_ms < WEEKEND_MS:
         yield (
-            "timeouts.offsets_retention_ms: a consumer group that rests over a weekend is forgotten, and does not "
-            "go on where it was"
+            "timeouts.offsets_retention_ms: a consumer group that is idle over a weekend loses its committed offsets"
         )
     if timeouts.shutdown_timeout_ms >= SHUTDOWN_LONG_MS:
         yield (
@@ -154,12 +166,12 @@ def _limits(limits: Limits) -> Iterator[str]:
     used = limits.produce_memory_bytes + limits.tail_cache_bytes + limits.queue_cache_bytes
     if 0 < limits.memory_bytes < used:
         yield (
-            f"limits.memory_bytes: produce_memory_bytes, tail_cache_bytes and queue_cache_bytes allow {used} together: "
-            "calls are refused before that"
+            f"limits.memory_bytes: produce_memory_bytes, tail_cache_bytes and queue_cache_bytes allow {used} "
+            "together: requests are rejected before these limits are reached"
         )
     if not (limits.free_space_percent and limits.free_space_bytes):
         key = "free_space_bytes" if limits.free_space_percent else "free_space_percent"
-        yield f"limits.{key}: the node takes records until its disk is full, and then stops"
+        yield f"limits.{key}: the node accepts records until its disk is full, and then stops"
 
 
 def _access(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
@@ -170,17 +182,23 @@ def _access(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
         )
         if config.permissions is not None:
             yield (
-                "permissions: clients in plain text have no name, and may do nothing: add this section when you remove "
-                "'tls.allow_plain_text'"
+                "permissions: plain-text clients are not authenticated, and would be denied everything: add this "
+                "section when you remove 'tls.allow_plain_text'"
             )
     elif config.is_closed and config.insecure:
-        yield "insecure: nobody connects without a certificate: remove this line, or a later mistake could open a node"
+        yield (
+            "insecure: this has no effect, because TLS is required. Remove it, so that a later mistake cannot expose "
+            "a node"
+        )
     elif config.insecure and is_local:
-        yield "insecure: no node listens beyond loopback: without this word, a later mistake could not open one"
+        yield (
+            "insecure: this has no effect, because all nodes listen on loopback. Remove it, so that a later mistake "
+            "cannot expose a node"
+        )
     elif config.insecure:
         hosts = [node.host for node in config.nodes if (address := ip_of(node.host)) and address.is_global]
         public = f" ({hosts[0]} is a public address)" if hosts else ""
         yield (
-            "insecure: whoever reaches the nodes' ports may read and change everything: let a firewall keep others "
-            f"away, or use 'tls'{public}"
+            "insecure: anyone who can reach the nodes' ports has full access: restrict them with a firewall, or use "
+            f"'tls'{public}"
         )

@@ -108,7 +108,7 @@ class _StrictLoader(yaml.SafeLoader):
             key = self.construct_object(key_node, deep=True)
             if isinstance(key, Hashable) and key in seen:
                 raise yaml.constructor.ConstructorError(
-                    None, None, f"the key '{key}' stands twice", key_node.start_mark
+                    None, None, f"the key '{key}' appears twice", key_node.start_mark
                 )
             seen.add(key)
 
@@ -127,7 +127,7 @@ def _as_people_read_it(loader: _StrictLoader, node: yaml.ScalarNode) -> int | fl
     else:
         return value
     raise yaml.constructor.ConstructorError(
-        None, None, f"{text} is {value} to YAML: {advice}; as text, '{text}' in quotes", node.start_mark
+        None, None, f"YAML reads {text} as {value}: {advice}; for a string, write '{text}' in quotes", node.start_mark
     )
 
 

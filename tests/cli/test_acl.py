@@ -44,7 +44,7 @@ async def test_rules_are_allowed_denied_granted_and_revoked(command: Command) ->
     assert (await command("grant", "billing", "consumer", "--topic", "orders", "--group", "g")).code == OK
     assert await listed(command) == [("topic orders", ["read", "write"], []), ("group g", ["read"], [])]
     table = await command("list")
-    assert "cluster.yml has no section 'permissions'" in table.err
+    assert "cluster.yml has no 'permissions' section" in table.err
     assert "read, write" in table.out
     checked = await command("check", "billing", "delete", "--topic", "orders", "--json")
     assert (checked.code, checked.document[0]["allowed"]) == (OK, True), "nothing is enforced here"
@@ -58,7 +58,7 @@ async def test_what_makes_no_sense_is_told(raftmq_command: Command) -> None:
         (("allow", "billing", "reed", "--topic", "a"), "'reed' is none of read, write"),
         (("allow", "billing", "read"), "--topic, --group, --exchange or --cluster"),
         (("grant", "billing", "producer"), "the role producer needs names: topics or exchanges"),
-        (("grant", "billing", "producer", "--group", "g"), "the role producer has nothing to do with groups"),
+        (("grant", "billing", "producer", "--group", "g"), "the role producer does not apply to groups"),
         (("grant", "billing", "monitoring", "--topic", "a"), "it takes no names"),
         (("revoke", "billing", "--all", "--cluster"), "cannot be combined"),
     ):

@@ -20,7 +20,7 @@ from tests.cli.conftest import Command
 from tests.support.cli.bench_loads import FLOORS
 
 OK, FAILED, USAGE = range(3)
-CERTAIN = {"worked on: counted", "held: counted", "scheduled: all delivered", "committed: the last one holds"}
+CERTAIN = {"worked on: counted", "held: counted", "scheduled: all delivered", "the last committed offset is stored"}
 """Of the checks of queues, those that hold on however slow a machine."""
 
 
@@ -36,9 +36,9 @@ async def test_the_floor_is_six_measurements(raftmq_command: Command) -> None:
     [
         (("produce", "--size", "7"), "--size"),
         (("produce", "--acks", "some"), "--acks"),
-        (("consume", "--consumers", "4"), "each needs a partition at least"),
-        (("failover",), "nodes are killed"),
-        (("restart", "--volume", "1"), "nodes are killed"),
+        (("consume", "--consumers", "4"), "each consumer needs at least one partition"),
+        (("failover",), "this benchmark kills nodes"),
+        (("restart", "--volume", "1"), "this benchmark kills nodes"),
         (("all", "--readme", "there.md"), "the document needs one line"),
         (("all", "--partitions", "0"), "--partitions"),
     ],

@@ -60,7 +60,7 @@ async def test_several_topics_are_created_at_once(client_command: Command, clust
 
 async def test_a_topic_keeps_the_newest_of_each_key(client_command: Command) -> None:
     created = await client_command("topic", "create", "prices", "--compact")
-    kept = "the newest record of each key kept forever, cleanup_policy=compact\n"
+    kept = "the latest record per key (compacted) kept forever, cleanup_policy=compact\n"
     assert created.out == f"created topic prices: 1 partition, 2 replicas, min in sync 1, {kept}"
     altered = await client_command("topic", "alter", "prices", "--compact", "cleanup_policy=compact_delete")
     assert altered.out.endswith("cleanup_policy=compact_delete\n"), "what is named counts"
@@ -102,7 +102,7 @@ async def test_a_topic_gets_more_partitions_and_whoever_asks_is_told_of_its_keys
     assert (same.code, same.err) == (OK, "")
     for word in ("partitions=0", "partitions=many", "partitions="):
         refused = await client_command("topic", "alter", "orders", word)
-        assert "partitions is a number from 1 on" in refused.err
+        assert "partitions must be a positive integer" in refused.err
     made = await client_command("topic", "create", "more", "partitions=4")
     assert (made.code, len(cluster.topics["more"])) == (OK, 4)
 
@@ -132,20 +132,20 @@ async def test_without_a_cluster_it_ends_with_3_and_says_what_to_do(
         (("topic", "list"), "cluster.yml cannot be used:\n  No such file or directory; name one with --config"),
         (("topic", "list", "--config", "/dev/null"), "the file must be a mapping"),
         (("topic", "lst"), "Did you mean 'list'?"),
-        (("consume", "orders", "--from", "now"), "is no offset and no time"),
-        (("consume", "orders", "--from", "2026-13-01"), "is no offset and no time"),
-        (("consume", "orders", "--from", "99999999999999d"), "is no offset and no time"),
-        (("produce", "orders", "--key", "k"), "it names a field of --format json or csv"),
-        (("produce", "orders", "--format", "csv", "--key-separator", ":"), "it is for --format text; use --key"),
-        (("demo", "--key", "tail"), "it names a column of --input FILE"),
+        (("consume", "orders", "--from", "now"), "is not an offset, a time"),
+        (("consume", "orders", "--from", "2026-13-01"), "is not an offset, a time"),
+        (("consume", "orders", "--from", "99999999999999d"), "is not an offset, a time"),
+        (("produce", "orders", "--key", "k"), "requires --format json or --format csv"),
+        (("produce", "orders", "--format", "csv", "--key-separator", ":"), "requires --format text; use --key"),
+        (("demo", "--key", "tail"), "requires --input FILE"),
         (("demo", "--input", "nothing.csv"), "nothing.csv is no file"),
-        (("request", "quotes", "apple", "--reply-to", "quotes"), "is the topic that takes requests"),
+        (("request", "quotes", "apple", "--reply-to", "quotes"), "must differ from the request topic"),
         (("topic", "create", "orders", "--retention-ms", "9" * 20), "retention_ms is at most"),
-        (("certs", "client", "a/b"), "'a/b' is no name for a file"),
+        (("certs", "client", "a/b"), "'a/b' is not a valid name"),
         (("topic", "delete", "orders"), "--yes skips the confirmation"),
         (("status",), "'raftmq cluster status' shows the state"),
         (("consume", "orders", "--from-beginning"), "'--from earliest' reads from the first record on"),
-        (("produce", "-m", "hello"), "echo hello | raftmq produce NAME"),
+        (("produce", "-m", "hello"), "echo hello | raftmq produce TOPIC"),
     ],
 )
 async def test_wrong_usage_is_told_without_a_traceback(
@@ -185,6 +185,22 @@ async def test_keys_stand_before_the_separator(client_command: Command, cluster:
     assert text.out == "k=v:w\nplain\n=x\n"
 
 
+async def test_lines_without_keys_are_spread_over_the_partitions(client_command: Command, cluster: FakeCluster) -> None:
+    partitions = cluster.create("orders", 3)
+    await client_command("produce", "orders", stdin=b"".join(b"%d\n" % number for number in range(1000)))
+    assert sum(len(partition.values()) for partition in partitions) == 1000
+    assert min(len(partition.values()) for partition in partitions) >= 200
+
+
+async def test_a_file_with_an_invalid_row_sends_nothing(
+    client_command: Command, cluster: FakeCluster, tmp_path: Path
+) -> None:
+    (partition,) = cluster.create("orders")
+    (tmp_path / "a.csv").write_text("id,name\n" + "1,Ann\n" * 20_000 + "2\n")
+    rejected = await client_command("produce", "orders", "a.csv", "--format", "csv")
+    assert (rejected.code, "line 20002" in rejected.err, partition.values()) == (USAGE, True, [])
+
+
 async def test_keys_are_deleted(client_command: Command, cluster: FakeCluster) -> None:
     cluster.create("prices")
     deleted = await client_command("produce", "prices", "--deletions", stdin=b"socks\n\nred hat")
@@ -195,7 +211,7 @@ async def test_keys_are_deleted(client_command: Command, cluster: FakeCluster) -
         ("red hat", None),
     ]
     refused = await client_command("produce", "prices", "--deletions", "--key-separator", ":")
-    assert "each line is a key, and nothing else" in refused.err
+    assert "because each line is a key" in refused.err
 
 
 async def test_a_list_from_excel_is_sent_as_it_is_meant(
@@ -206,7 +222,7 @@ async def test_a_list_from_excel_is_sent_as_it_is_meant(
     csv = ("produce", "orders", "a.csv", "--format", "csv", "--key", "id")
     refused = await client_command(*csv)
     assert (refused.code, partition.values()) == (USAGE, [])
-    assert "error: a.csv, line 2: no UTF-8. With --encoding cp1252" in refused.err
+    assert "error: a.csv, line 2: not valid UTF-8. With --encoding cp1252" in refused.err
     sent = await client_command(*csv, "--encoding", "cp1252")
     assert (sent.code, partition.values()) == (OK, ['{"id":"1","name":"Jörg"}'.encode()])
     assert sent.err.startswith("a.csv: its columns are separated by semicolons\n")
@@ -219,7 +235,7 @@ async def test_a_list_from_excel_is_sent_as_it_is_meant(
     ("arguments", "said"),
     [
         (("--encoding", "rot13"), "there is no encoding 'rot13'"),
-        (("--delimiter", ";"), "it is for --format csv"),
+        (("--delimiter", ";"), "requires --format csv"),
         (("--format", "csv", "--delimiter", "ab"), "it must be one character"),
     ],
 )
@@ -321,7 +337,7 @@ async def test_what_is_too_much_is_refused_before_it_fills_the_memory(
     assert "binary, line 2: more than 8,388,608 bytes" in endless.err
     many = await client_command("produce", "t", "--message-id", "today", stdin=b"x\n" * 10_001)
     assert (many.code, partition.values()) == (2, [b"one"])
-    assert "--message-id is for at most 10,000 records" in many.err
+    assert "--message-id supports at most 10,000 records" in many.err
 
 
 async def test_a_missing_file_is_wrong_usage(client_command: Command, cluster: FakeCluster) -> None:
@@ -360,7 +376,10 @@ async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(
             QueueFull("11 records, 10 allowed", retry_after_ms=1_100),
             "orders is full: waiting for capacity (11 records, 10",
         ),
-        (NotEnoughReplicas("1 of 2", retry_after_ms=1_100), "orders takes nothing now: trying again (NOT_ENOUGH_REPL"),
+        (
+            NotEnoughReplicas("1 of 2", retry_after_ms=1_100),
+            "orders is not writable right now, retrying (NOT_ENOUGH_REPL",
+        ),
     ],
 )
 async def test_whoever_waits_is_told_once_why_nothing_happens(
@@ -511,7 +530,7 @@ async def test_status_as_json_names_health_and_nodes(client_command: Command, cl
 async def test_leadership_is_moved(client_command: Command, cluster: FakeCluster) -> None:
     cluster.create("orders", partitions=2)
     ended = await client_command("cluster", "transfer-leader", "orders", "--partition", "1", "--to", "2")
-    assert (ended.code, ended.out) == (OK, "partition 1 of orders has handed its leadership over\n")
+    assert (ended.code, ended.out) == (OK, "transferred the leadership of partition 1 of orders\n")
     assert [partition.leader for partition in cluster.topics["orders"]] == [1, 2]
     refused = await client_command("cluster", "transfer-leader", "orders", "--to", "9")
     assert refused.code == REFUSED
@@ -537,7 +556,7 @@ async def test_an_operation_is_begun_and_waited_for(client_command: Command, clu
 
 async def test_an_operation_can_be_checked_only(client_command: Command, cluster: FakeCluster) -> None:
     checked = await client_command("cluster", "add-node", "4", "--peer", "127.0.0.1:9504", "--check")
-    assert (checked.code, checked.out.splitlines()[0]) == (OK, "add_node 4: it can be done")
+    assert (checked.code, checked.out.splitlines()[0]) == (OK, "add_node 4: the operation is possible")
     assert "'raftmq cluster balance' gives node 4 its share" in checked.out
     assert cluster.operations == []
     assert (await client_command("cluster", "add-node", "4", "--peer", "nowhere")).code == USAGE
@@ -553,7 +572,7 @@ async def test_an_operation_can_be_checked_only(client_command: Command, cluster
 async def test_a_balance_is_shown_first_and_then_made(client_command: Command, cluster: FakeCluster) -> None:
     checked = await client_command("cluster", "balance", "--check")
     assert (checked.code, cluster.operations) == (OK, [])
-    assert "it can be done; 1 replica to move, 3.0 MB, about 10 minutes" in checked.out
+    assert "the operation is possible; 1 replica to move, 3.0 MB, about 10 minutes" in checked.out
     assert "'raftmq cluster move-replica t 3 --from 2 --to 1'" in checked.out
     assert "2 -> 1" in checked.out
     made = await client_command("cluster", "balance")
@@ -562,7 +581,7 @@ async def test_a_balance_is_shown_first_and_then_made(client_command: Command, c
     assert "'raftmq cluster operations cancel 1'" in made.err
     assert made.out.endswith("operation 1: balance: done\n")
     again = await client_command("cluster", "balance")
-    assert (again.code, again.out) == (OK, "nothing is to be moved: all have theirs\n")
+    assert (again.code, again.out) == (OK, "nothing to move: all have theirs\n")
     listed = await client_command("cluster", "operations", "--json")
     assert [one["kind"] for one in listed.document] == ["balance"]
 
@@ -571,12 +590,15 @@ async def test_an_upgrade_is_ended_by_whoever_knows_that_there_is_no_way_back(
     client_command: Command, cluster: FakeCluster
 ) -> None:
     ready = await client_command("cluster", "upgrade")
-    assert (ready.code, ready.out) == (OK, "the cluster uses version 5: that is the newest that its nodes understand\n")
+    assert (ready.code, ready.out) == (
+        OK,
+        "the cluster uses version 5: that is the newest version that its nodes support\n",
+    )
     cluster.cluster_version.newest = 6
     cluster.cluster_version.hold.version = 6
     cluster.cluster_version.hold.away_node_ids.append(2)
     asked = await client_command("cluster", "upgrade", stdin=b"n\n")
-    assert "all nodes understand 6, which brings:\n  6: a bound on what" in asked.out
+    assert "all nodes support 6, which adds:\n  6: a bound on what" in asked.out
     assert "This cannot be undone" in asked.out
     assert "node 2 is down" in asked.err
     assert (asked.code, cluster.cluster_version.version) == (FAILED, 5)

@@ -19,9 +19,9 @@ async def test_each_shell_has_its_script(raftmq_command: Command, shell: str, be
     [
         ("raftmq comp", "1", ["completion"]),
         ("raftmq topic al", "2", ["alter"]),
-        ("raftmq exchange de", "2", ["declare", "delete"]),
+        ("raftmq exchange de", "2", ["declare", "delete", "describe"]),
         ("raftmq publish events --routing", "3", ["--routing-key"]),
-        ("raftmq topic alter orders --retention-", "4", ["--retention-ms", "--retention-bytes"]),
+        ("raftmq topic alter orders --retention", "4", ["--retention", "--retention-bytes"]),
     ],
 )
 async def test_commands_and_options_are_completed(

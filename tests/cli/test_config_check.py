@@ -30,7 +30,7 @@ def found(tmp_path: Path, text: str) -> list[tuple[int | None, str, str]]:
     return [
         (finding.line, finding.key, finding.text)
         for finding in findings
-        if not finding.text.startswith("whoever reaches")
+        if not finding.text.startswith("anyone who can reach")
     ]
 
 
@@ -75,21 +75,21 @@ def test_the_page_on_deploying_shows_files_that_are_well(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("old", "new", "line", "key", "said"),
     [
-        ("  - {<<: *node, id: 3, host: 192.0.2.3}\n", "", 3, "nodes", "of two both are needed"),
-        ("id: 3, host: 192.0.2.3}", "id: 3, host: c}\n  - {<<: *node, id: 4, host: d}", 3, "nodes", "four go on"),
-        ("host: 192.0.2.2", "host: 127.0.0.1, bind: '::'", 5, "nodes[1].host", "finds only itself"),
+        ("  - {<<: *node, id: 3, host: 192.0.2.3}\n", "", 3, "nodes", "with two nodes"),
+        ("id: 3, host: 192.0.2.3}", "id: 3, host: c}\n  - {<<: *node, id: 4, host: d}", 3, "nodes", "four nodes"),
+        ("host: 192.0.2.2", "host: 127.0.0.1, bind: '::'", 5, "nodes[1].host", "is a loopback address"),
         ("host: 192.0.2.2", "host: 127.0.0.1", 5, "nodes[1].host", "clients would connect to 127.0.0.1:9401"),
-        ("192.0.2.3", "127.0.0.1, advertised_client_host: b", 6, "nodes[2].host", "the other nodes dial 127.0.0.1"),
+        ("192.0.2.3", "127.0.0.1, advertised_client_host: b", 6, "nodes[2].host", "connect to 127.0.0.1"),
         ("host: 192.0.2.3", "host: 192.0.2.3, advertised_client_host: 192.0.2.1", 6, "nodes[2].advertised_client_host",
          "for node 1, too"),
         ("2, host: 192.0.2.2", "2, client_port: 1, peer_port: 2, http_port: 3, data: /a", 4, "nodes[1].host",
-         "machine of node 1"),
+         "same machine as node 1"),
         ("2, host: 192.0.2.2", "2, client_port: 1, peer_port: 2, http_port: 3, data: /srv/raftmq/2", 5, "nodes[1].data",
          "directory of node 1"),
         ("id: 2", "id: 2, rack: b", 4, "nodes[0]", "has no 'rack'"),
         ("9501", "40000", 4, "nodes[0].peer_port", "outgoing"),
         ("9601", "9601, kafka_port: 40000", 4, "nodes[0].kafka_port", "outgoing"),
-        ("/srv", "/tmp", 4, "nodes[0].data", "is emptied"),
+        ("/srv", "/tmp", 4, "nodes[0].data", "is cleared"),
         ("id: 3", "id: 3, peer_overrides: {1: 'proxy:9501'}", 6, "nodes[2].peer_overrides.1", "for a proxy"),
         ("c\n", "c\ndefaults: {replication_factor: 1}\n", 2, "defaults.replication_factor", "one copy"),
         ("c\n", "c\ndefaults: {replication_factor: 2}\n", 2, "defaults.replication_factor", "all 2 replicas"),
@@ -129,7 +129,7 @@ async def test_the_command_tells_scripts_whether_the_file_can_be_used(raftmq_com
     (tmp_path / "cluster.yml").write_text(THREE)
     good = await raftmq_command("config", "check")
     assert (good.code, good.err) == (0, "")
-    assert good.out.startswith("cluster.yml:2: warning: insecure: whoever reaches")
+    assert good.out.startswith("cluster.yml:2: warning: insecure: anyone who can reach")
     assert good.out.endswith("cluster.yml can be used: 3 nodes, with 1 warning\n")
     (tmp_path / "bad.yml").write_text(THREE.replace("id: 2", "id: 1"))
     bad = await raftmq_command("config", "check", "bad.yml", "--json")

@@ -91,7 +91,7 @@ def test_a_replica_that_differs_or_is_empty_is_found(change: dict[str, str | int
 
 
 def test_a_replica_that_does_not_answer_is_found() -> None:
-    assert failed(replicas=EQUAL[:-1]) == {"replicas equal": "1: node 3 says nothing of 1"}
+    assert failed(replicas=EQUAL[:-1]) == {"replicas equal": "1: node 3 does not report 1"}
 
 
 def test_values_with_one_different_byte_have_different_digests() -> None:

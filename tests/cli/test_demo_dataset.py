@@ -70,7 +70,7 @@ def test_packed_files_read_like_plain_ones(tmp_path: Path) -> None:
         ("a.csv", "tail,y\n1,2,3\n", r"line 2: 3 fields, the header has 2"),
         ("a.csv", "tail,y\n1\n", r"line 2: 1 field, the header has 2"),
         ("a.jsonl", '{"tail": 1}\nnope\n', r"line 2: no JSON"),
-        ("a.jsonl", "[1]\n", r"line 1: an array, and each line must be a JSON object"),
+        ("a.jsonl", "[1]\n", r"line 1: found an array, but each line must be a JSON object"),
         ("a.csv.zip", "no zip", r"cannot be read: File is not a zip file"),
         ("a.csv.gz", "no gzip", r"line 1: there is no column 'tail' among no gzip"),
     ],
@@ -83,7 +83,7 @@ def test_a_file_that_cannot_be_used_says_why(tmp_path: Path, name: str, text: st
 
 def test_bytes_that_are_no_text_are_refused(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_bytes(b"tail\n\xff\n")
-    with pytest.raises(DatasetError, match="line 2: no UTF-8"):
+    with pytest.raises(DatasetError, match="line 2: not valid UTF-8"):
         dataset.from_file(tmp_path / "a.csv", "tail").count()
 
 
@@ -97,7 +97,7 @@ def test_a_list_from_windows_is_read_as_one_from_here(tmp_path: Path) -> None:
 
 
 def test_a_missing_file_and_an_unknown_kind_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(DatasetError, match="is no file"):
+    with pytest.raises(DatasetError, match="is not a file"):
         dataset.from_file(tmp_path / "a.csv", None)
     with pytest.raises(DatasetError, match="its name must end with one of"):
         dataset.from_file(write(tmp_path / "a.parquet", ""), None)

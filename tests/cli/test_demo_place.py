@@ -61,6 +61,6 @@ def test_a_directory_of_an_earlier_demo_is_emptied(tmp_path: Path) -> None:
 
 def test_a_directory_of_somebody_else_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("years")
-    with pytest.raises(CommandError, match="it is left alone"):
+    with pytest.raises(CommandError, match="it was not touched"):
         command.clear(tmp_path)
     assert (tmp_path / "thesis.txt").read_text() == "years"

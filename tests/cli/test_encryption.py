@@ -39,13 +39,13 @@ KINDS = {
             "step 1 of 2: .* by node 1. Next: restart nodes 2, 3, .* back: restart node 1 without 'tls'",
         ),
         ("both called both", "step 1 of 2 is done: .*Next: certificates for .* from 10.0.0.7$"),
-        ("called nameless both", "from 10.0.0.7; a certificate or a login for .* without a name, from ::8$"),
+        ("called nameless both", "from 10.0.0.7; a certificate or a login for the unauthenticated clients, from ::8$"),
         ("lacking both lacking", "refuse:\n  raftmq acl allow billing read --group billing --topic orders$"),
         ("both both both", "step 1 of 2 is done: .* restart .* without 'allow_plain_text' and with 'permissions'"),
         ("closed closed both", "closed are nodes 1, 2. Next: restart node 3 without .* and with 'permissions'. On the"),
         ("tls tls both", "closed are nodes 1, 2. Next: restart node 3 without 'allow_plain_text'. On the"),
-        ("closed tls tls", "permissions are in force at node 1 alone. Next: restart nodes 2, 3, .* with 'permissions'"),
-        ("tls plain both", "node 2 without TLS and node 1 with TLS alone do not understand each other"),
+        ("closed tls tls", "permissions are enforced only by node 1. Next: restart nodes 2, 3, .* with 'permissions'"),
+        ("tls plain both", "node 2 without TLS and node 1 with TLS only cannot communicate"),
     ],
 )
 def test_the_state_and_the_next_step(nodes: str, said: str) -> None:

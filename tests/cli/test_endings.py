@@ -211,4 +211,4 @@ async def test_a_reader_is_told_why_nothing_comes(client_command: Command, clust
     cluster.script("Fetch", *[Fault(refuse=NoLeader("no quorum", retry_after_ms=1_100))] * 3)
     consumed = await client_command("consume", "orders")
     assert (consumed.code, consumed.out) == (OK, "one\n")
-    assert consumed.err == "orders gives nothing now: trying again (NO_LEADER: no quorum)\n"
+    assert consumed.err == "orders is not readable right now, retrying (NO_LEADER: no quorum)\n"

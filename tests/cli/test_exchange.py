@@ -29,7 +29,7 @@ async def test_declared_bound_traced_published_to_and_deleted(client_command: Co
     assert "topic mails" in listed.out
     traced = await client_command("exchange", "trace", "events", "-k", "stock", "-H", "urgent=yes")
     assert traced.out == (
-        "exchange events\n  nothing fits -> alternate exchange spare\n"
+        "exchange events\n  no binding matches -> alternate exchange spare\n"
         "exchange spare\n  any of a=1, urgent= -> topic audit\nreaches: audit\n"
     )
     nowhere = await client_command("exchange", "trace", "events", "-k", "stock", "--json")
@@ -52,7 +52,7 @@ async def test_another_exchange_under_the_name_is_refused_with_what_helps(client
     await client_command("exchange", "declare", "events", "--kind", "topic")
     refused = await client_command("exchange", "declare", "events", "--kind", "fanout")
     assert (refused.code, "ALREADY_EXISTS: exchange events exists" in refused.err) == (REFUSED, True), refused.err
-    assert "'raftmq exchange list' shows it" in refused.err
+    assert "'raftmq exchange list' to see it" in refused.err
     assert "raftmq topic" not in refused.err
 
 

@@ -57,7 +57,7 @@ def test_a_wrong_argument_is_named_once() -> None:
 
 def test_the_outcome_is_told_unless_nothing_happened() -> None:
     assert exits.explain(NoLeader("none")).message == "NO_LEADER: none"
-    assert exits.explain(LeadershipLost("gone")).message == "LEADERSHIP_LOST: gone (it may have happened)"
+    assert exits.explain(LeadershipLost("gone")).message == "LEADERSHIP_LOST: gone (the request may have succeeded)"
     applied = DeadlineExceeded("late", outcome=Outcome.APPLIED)
     assert exits.explain(applied).message == "DEADLINE_EXCEEDED: late (it has happened)"
 

@@ -45,7 +45,7 @@ async def test_a_wrong_encoding_is_found_before_anything_is_sent(tmp_path: Path)
     file = tmp_path / "a.csv"
     file.write_bytes(b"id,name\n" + b"1,x\n" * 50_000 + b"2,K\xf6ln\n")
     reading = read_lines([file], ReadOptions(is_text=True))
-    with pytest.raises(CommandError, match=r"a\.csv, line 50002: no UTF-8\. With --encoding cp1252"):
+    with pytest.raises(CommandError, match=r"a\.csv, line 50002: not valid UTF-8\. With --encoding cp1252"):
         await anext(reading)
     assert (await lines(file, ReadOptions("cp1252", is_text=True)))[-1] == "2,Köln".encode()
 

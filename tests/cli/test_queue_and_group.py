@@ -50,15 +50,29 @@ def cells(ended: Ended) -> list[list[str]]:
 
 
 @pytest.mark.integration
+async def test_a_queue_is_created_paused_and_resumed(command: Command) -> None:
+    created = await command("queue", "create", "mails", "send", "attempts_max=2", "--json")
+    assert (created.err, created.document["settings"]["attempts_max"]) == ("created topic mails\n", 2)
+    assert (await command("queue", "create", "mails", "send")).code == REFUSED
+    assert (await command("queue", "pause", "mails", "send")).code == OK
+    assert "paused" in (await command("queue", "describe", "mails", "send")).out
+    partly = await command("queue", "resume", "mails", "send", "--partition", "0")
+    assert (partly.code, "is still paused" in partly.err) == (FAILED, True)
+    assert (await command("queue", "resume", "mails", "send")).code == OK
+    settings = (await command("queue", "create", "mails", "send", "--exist-ok", "--json")).document["settings"]
+    assert (settings["paused"], settings["attempts_max"]) == (False, 2)
+
+
+@pytest.mark.integration
 async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command) -> None:
     none = await command("queue", "list")
     assert (none.code, none.out, none.err) == (OK, "", "no queue groups\n")
     wanted = ("queue", "set", "jobs", "mail", "attempts_max=2", "at_end=park", "lease_ms=60000")
     tried = await command(*wanted, "--dry-run")
-    assert (tried.code, tried.out) == (OK, "group mail of topic jobs would be of version 1\n")
+    assert (tried.code, tried.out) == (OK, "group mail of topic jobs would be at version 1\n")
     assert (await command("queue", "list")).out == ""
     made = await command(*wanted)
-    assert (made.code, made.out) == (OK, "group mail of topic jobs is of version 1\n")
+    assert (made.code, made.out) == (OK, "group mail of topic jobs is now at version 1\n")
     altered = await command("queue", "set", "jobs", "mail", "lease_ms=50000", "--json")
     settings = altered.document["settings"]
     assert (altered.document["version"], settings["attempts_max"], settings["lease_ms"]) == (2, 2, 50_000)
@@ -95,7 +109,7 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     late = await command("queue", "cancel", "jobs", "0", "2")
     assert (late.code, "too late for mail" in late.err) == (FAILED, True)
     resumed = await command("queue", "resume", "jobs", "mail")
-    assert (resumed.code, "breaker closed" in resumed.out) == (OK, True)
+    assert (resumed.code, "breaker is closed" in resumed.out) == (OK, True)
     piped = await command("queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", TIMEOUT_MS, "--", "tr", "1", "x")
     assert (piped.code, piped.err) == (OK, "5 messages done\n")
     failing = ("queue", "pipe", "jobs", "other", "--max", "1", "--wait-ms", TIMEOUT_MS, "--", "false")
@@ -157,7 +171,7 @@ async def test_messages_are_held_and_settled_by_their_tokens(command: Command) -
         "ready": 2, "leased": 0, "delayed": 1, "parked": 1, "done": 1
     }  # fmt: skip
     late = await command("queue", "retry", "jobs", "mail", tokens[0], tokens[1])
-    assert (late.code, late.err.count("LEASE_EXPIRED"), "2 of 2 were refused" in late.err) == (FAILED, 2, True)
+    assert (late.code, late.err.count("LEASE_EXPIRED"), "2 of 2 were rejected" in late.err) == (FAILED, 2, True)
     letters = await command("queue", "peek", "jobs", "mail")
     assert "bad" in letters.out
     assert "[/tmp/x] is not there" in letters.out
@@ -178,7 +192,7 @@ async def test_work_is_known_by_the_key_that_it_was_acknowledged_with(command: C
     )  # fmt: skip
     assert (piped.code, piped.err) == (
         OK,
-        "7 messages done; 1 of them had been processed before, under other messages\n",
+        "7 messages done; 1 of them were duplicates of messages that were already processed\n",
     )
     (found,) = (await command("queue", "processed", "jobs", "packing", "7", "--json")).document
     assert (found["key"], found["partition"], found["offset"]) == ("7", 1, 0)
@@ -194,7 +208,7 @@ async def test_work_is_known_by_the_key_that_it_was_acknowledged_with(command: C
     assert (few.code, "1 for 2 tokens" in few.err) == (USAGE, True)
     keys = ("--processed-key", "7") * 2
     acked = await command("queue", "ack", "jobs", "mail", *tokens, *keys)
-    assert (acked.code, acked.err) == (OK, "processed before, under other messages: 7\n")
+    assert (acked.code, acked.err) == (OK, "already processed as duplicates: 7\n")
     known = await command("queue", "processed", "jobs", "mail", "7")
     assert (known.code, cells(known)[1][:3]) == (OK, ["7", "1", "0"])
 
@@ -409,22 +423,22 @@ async def test_a_member_commits_before_it_prints_or_lets_a_script_commit(command
         (("queue", "set", "jobs", "mail", "at_end=burn"), "at_end is park or drop"),
         (("queue", "set", "jobs", "mail", "overflow=burst"), "overflow is reject or block or drop_oldest"),
         (("queue", "set", "jobs", "mail", "nonsense=1"), "settings are start"),
-        (("queue", "redrive", "jobs", "mail", "--offset", "1"), "needs --partition"),
+        (("queue", "redrive", "jobs", "mail", "--offset", "1"), "requires --partition"),
         (("queue", "redrive", "jobs", "mail", "--parked-after", "then"), "'then' is no time"),
         (("queue", "ack", "jobs", "mail", "no-token"), "receive --then hold"),
         (("queue", "ack", "jobs", "mail", "café"), "receive --then hold"),
         (("produce", "jobs", "--deliver-at", "soon"), "'soon' is no time"),
         (("produce", "jobs", "--priority", "10"), "--priority"),
         (("queue", "pipe", "jobs", "mail", "--", "/no/such/command"), "there is no command"),
-        (("queue", "pipe", "jobs", "mail", "--processed-key", "order", "--", "cat"), "neither key nor header:NAME"),
+        (("queue", "pipe", "jobs", "mail", "--processed-key", "order", "--", "cat"), "must be 'key' or 'header:NAME'"),
         (("queue", "seek", "jobs", "mail", "sometime", "--yes"), "'sometime' is no offset"),
         (("group", "reset", "readers", "--topic", "jobs"), "give either --to or --shift"),
         (("group", "reset", "readers", "-t", "jobs", "--to", "1", "--shift", "1"), "give either --to or --shift"),
         (("group", "reset", "readers", "-t", "jobs", "--to", "never"), "'never' is no offset"),
-        (("group", "commit", "readers", "jobs=1"), "'jobs=1' is not like orders/0=120"),
+        (("group", "commit", "readers", "jobs=1"), "'jobs=1' is not in the form TOPIC/PARTITION=OFFSET"),
         (("group", "delete", "readers", "-p", "1"), "needs --topic"),
-        (("consume", "jobs", "--instance", "till-1"), "--assignor and --commit are for"),
-        (("consume", "jobs", "orders"), "several topics are for members of a --group"),
+        (("consume", "jobs", "--instance", "till-1"), "--assignor and --commit require"),
+        (("consume", "jobs", "orders"), "several topics requires --group"),
     ],
 )
 async def test_wrong_usage_is_told_before_anybody_is_asked(

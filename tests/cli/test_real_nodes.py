@@ -40,7 +40,7 @@ async def test_a_cluster_is_started_used_and_stopped(raftmq_command: Command, cl
         assert up.code == 0, up.err
         assert up.out.startswith("healthy: 3 nodes")
         again = await raftmq_command("up", "--detach")
-        assert (again.code, "all nodes run already" in again.err) == (0, True)
+        assert (again.code, "all nodes are already running" in again.err) == (0, True)
         assert (await raftmq_command("topic", "create", "orders")).code == 0
         assert (await raftmq_command("produce", "orders", "-p", "1", stdin=b"one\ntwo\n")).code == 0
         assert (await raftmq_command("consume", "orders")).out == "one\ntwo\n"
@@ -55,7 +55,7 @@ async def test_a_cluster_is_started_used_and_stopped(raftmq_command: Command, cl
     finally:
         down = await raftmq_command("down")
     assert (down.code, down.err) == (0, "stopped nodes 1, 2, 3\n")
-    assert "no node runs" in (await raftmq_command("down")).err
+    assert "no nodes started by 'raftmq up' are running" in (await raftmq_command("down")).err
 
 
 async def test_what_runs_is_not_stopped_for_what_does_not(raftmq_command: Command, cluster_file: Path) -> None:
@@ -78,7 +78,7 @@ async def test_what_runs_is_not_stopped_for_what_does_not(raftmq_command: Comman
         assert (again.code, "run 'raftmq cluster repair-node 3'" in again.err) == (1, True), again.err
         assert again.out.startswith("degraded: node 3 away")
         assert (await raftmq_command("cluster", "repair-node", "3")).code == 0
-        assert "all nodes run already" in (await raftmq_command("up", "-d")).err
+        assert "all nodes are already running" in (await raftmq_command("up", "-d")).err
     finally:
         down = await raftmq_command("down")
     assert (down.code, down.err) == (0, "stopped nodes 1, 2, 3\n")

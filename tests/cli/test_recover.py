@@ -11,13 +11,13 @@ async def test_it_shows_the_plan_and_the_command_that_carries_it_out(client_comm
     planned = await client_command("cluster", "recover")
     assert planned.code == OK
     assert (
-        "No majority of the replicas is left of the metadata and 1 partition. Nothing has been changed" in planned.out
+        "A majority of the replicas is lost for the metadata and 1 partition. Nothing has been changed" in planned.out
     )
     assert "records before offset 90" in planned.out
     assert "10 records" in planned.out
     assert "2023-11-14 22:13:20 UTC" in planned.out
     assert "nodes 2, 3 never start again with these disks" in planned.out
-    assert "To do it: 'raftmq cluster recover --confirm c0ffee'\n" in planned.out
+    assert "To proceed, run 'raftmq cluster recover --confirm c0ffee'\n" in planned.out
     done = await client_command("cluster", "recover", "--confirm", "c0ffee")
     assert done.code == OK
     assert "node 2: 'raftmq cluster repair-node 2' brings" in done.out

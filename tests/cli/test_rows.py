@@ -80,9 +80,9 @@ def test_what_a_csv_writer_writes_is_read_back(table: list[list[str]]) -> None:
         (b"a,b\n1,2,3", "a", "3 fields, the header has 2"),
         (b"a,b\n1", None, "1 field, the header has 2"),
         (b"a,b", "k", "no column 'k' among a, b"),
-        (b"k\n\xff", "k", "no UTF-8"),
-        (b'k\n"x"y,z', "k", "expected after '\"'$"),
-        (b'k\n1\n"x\ny\nz"2', "k", "expected after '\"', in a row that begins in line 3$"),
+        (b"k\n\xff", "k", "not valid UTF-8"),
+        (b'k\n"x"y,z', "k", "expected after '\"'; if quotes"),
+        (b'k\n1\n"x\ny\nz"2', "k", "expected after '\"', in a row that begins in line 3; if quotes"),
         (b"id,a,a\n1,2,3", "id", "a column 'a' more than once"),
     ],
 )

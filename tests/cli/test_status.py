@@ -88,7 +88,7 @@ def test_a_node_that_is_too_old_to_tell_why_it_is_refused_is_told_from_one_that_
     process = ServerDescription(3, "0.1.0", 6, boot_count=1, max_message_bytes=1, max_batch_bytes=1)
     assert status.unready(node(3), process) == ()
     (why,) = status.unready(node(3), replace(process, boot_count=2))
-    assert "the cluster has not taken it in" in why
+    assert "has not been admitted to the cluster" in why
     assert status.unready(node(3), replace(process, boot_count=2, unready=("it says why",))) == ("it says why",)
 
 
@@ -107,7 +107,7 @@ def test_a_cluster_without_topics_is_healthy() -> None:
         (with_partition(partition(0, leader=None)), "unavailable: 1 partition without a leader: orders/0"),
         (
             with_partition(partition(0, in_sync=(1,))),
-            "unavailable: 1 partition with too few replicas in sync to be written to: orders/0; "
+            "unavailable: 1 partition with too few in-sync replicas to accept writes: orders/0; "
             "1 partition with a replica out of sync on nodes 2, 3: orders/0",
         ),
         (
@@ -117,7 +117,7 @@ def test_a_cluster_without_topics_is_healthy() -> None:
         (replace(GOOD, replicas={**GOOD.replicas, 3: None}), "degraded: node 3 away"),
         (
             replace(GOOD, cluster=replace(CLUSTER, nodes=(node(1), node(2, fenced=True), node(3)))),
-            "degraded: node 2 fenced: the controller has not heard it for a while",
+            "degraded: node 2 fenced: the controller has not received its heartbeats",
         ),
         (
             replace(GOOD, replicas={**GOOD.replicas, 2: (replica(0, suspect=True),)}),
@@ -125,7 +125,7 @@ def test_a_cluster_without_topics_is_healthy() -> None:
         ),
         (
             replace(GOOD, cluster=replace(CLUSTER, nodes=(node(1, disk="full"), node(2, disk="low"), node(3)))),
-            "degraded: little room on the disk of node 1, 2: no records are taken there",
+            "degraded: low disk space on node 1, 2: it accepts no records",
         ),
     ],
 )
@@ -167,9 +167,9 @@ def test_two_dead_voters_of_three_are_a_lost_quorum_and_not_an_election() -> Non
 @pytest.mark.parametrize(
     ("cut", "words"),
     [
-        ([(1, 2), (2, 1)], "nodes 1 and 2 do not reach each other"),
-        ([(1, 2)], "node 1 does not reach node 2"),
-        ([(1, 2), (2, 1), (3, 2), (2, 3)], "node 2 and nodes 1, 3 do not reach each other"),
+        ([(1, 2), (2, 1)], "nodes 1 and 2 cannot reach each other"),
+        ([(1, 2)], "node 1 cannot reach node 2"),
+        ([(1, 2), (2, 1), (3, 2), (2, 3)], "node 2 and nodes 1, 3 cannot reach each other"),
     ],
 )
 def test_a_cut_link_is_named_and_nobody_is_called_away(cut: Sequence[tuple[int, int]], words: str) -> None:
@@ -253,27 +253,26 @@ def test_the_picture_begins_with_the_health_and_has_every_node_and_partition() -
     assert "3: 1,500" in picture(GOOD)
 
 
-BACK = "until it is used, nodes can be rolled back to their previous release"
-NOT_BACK = "no node can be rolled back to a release that does not support"
+BACK = "until it is enabled, nodes can be rolled back to their previous release"
 
 
 @pytest.mark.parametrize(
     ("version", "line"),
     [
-        (ClusterVersion(3, 3), f"cluster version 3; {NOT_BACK} 3"),
+        (ClusterVersion(3, 3), "cluster version 3"),
         (ClusterVersion(2, 3, (3,)), f"cluster version 2; version 3 waits for node 3 (understands 2); {BACK}"),
         (ClusterVersion(1, 2, (), (9,)),
-         f"cluster version 1; version 2 waits for node 9 (has yet to register); {BACK}"),
+         f"cluster version 1; version 2 waits for node 9 (not registered yet); {BACK}"),
         (ClusterVersion(2, 3), f"cluster version 2; version 3 waits for the controller; {BACK}"),
         (ClusterVersion(1, 2), ""),  # of a new cluster, which uses it in a moment
         (ClusterVersion(1, 2, hold=VersionHold(2, 90_000_000)), "cluster version 1; version 2 is held back by "
-         "timeouts.downgrade_window_ms for 25h more: until it is used, nodes can be rolled back to their previous "
-         "release; 'raftmq cluster upgrade' ends that"),
+         "timeouts.downgrade_window_ms for 25h more: until it is enabled, nodes can be rolled back to their previous "
+         "release; 'raftmq cluster upgrade' enables it now"),
         (ClusterVersion(1, 2, hold=VersionHold(2, None, (1,), (3,))), "cluster version 1; version 2 is held back by "
-         "node 1 (timeouts.downgrade_window_ms is 0 there) and by node 3 being down: until it is used, nodes can be "
-         "rolled back to their previous release; 'raftmq cluster upgrade' ends that"),
+         "node 1 (timeouts.downgrade_window_ms is 0 there) and by node 3 being down: until it is enabled, nodes can be "
+         "rolled back to their previous release; 'raftmq cluster upgrade' enables it now"),
         (ClusterVersion(2, 2, (), (3,)),
-         f"cluster version 2; {NOT_BACK} 2; the next one would wait for node 3 (has yet to register)"),
+         "cluster version 2; the next one would wait for node 3 (not registered yet)"),
     ],
 )  # fmt: skip
 def test_it_says_what_holds_the_cluster_version_back(version: ClusterVersion, line: str) -> None:

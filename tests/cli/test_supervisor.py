@@ -91,7 +91,7 @@ async def test_a_node_is_killed_and_started_again(cluster: LocalCluster) -> None
 async def test_a_node_that_runs_is_not_started_twice(cluster: LocalCluster) -> None:
     await cluster.start(N1)
     await cluster.wait_answering(N1)
-    with pytest.raises(SupervisorError, match=f"node 1 runs already \\(pid {cluster.pid(N1)}\\)"):
+    with pytest.raises(SupervisorError, match=f"node 1 is already running \\(pid {cluster.pid(N1)}\\)"):
         await another(cluster).start(N1)
 
 
@@ -112,8 +112,8 @@ async def test_a_taken_port_names_its_holder_and_nothing_stays_started(cluster: 
 @pytest.mark.parametrize(
     ("host", "said"),
     [
-        ("192.0.2.1", r"192\.0\.2\.1:\d+ is no address of this machine"),
-        ("a..b", r"a\.\.b:\d+ has a host name that is not known here"),
+        ("192.0.2.1", r"192\.0\.2\.1:\d+ is not an address of this machine"),
+        ("a..b", r"a\.\.b:\d+ has a host name that cannot be resolved"),
     ],
 )
 async def test_an_address_that_cannot_be_had_is_not_blamed_on_a_process(
@@ -190,11 +190,11 @@ async def test_a_node_that_does_not_end_keeps_no_other_running(
 
     async def stuck(node: NodeId) -> bool:
         if node == N1:
-            raise SupervisorError("does not end")
+            raise SupervisorError("did not exit")
         return await stop(node)
 
     monkeypatch.setattr(cluster, "stop", stuck)
-    with pytest.raises(SupervisorError, match="does not end"):
+    with pytest.raises(SupervisorError, match="did not exit"):
         await cluster.stop_all()
     assert cluster.running == (N1,)
 
@@ -273,7 +273,7 @@ async def test_a_cluster_without_a_controller_is_not_ready(cluster: LocalCluster
 
 
 async def test_what_does_not_run_cannot_be_paused_and_is_already_stopped(cluster: LocalCluster) -> None:
-    with pytest.raises(SupervisorError, match="node 3 does not run"):
+    with pytest.raises(SupervisorError, match="node 3 is not running"):
         cluster.pause(N3)
     await cluster.kill(N3)
     assert await cluster.stop(N3)

@@ -148,14 +148,14 @@ def test_an_exact_table_is_taken_as_it_stands() -> None:
             "id;amount,unit\n1;2,3\n4;5,6\n",
             None,
             1,
-            "commas or semicolons may separate the columns: say which with --del",
+            "could be commas or semicolons: choose one with --del",
         ),
         ("id;name\n1;2\n", "k", 1, "no column 'k' among id, name"),
         ("Id,iD\n1,2\n", "id", 1, "no column 'id' among Id, iD"),
         ("id,name,,\n1,x,,\n2,x,y,\n", "id", 3, "4 fields, the header has 2"),
         ("id,,,name\n1,2,3,4\n", "id", 1, "more than one column without a name"),
         ('sep=;\nid;name\n\n"1"x;2\n', "id", 4, "expected after"),
-        ("id,name\n1,x\ry\n", "id", 2, "a CR stands outside quotes"),
+        ("id,name\n1,x\ry\n", "id", 2, "found a CR outside quotes"),
     ],
 )
 def test_what_can_be_meant_in_two_ways_is_refused_with_its_line(
@@ -211,3 +211,36 @@ def test_plain_csv_is_never_read_as_something_else_without_a_word(text: str) -> 
     except RowError:
         return
     assert notes or [row for row in found if any(row.values())] == [row for row in before if any(row.values())]
+
+
+@pytest.mark.parametrize("delimiter", ["\t", "|"])
+@pytest.mark.parametrize(
+    "titles",
+    [
+        ["Dawn", '"Over the hills', "Noon", 'the fair"', '"Night"'],
+        ["Dawn", '"Up" and away', "Rain"],
+        ['"Never closed', "Rain"],
+        ['"Never closed', *["Rain"] * 100],
+        ['5" nails', '"Over the hills'],
+    ],
+)
+def test_quotes_in_a_database_dump_are_ordinary_characters(titles: list[str], delimiter: str) -> None:
+    for names in (["id", "title"], ["id", "title", "year"], ["title", "id"]):
+        rows = [{name: title if name == "title" else "1" for name in names} for title in titles]
+        text = "".join(delimiter.join(fields) + "\n" for fields in (names, *(row.values() for row in rows)))
+        assert table(text) == table(text, None, delimiter) == rows
+
+
+def test_quotes_in_a_tab_separated_spreadsheet_export_enclose_fields() -> None:
+    found = table('id\ttitle\n1\t"a ""b"""\n2\t"two\n\nlines"\n3\t"a\ttab"\n')
+    assert [row["title"] for row in found] == ['a "b"', "two\n\nlines", "a\ttab"]
+
+
+def test_quotes_that_are_used_in_both_ways_need_an_option() -> None:
+    text = 'id\ttitle\n1\t"Up"\n2\t"Up" and away\n'
+    with pytest.raises(RowError, match="in line 2; choose with --quoting none") as error:
+        table(text)
+    assert error.value.line == 3
+    reader = CsvTable(quoting="none")
+    found = [row["title"] for line in text.encode().splitlines() for row in reader.take(line)]
+    assert found == ['"Up"', '"Up" and away']

@@ -78,7 +78,7 @@ def test_lines_of_old_macs() -> None:
     assert lines(b'{"a":1}\r{"a":2}\r', TEXT)[0] == [b'{"a":1}', b'{"a":2}']
     found, (note,) = lines(b"a\rb\r")
     assert found == [b"a\rb\r"], "a record of before"
-    assert "if these are line ends" in note.lower()
+    assert "if these are line endings" in note.lower()
 
 
 def test_files_that_were_joined_have_a_mark_each() -> None:
@@ -108,21 +108,21 @@ def test_text_that_is_none_is_told_with_its_line_after_those_before_it() -> None
     reader = Lines(ReadOptions("utf-8"), lambda _: None)
     chunks = reader.feed(b"one\ntwo\n\xff\n")
     assert next(chunks) == [b"one", b"two"]
-    with pytest.raises(RowError, match="no UTF-8") as fault:
+    with pytest.raises(RowError, match="not valid UTF-8") as fault:
         next(chunks)
     assert fault.value.line == 3
 
 
 def test_a_windows_code_page_is_named_with_what_it_would_give() -> None:
     with pytest.raises(
-        RowError, match=re.escape("With --encoding cp1252 (Windows, western Europe) it has 'Köln'")
+        RowError, match=re.escape("With --encoding cp1252 (Windows, western Europe) it reads 'Köln'")
     ) as fault:
         check_utf8([b"a", "Köln".encode("cp1252")], 10)
     assert fault.value.line == 12
 
 
 def test_a_workbook_is_no_text() -> None:
-    with pytest.raises(RowError, match="an Excel workbook, no text: save it as CSV"):
+    with pytest.raises(RowError, match="an Excel workbook, not text: save it as CSV"):
         lines(b"PK\x03\x04...", TEXT)
 
 

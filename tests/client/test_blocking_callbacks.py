@@ -104,5 +104,5 @@ def test_the_clients_own_thread_is_told_that_it_must_not_wait(thread: LoopThread
     async def wait() -> None:
         thread.run(nothing())
 
-    with pytest.raises(RuntimeError, match="must not wait for the client"):
+    with pytest.raises(RuntimeError, match="cannot wait for the client"):
         thread.run(wait())

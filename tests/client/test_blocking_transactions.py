@@ -106,7 +106,7 @@ async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: FakeC
             return BlockingGroupConsumer(client._thread, consumer(Ledger(cluster), Told()))
 
         with client.run(make()) as orders:
-            with pytest.raises(errors.Unavailable, match="has not seen"), client.transaction("billing", orders):
+            with pytest.raises(errors.Unavailable, match="was interrupted"), client.transaction("billing", orders):
                 client.run(orders._records._fill())
             assert next(orders).offset == 0
 

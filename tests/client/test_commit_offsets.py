@@ -76,7 +76,7 @@ async def test_who_reads_is_told_that_a_callback_was_cancelled() -> None:
 
     member._settings = replace(member._settings, on_assigned=load)
     async with member:
-        with pytest.raises(RaftmqError, match="waited for was cancelled"):
+        with pytest.raises(RaftmqError, match="was awaiting was cancelled"):
             await anext(member)
 
 
@@ -106,9 +106,9 @@ async def test_going_back_is_refused_and_not_passed_over() -> None:
         ({KEY: 1, ("orders", 1): 1}, "", StaleMember, "offsets", "does not read orders/1"),
         ({KEY: -1}, "", InvalidArgument, "offsets", "orders/0 at -1"),
         ({KEY: "7"}, "", InvalidArgument, "offsets", "orders/0 at '7'"),
-        ({KEY: 1}, "ä" * 2_049, InvalidArgument, "metadata", "4098 bytes in UTF-8, at most 4096"),
-        ({KEY: 1}, {("orders", 1): "of another"}, InvalidArgument, "metadata", "no offset is given"),
-        (None, "x" * 4_097, InvalidArgument, "metadata", "at most 4096"),
+        ({KEY: 1}, "ä" * 2_049, InvalidArgument, "metadata", "4098 bytes in UTF-8, but the limit is 4096"),
+        ({KEY: 1}, {("orders", 1): "of another"}, InvalidArgument, "metadata", "have no offset"),
+        (None, "x" * 4_097, InvalidArgument, "metadata", "but the limit is 4096"),
     ],
 )
 async def test_what_cannot_be_committed_is_told_and_nothing_is(

@@ -193,7 +193,7 @@ async def test_what_fails_is_logged_with_its_place(caplog: pytest.LogCaptureFixt
     await work(partition.worker(), lambda _: deep_inside({}))
     assert partition.retried == ["KeyError: 'amount'"]
     assert "in deep_inside" in caplog.text
-    assert "it is a dead letter now (raftmq queue peek orders billing)" in caplog.text
+    assert "it is now a dead letter (raftmq queue peek orders billing)" in caplog.text
 
 
 async def test_a_function_fails_if_somebody_cancels_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
@@ -205,7 +205,7 @@ async def test_a_function_fails_if_somebody_cancels_what_it_waits_for(caplog: py
         await prices
 
     await work(partition.worker(), handle)
-    assert partition.retried == ["CancelledError: something that the work waited for was cancelled"]
+    assert partition.retried == ["CancelledError: an operation that the handler was awaiting was cancelled"]
     assert "was not handled" in caplog.text
 
 

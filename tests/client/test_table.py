@@ -64,7 +64,7 @@ async def test_keys_and_values_are_bytes_unless_the_program_says_how_to_read_the
         assert (dict(plain), dict(read)) == ({b"a": b'{"b": 1}'}, {b"a": {"b": 1}})
     wrong: Any
     for wrong in (3, asyncio.sleep):
-        with pytest.raises(errors.InvalidArgument, match="plain function") as refused:
+        with pytest.raises(errors.InvalidArgument, match="regular function") as refused:
             client.table("t", value=wrong)
         assert refused.value.field == "value"
 

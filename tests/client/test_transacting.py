@@ -144,9 +144,9 @@ class TestConsumer:
                 async with client.transaction(BILLING, eager):
                     raise AssertionError("it is not entered")
             async with client.transaction(BILLING, orders):
-                with pytest.raises(errors.PreconditionFailed, match="a transaction is open"):
+                with pytest.raises(errors.PreconditionFailed, match="an open transaction"):
                     await orders.commit()
-                with pytest.raises(errors.PreconditionFailed, match="another transaction"):
+                with pytest.raises(errors.PreconditionFailed, match="another open transaction"):
                     async with client.transaction("other", orders):
                         raise AssertionError("it is not entered")
             await orders.commit({KEY: 1})

@@ -214,7 +214,7 @@ async def test_an_end_that_nobody_answers_is_in_doubt(
 async def test_one_at_a_time_under_an_id(cluster: FakeCluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing") as transaction:
-        with pytest.raises(errors.PreconditionFailed, match="an id of its own"):
+        with pytest.raises(errors.PreconditionFailed, match="need different ids"):
             async with client.transaction("billing"):
                 raise AssertionError("it is not entered")
         async with client.transaction("other") as beside:

@@ -216,7 +216,7 @@ async def test_an_operation_that_waits_is_cancelled(grown: Grown) -> None:
         moved = await load.client.cluster.move_replica(TOPIC, 1, 2, 4)
 
         async def waits() -> bool:
-            return "catches up" in (await load.client.cluster.operation(moved.operation_id)).reason
+            return "is catching up" in (await load.client.cluster.operation(moved.operation_id)).reason
 
         await until(waits)
         await load.client.cluster.cancel_operation(moved.operation_id)

@@ -170,7 +170,7 @@ async def revoke(
         if every:
             rules = [rule for rule in (await client.admin.list_rules(user)).rules if rule.user == user]
         left = await client.admin.remove_rules(rules) if rules else ()
-    _show(left, as_json=as_json, nothing=f"{user} has no rules for these names any more")
+    _show(left, as_json=as_json, nothing=f"{user} no longer has any ACLs for these names")
 
 
 @app.command("list")
@@ -229,7 +229,7 @@ def _operations(text: str) -> tuple[str, ...]:
         return OPERATIONS
     if unknown := [word for word in words if word not in OPERATIONS]:
         raise typer.BadParameter(
-            f"{unknown[0]!r} is none of {', '.join(OPERATIONS)}, {EVERYTHING}", param_hint="OPERATION"
+            f"{unknown[0]!r} is not one of {', '.join(OPERATIONS)}, {EVERYTHING}", param_hint="OPERATION"
         )
     return words
 
@@ -241,9 +241,9 @@ async def _add(target: Target, rules: Sequence[AccessRule], *, as_json: bool) ->
 
 def _explain(found: AccessRules) -> None:
     if not found.are_enforced:
-        output.notice("every client that can connect may do everything: cluster.yml has no section 'permissions'")
+        output.notice("every client that can connect has full access, because cluster.yml has no 'permissions' section")
     elif found.administrators:
-        output.notice(f"may do everything, by cluster.yml: {', '.join(found.administrators)}")
+        output.notice(f"administrators in cluster.yml, with full access: {', '.join(found.administrators)}")
 
 
 def _show(rules: Sequence[AccessRule], *, as_json: bool, nothing: str = "no rules") -> None:

@@ -89,7 +89,7 @@ async def backup(
             output.notice(line)
         raise CommandError(
             f"the backup is incomplete: {output.plural(len(manifest.missing), 'partition')} could not be read",
-            hint="the rest is whole, and can be restored. 'raftmq cluster status' shows what is wrong",
+            hint="the rest is intact and can be restored; run 'raftmq cluster status' to find the cause",
         )
     if outcomes.partial:
         raise CommandError(
@@ -134,7 +134,9 @@ def command_errors() -> Iterator[None]:
     except (NoBackup, StorageRefused) as rejection:
         raise CommandError(str(rejection), code=ExitCode.USAGE) from rejection
     except DamagedBackup as damage:
-        raise CommandError(f"the backup is damaged: {damage}", hint="take another backup, or another copy") from damage
+        raise CommandError(
+            f"the backup is damaged: {damage}", hint=("take a new backup, or use another copy of this one")
+        ) from damage
     except StorageError as failure:
         raise CommandError(str(failure)) from failure
 
@@ -182,14 +184,14 @@ def _show(verdict: BackupCheck, outcomes: Outcomes, directory: Path) -> None:
     for line in transaction_lines(outcomes):
         output.show(f"[yellow]{escape(line)}[/]")
     if verdict.is_sound and outcomes.partial:
-        output.show(Text("incomplete: some transactions are partial; the rest is whole", style="bold red"))
+        output.show(Text("incomplete: some transactions are partial; the rest is intact", style="bold red"))
     elif verdict.is_sound:
         output.show(Text("sound: nothing is lost or damaged", style="bold green"))
     elif verdict.is_damaged:
         output.show(Text(f"damaged: {directory} cannot be restored", style="bold red"))
     else:
         lacks = output.plural(len(verdict.missing), "partition")
-        output.show(Text(f"incomplete: {lacks} could not be read; the rest is whole", style="bold red"))
+        output.show(Text(f"incomplete: {lacks} could not be read; the rest is intact", style="bold red"))
 
 
 def document(manifest: Manifest, directory: Path) -> dict[str, object]:
@@ -217,16 +219,16 @@ def when(time_ms: int) -> str:
 def _summary(manifest: Manifest, directory: Path, data: Path | None) -> str:
     partitions = output.plural(len(manifest.files) - 1, "partition")
     topics = output.plural(len({file.topic for file in manifest.files[1:]}), "topic")
-    content = f"all that was acknowledged before {when(manifest.began_ms)}"
+    content = f"everything acknowledged before {when(manifest.began_ms)}"
     if data is not None:
-        content = f"what {data} has; other nodes may have had more"
+        content = f"the contents of {data}; other nodes may have had newer data"
     return f"backed up {partitions} of {topics} ({output.size(manifest.size)}) to {directory}: {content}"
 
 
 def _progress(progress: BackupProgress, seconds: float) -> str:
     if progress.states < progress.partitions:
         waiting = f"; {escape(progress.waiting_for)} cannot be read now" if progress.waiting_for else ""
-        return f"states of {progress.states:,} of {progress.partitions:,} partitions{waiting}"
+        return f"snapshots of {progress.states:,} of {progress.partitions:,} partitions{waiting}"
     rate = output.size(int(progress.bytes / max(seconds, 0.001)))
     return f"{progress.done:,} of {progress.partitions:,} partitions, {output.size(progress.bytes)} ({rate}/s)"
 

@@ -64,8 +64,8 @@ def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_C
         )
     if len({node.host for node in folder.config.nodes}) > 1:
         output.notice(
-            f"Each host gets {folder.tls.ca.name}, {folder.tls.seed_file.name} and the two files of its node. "
-            f"{folder.key.name} stays here: whoever has it can make certificates for everybody"
+            f"Copy {folder.tls.ca.name}, {folder.tls.seed_file.name} and each node's certificate and key to that "
+            f"node's host. Keep {folder.key.name} here: anyone who has it can issue certificates"
         )
 
 
@@ -104,7 +104,7 @@ def client(
     """Issue a client certificate, as one file for raftmq.connect(..., tls="NAME.pem")."""
     if not re.fullmatch(r"[\w][\w.@-]{0,62}", name):
         raise typer.BadParameter(
-            f"'{name}' is no name for a file: letters, digits, '.', '_', '@', '-'", param_hint="NAME"
+            f"'{name}' is not a valid name: use letters, digits, '.', '_', '@' and '-'", param_hint="NAME"
         )
     folder = CertificateDirectory.of(config)
     output.notice(f"wrote {_shown(folder.issue_client(_authority(folder), name, days, out))}")
@@ -132,14 +132,14 @@ def authority(
     newest = _authority(folder)
     if drop_old:
         write(folder.tls.ca, newest.certificate)
-        output.notice(f"wrote {_shown(folder.tls.ca)}: whoever has a certificate of another authority is refused now")
+        output.notice(f"wrote {_shown(folder.tls.ca)}: certificates from any other CA are now rejected")
         return
     made = Authority.create(f"{folder.config.cluster} authority", AUTHORITY_DAYS)
     trusted = [pem for label, pem in blocks(read(folder.tls.ca)) if label == "CERTIFICATE"]
     write(folder.tls.ca, b"".join([made.certificate, *trusted]))
     write(folder.key, made.key, secret=True)
     output.notice(
-        f"wrote {_shown(folder.tls.ca)} and {_shown(folder.key)}. Next: copy the first one to all hosts and clients"
+        f"wrote {_shown(folder.tls.ca)} and {_shown(folder.key)}. Next, copy the first file to all hosts and clients"
     )
 
 

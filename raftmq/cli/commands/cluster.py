@@ -72,7 +72,7 @@ async def transfer_leader(
     async with target.client() as client:
         await client.cluster.transfer_leader(topic, partition, to)
     what = f"partition {partition} of {topic}" if topic else "the controller"
-    output.say(f"{what} has handed its leadership over")
+    output.say(f"transferred the leadership of {what}")
 
 
 async def _query_status(target: Target) -> status.Snapshot:

@@ -71,11 +71,11 @@ class Membership:
     def check(self, names: Sequence[str], *, is_placed: bool) -> None:
         """Raise typer.BadParameter for options that do not go with a group, or that need one."""
         if self.group and is_placed:
-            raise typer.BadParameter("in a group, --from is earliest or latest, and there is no --partition")
+            raise typer.BadParameter("with --group, --from must be earliest or latest, and --partition cannot be used")
         if not self.group and (self.instance or self.assignor or self.commit != "after"):
-            raise typer.BadParameter("--instance, --assignor and --commit are for members of a --group")
+            raise typer.BadParameter("--instance, --assignor and --commit require --group")
         if not self.group and len(names) > 1:
-            raise typer.BadParameter("several topics are for members of a --group")
+            raise typer.BadParameter("reading several topics requires --group")
 
     def consumer(self, client: Client, names: list[str], begin: Position, rack: str) -> GroupConsumer:
         start: Literal["earliest", "latest"] = "latest" if begin == "latest" else "earliest"
@@ -157,7 +157,7 @@ async def consume(
         if member.commit == "manual" and printer.positions:
             output.notice(f"not committed yet: raftmq group commit {quote(member.group)} {printer.positions}")
     if not printer.printed and output.notices.is_terminal:
-        output.notice("no records there; --follow waits for some")
+        output.notice("no records found; use --follow to wait for new ones")
 
 
 def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
@@ -167,7 +167,7 @@ def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
         if not consumer.assignment:
             output.notice(
                 f"this member has been assigned no partitions yet: 'raftmq group describe {quote(consumer.group)}' "
-                "shows who has them, 'raftmq cluster status' whether a quorum is there"
+                "shows who has them, 'raftmq cluster status' shows whether there is a quorum"
             )
 
     asyncio.get_running_loop().call_later(IDLE_NOTICE_AFTER_S, notify)
@@ -188,8 +188,8 @@ async def _committed_notice(client: Client, member: Membership) -> AsyncIterator
                 entries = sorted(committed.items())
                 positions = " ".join(f"{topic}/{number}={entry.offset}" for (topic, number), entry in entries)
                 output.notice(
-                    f"the output was closed; group {member.group} goes on at {positions}. "
-                    "--max N prints exactly N records, and commits no others"
+                    f"the output was closed; group {member.group} resumes at {positions}. --max N prints exactly N "
+                    "records, and commits no others"
                 )
         raise
 

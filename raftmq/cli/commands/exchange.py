@@ -92,7 +92,7 @@ async def declare(
             declared = await client.exchanges.declare(name, kind, alternate=alternate, label=label)
         except AlreadyExists as error:
             explained = explain(error)
-            hint = f"'raftmq exchange list' shows it; 'raftmq exchange delete {name}' frees the name"
+            hint = f"run 'raftmq exchange list' to see it, or 'raftmq exchange delete {name}' to free the name"
             raise CommandError(explained.message, hint=hint, code=explained.code) from error
     _show_change("declared", declared, as_json)
 
@@ -223,7 +223,7 @@ def _story(route: RouteDescription) -> str:
             lines.append(f"  no binding matches -> alternate exchange {step.alternate}")
         elif not step.bindings:
             lines.append("  no binding matches")
-    lines.append(f"reaches: {', '.join(route.topics)}" if route.topics else "unroutable: it reaches no topic")
+    lines.append(f"reaches: {', '.join(route.topics)}" if route.topics else "unroutable: the record reaches no topic")
     return "\n".join(lines)
 
 

@@ -133,7 +133,7 @@ def _show_trace(trace: RecordTrace) -> None:
     output.show(output.table("", ("time", "group", "what", "worker", "detail"), rows))
     if trace.incomplete_after_ms is not None:
         until = _time(trace.incomplete_after_ms, "seconds")
-        output.notice(f"there was too much to look through: deliveries after {until} are missing")
+        output.notice(f"the search limit was reached, so deliveries after {until} are not shown")
 
 
 def _time(wall_ms: int, precision: str) -> str:

@@ -120,13 +120,16 @@ async def commit(
             if offset > bounds.high_watermark:
                 raise InvalidArgument(f"{topic}/{partition} ends at {bounds.high_watermark}, before {offset}")
         await client.groups.commit_offsets(group, offsets, metadata=metadata, beside_members=True)
-    output.notice(f"group {group} goes on at {', '.join(positions)}")
+    output.notice(f"group {group} resumes at {', '.join(positions)}")
 
 
 def _position(text: str) -> tuple[tuple[str, int], int]:
     found = _POSITION.fullmatch(text)
     if found is None:
-        raise typer.BadParameter(f"'{text}' is not like orders/0=120", param_hint="TOPIC/PARTITION=OFFSET")
+        raise typer.BadParameter(
+            f"'{text}' is not in the form TOPIC/PARTITION=OFFSET, such as orders/0=120",
+            param_hint="TOPIC/PARTITION=OFFSET",
+        )
     return (found[1], int(found[2])), int(found[3])
 
 
@@ -220,9 +223,9 @@ def delete(
         async with target.client() as client:
             if topic:
                 await client.groups.delete_offsets(group, topic, partition or ())
-                output.notice(f"offsets of group {group} in topic {topic} are deleted")
+                output.notice(f"deleted the offsets of group {group} in topic {topic}")
             else:
                 await client.groups.delete(group)
-                output.notice(f"group {group} is deleted")
+                output.notice(f"deleted group {group}")
 
     return work()

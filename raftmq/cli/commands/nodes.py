@@ -67,7 +67,9 @@ async def _up(config: Path, detach: bool) -> None:
     cluster = LocalCluster(load(config), config_file=config)
     started = await cluster.start_all()
     if not started:
-        output.notice("all nodes run already; 'raftmq cluster status' shows how they are, 'raftmq down' stops them")
+        output.notice(
+            "all nodes are already running; check them with 'raftmq cluster status', or stop them with 'raftmq down'"
+        )
         return
     try:
         problem = await _settle(cluster, started)
@@ -107,11 +109,11 @@ async def _down(config: Path, only: int | None) -> None:
     for node in wanted:
         if file := cluster.elsewhere(node):
             raise CommandError(
-                f"node {node} runs, and was started with another configuration file",
+                f"node {node} is running, but was started with a different configuration file",
                 hint=f"'raftmq down --config {file}' stops it",
             )
     if not running:
-        output.notice("no node runs that 'raftmq up' has started")
+        output.notice("no nodes started by 'raftmq up' are running")
 
 
 async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
@@ -124,8 +126,8 @@ async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
     output.notice(f"stopped {output.nodes(nodes)}")
     if killed:
         raise CommandError(
-            f"{output.nodes(killed)} did not end in time and had to be killed",
-            hint=f"nothing acknowledged is lost by that; the reason may be in {cluster.log_file(killed[0])}",
+            f"{output.nodes(killed)} did not shut down in time and had to be killed",
+            hint=f"no acknowledged data is lost; see {cluster.log_file(killed[0])} for the cause",
             code=ExitCode.FAILED,
         )
 
@@ -157,7 +159,7 @@ async def _watch(cluster: LocalCluster) -> None:
             while cluster.running:
                 show(*await _current_status(cluster, client))
                 await asyncio.sleep(REFRESH_SECONDS)
-    raise CommandError("all nodes have ended", hint=f"their logs are in {cluster.log_file(cluster.nodes[0]).parent}")
+    raise CommandError("all nodes have exited", hint=f"their logs are in {cluster.log_file(cluster.nodes[0]).parent}")
 
 
 @contextmanager

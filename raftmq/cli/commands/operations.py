@@ -65,7 +65,7 @@ async def add_node(
             if peer or error.field != "peer_host":
                 raise
             missing = (
-                f"node {node} is not one that was drained: --peer must give the address at which other nodes reach it"
+                f"node {node} is not a drained node, so --peer must give the address at which other nodes reach it"
             )
             raise CommandError(missing, code=ExitCode.USAGE) from error
 
@@ -125,7 +125,7 @@ async def balance(target: Target, mode: Mode, as_json: JsonOption = False) -> No
         try:
             planned = await client.cluster.balance(validate_only=True)
         except Unimplemented:
-            earlier = "a node that was asked runs an earlier release, which cannot balance: upgrade all nodes first"
+            earlier = "a node runs an older release that does not support balancing: upgrade all nodes first"
             raise CommandError(earlier, code=ExitCode.REFUSED) from None
     if mode.check or planned.is_over:
         _show(planned, as_json)
@@ -150,13 +150,13 @@ async def operations(
 ) -> None:
     """List cluster operations with their progress and results, or cancel a running one."""
     if action is not None and not operation_id:
-        raise typer.BadParameter("says which operation is to be cancelled", param_hint="ID")
+        raise typer.BadParameter("specify the operation to cancel", param_hint="ID")
     async with target.client() as client:
         if action is not None:
             _show(await _cancel(client, operation_id), as_json)
             return
         known = await client.cluster.operations()
-    columns = ("#id", "what", "state", "#moves left", "waits for, or why")
+    columns = ("#id", "what", "state", "#moves left", "waiting for, or reason")
     output.show_list(known, columns, _row, as_json=as_json, nothing="no operations yet")
 
 
@@ -176,7 +176,7 @@ async def _operate(target: Target, mode: Mode, as_json: bool, begin: Begin) -> N
         operation = await begin(client.cluster)
         if not (mode.no_wait or mode.check or operation.is_over):
             cancel = f"'raftmq cluster operations cancel {operation.operation_id}'"
-            output.notice(f"{_line(operation)}; Ctrl-C ends the waiting, {cancel} the operation")
+            output.notice(f"{_line(operation)}; press Ctrl-C to stop waiting, or run {cancel} to cancel the operation")
             operation = await client.cluster.wait(operation.operation_id, timeout_ms=WAIT_MS, told=_Progress().update)
     _show(operation, as_json)
     if operation.state == "cancelled":
@@ -187,10 +187,10 @@ def _show(operation: OperationDescription, as_json: bool) -> None:
     if as_json:
         output.show_json(asdict(operation))
     elif operation.is_over and not operation.operation_id:
-        output.say(f"nothing is to be moved: {operation.reason}")
+        output.say(f"nothing to move: {operation.reason}")
     elif not operation.operation_id:
         moves = "" if operation.plan is None else f"; {plans.summary(operation.plan)}"
-        output.say(f"{_what(operation)}: it can be done{moves}")
+        output.say(f"{_what(operation)}: the operation is possible{moves}")
         _show_plan(operation)
     else:
         why = f"; {operation.reason}" if operation.is_over and operation.reason else ""
@@ -279,8 +279,8 @@ def held_back(hold: VersionHold) -> str:
     if hold.rises_in_ms is not None:
         causes.append(f"timeouts.downgrade_window_ms for {_about(hold.rises_in_ms)} more")
     return (
-        f"version {hold.version} is held back by {' and by '.join(causes)}: until it is used, nodes can be rolled back "
-        f"to their previous release; 'raftmq cluster upgrade' ends that"
+        f"version {hold.version} is held back by {' and by '.join(causes)}: until it is enabled, nodes can be rolled "
+        "back to their previous release; 'raftmq cluster upgrade' enables it now"
     )
 
 
@@ -293,7 +293,7 @@ def brings(present: int, version: int) -> list[str]:
         f"  {number}: {BROUGHT.get(number, 'newer than this command: see the change log of raftmq')}"
         for number in range(present + 1, version + 1)
     ]
-    return [f"the cluster uses version {present}, and all nodes understand {version}, which brings:", *gains]
+    return [f"the cluster uses version {present}, and all nodes support {version}, which adds:", *gains]
 
 
 def nodes(numbers: Sequence[int]) -> str:
@@ -309,36 +309,42 @@ def _about(milliseconds: int) -> str:
 def _known(cluster: ClusterDescription) -> ClusterVersion:
     if cluster.version is None:
         raise CommandError(
-            "the node that answers is too old to report the cluster version: upgrade it first", code=ExitCode.FAILED
+            "the responding node is too old to report the cluster version: upgrade it first", code=ExitCode.FAILED
         )
     return cluster.version
 
 
 def _nothing_held(standing: ClusterVersion) -> str:
     if standing.behind:
-        waits = f"version {standing.newest} needs {nodes(standing.behind)} to be upgraded, or removed, first"
+        waits = f"version {standing.newest} requires {nodes(standing.behind)} to be upgraded or removed first"
     elif standing.unheard:
-        waits = f"{nodes(standing.unheard)} has yet to register: try again"
+        waits = f"{nodes(standing.unheard)} has not registered yet: try again"
     else:
-        waits = "that is the newest that its nodes understand"
+        waits = "that is the newest version that its nodes support"
     return f"the cluster uses version {standing.version}: {waits}"
 
 
-COLUMNS = ("what", "goes on from", "also left on", "lost on", "certainly there", "becomes committed", "newest entry")
+COLUMNS = (
+    "what",
+    "recovers from",
+    "other replicas on",
+    "lost on",
+    "certainly there",
+    "becomes committed",
+    "newest entry",
+)
 
 _MISSING = (
-    "What may be missing: whatever the lost disks alone had acknowledged. That is nothing where a replica that is left "
-    "was in sync; else compare its newest entry with the time of the loss."
+    "Data that only the lost disks had acknowledged may be missing. Nothing is missing where a surviving replica was "
+    "in sync. For other partitions, compare the newest entry with the time of the failure."
 )
 _INSTEAD = (
     "If one of these disks can still be read, start its node with it instead: then nothing is missing. If these nodes "
-    "are only cut off from here, repair the network instead: the next command would cause a split brain. A backup can "
-    "be "
-    "restored to a new cluster."
+    "are only unreachable from here, repair the network instead: the next command would cause a split brain. A backup "
+    "can be restored to a new cluster."
 )
 _NEVER_AGAIN = (
-    "Where they reach one of the others they are refused; where they reach only each other, nothing can keep them from "
-    "going on as the old cluster."
+    "The recovered nodes reject them, but if they reach only each other, they will continue as the old cluster."
 )
 
 
@@ -370,25 +376,25 @@ async def recover(
 
 
 def _planned(plan: RecoveryPlan) -> Iterable[object]:
-    yield f"No majority of the replicas is left of {_groups(plan)}. Nothing has been changed yet."
+    yield f"A majority of the replicas is lost for {_groups(plan)}. Nothing has been changed yet."
     yield ""
     yield output.table("", COLUMNS, (_group_row(group) for group in plan.groups))
     yield ""
     lost = output.nodes(disk.node_id for disk in plan.given_up)
     if plan.given_up:
-        yield f"To go on with what is left would permanently give up the disks of {lost}:"
+        yield f"Recovering from the surviving replicas permanently abandons the disks of {lost}:"
         for disk in plan.given_up:
             yield f"  node {disk.node_id} {'runs, with another disk' if disk.replaced else 'does not answer'}"
         yield _MISSING
         yield _INSTEAD
         yield f"Make sure that {lost} never start again with these disks. {_NEVER_AGAIN}"
         yield ""
-    yield f"To do it: 'raftmq cluster recover --confirm {plan.plan_id}'"
+    yield f"To proceed, run 'raftmq cluster recover --confirm {plan.plan_id}'"
 
 
 def _done(plan: RecoveryPlan) -> Iterable[object]:
-    yield f"recovered from the replicas that were left: {_groups(plan)}"
-    yield "records can be read; new ones are taken where as many replicas are in sync as their topic asks for"
+    yield f"recovered from the surviving replicas: {_groups(plan)}"
+    yield "records can be read; writes resume for each partition once it has its minimum number of in-sync replicas"
     for disk in plan.given_up:
         first = "" if disk.replaced else "start it with an empty data directory, then "
         yield f"node {disk.node_id}: {first}'raftmq cluster repair-node {disk.node_id}' brings its replicas back"

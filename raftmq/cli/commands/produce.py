@@ -121,7 +121,7 @@ async def produce(
     reading = options.reading_of(encoding, exact=exact, is_text=form != "text")
     given = Input(form, key, separator_of(key_separator), options.delimiter_of(delimiter), reading, deletions, quoting)
     if message_id is not None and compression != "none":
-        raise typer.BadParameter("not with --message-id: the node makes the batch", param_hint="--compression")
+        raise typer.BadParameter("cannot be combined with --message-id", param_hint="--compression")
     await _check_files(sources, given)
     try:
         async with target.client(RetryNotifier(name)) as client:
@@ -141,13 +141,15 @@ def _check_format(
     form: InputFormat, key: str | None, key_separator: str, delimiter: str | None, deletions: bool
 ) -> None:
     if deletions and (form != "text" or key_separator):
-        raise typer.BadParameter("each line is a key, and nothing else", param_hint="--tombstones")
+        raise typer.BadParameter(
+            "cannot be combined with --format or --key-separator, because each line is a key", param_hint="--tombstones"
+        )
     if form == "text" and key is not None:
-        raise typer.BadParameter("it names a field of --format json or csv", param_hint="--key")
+        raise typer.BadParameter("requires --format json or --format csv", param_hint="--key")
     if form != "text" and key_separator:
-        raise typer.BadParameter("it is for --format text; use --key", param_hint="--key-separator")
+        raise typer.BadParameter("requires --format text; use --key for JSON and CSV", param_hint="--key-separator")
     if form != "csv" and delimiter is not None:
-        raise typer.BadParameter("it is for --format csv", param_hint="--delimiter")
+        raise typer.BadParameter("requires --format csv", param_hint="--delimiter")
 
 
 class _Sender:
@@ -177,7 +179,9 @@ class _Sender:
             if self.unsettled:
                 # The event loop prints this, not this task: the next Ctrl-C would be raised into the task, which would
                 # then wait for all records.
-                message = f"waiting for {self.unsettled:,} records to be acknowledged; Ctrl-C again gives up"
+                message = (
+                    f"waiting for {self.unsettled:,} records to be acknowledged; press Ctrl-C again to stop waiting"
+                )
                 asyncio.get_running_loop().call_soon(output.notice, message)
             with suppress(TimeoutError):
                 async with asyncio.timeout(DRAIN_TIMEOUT_S):
@@ -220,7 +224,7 @@ class _Sender:
         async for chunk in _rows(sources, given):
             records += [self._extras.record(value, key, client.time_ms()) for key, value in chunk]
             if len(records) > ONCE_MAX:
-                raise CommandError(f"--message-id is for at most {ONCE_MAX:,} records", code=ExitCode.USAGE)
+                raise CommandError(f"--message-id supports at most {ONCE_MAX:,} records", code=ExitCode.USAGE)
         self.enqueued = len(records)
         for receipt in await client.send_once(
             self._topic, records, message_id=message_id, partition=partition, acks=self.acks
@@ -259,7 +263,7 @@ class _Sender:
             output.show_json(document | {"offsets": offsets} | scheduled | counts)
         else:
             spread = self.spread()
-            known = f"; {self._duplicates:,} of them had been there before" if self._duplicates else ""
+            known = f"; {self._duplicates:,} of them were duplicates" if self._duplicates else ""
             output.notice(
                 f"{output.plural(self.acknowledged, 'record')} acknowledged{': ' if spread else ''}{spread}{known}"
             )

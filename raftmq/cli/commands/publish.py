@@ -60,7 +60,7 @@ async def publish(
     sender = _Sender(name, routing_key, extras.parsed(), mandatory, Acks[acks.name], message_id)
     reading = options.reading_of(encoding, exact=exact)
     try:
-        async with target.client(RetryNotifier(f"a topic behind {name}")) as client:
+        async with target.client(RetryNotifier(f"a topic bound to {name}")) as client:
             await sender.send_all(client, files or [lines.STDIN], reading, separator_of(key_separator))
     finally:
         sender.report(as_json)
@@ -194,7 +194,8 @@ async def request(
     """
     if name == reply_to and not by_exchange:
         raise typer.BadParameter(
-            "is the topic that takes requests: each would be its own reply", param_hint="--reply-to"
+            "must differ from the request topic, or each request would be read as its own reply",
+            param_hint="--reply-to",
         )
     async with target.client() as client, client.requester(reply_to) as requester:
         reply = await requester.request(

@@ -152,7 +152,7 @@ async def show_group_settings(
 ) -> None:
     """List the queue group settings, with their defaults, allowed values and meanings."""
     if name and not group:
-        raise typer.BadParameter("name a group of the topic, too")
+        raise typer.BadParameter("specify a queue group as well as the topic")
     present = None
     if name:
         async with target.look_up() as client:
@@ -212,9 +212,9 @@ async def temporary(
         return output.printable(queue.name), queue.node_id, queue.ready, queue.ready_bytes, queue.consumers, ends_with
 
     columns = ["queue", "#node", "#ready", "#bytes", "#consumers", "ends with"]
-    output.show_list(found.queues, columns, row, as_json=as_json, nothing="no queues in memory")
+    output.show_list(found.queues, columns, row, as_json=as_json, nothing="no temporary queues")
     if found.total > len(found.queues):
-        output.notice(f"{found.total - len(found.queues):,} more are left out")
+        output.notice(f"{found.total - len(found.queues):,} more are not shown")
     if found.silent_nodes:
         output.notice(f"no answer from node {', '.join(map(str, found.silent_nodes))}")
 
@@ -231,7 +231,7 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
     leased    delivered, but not yet acknowledged
     delayed   scheduled, or waiting for a retry
     parked    dead letters
-    done      finished
+    done      acknowledged or otherwise finished
     """
     name = topic_of(name, group)
     async with target.look_up() as client:
@@ -293,7 +293,7 @@ class DeadLetters:
 
     def check(self) -> None:
         if self.offset and self.partition is None:
-            raise typer.BadParameter("needs --partition: each has offsets of its own", param_hint="--offset")
+            raise typer.BadParameter("requires --partition, because offsets are per partition", param_hint="--offset")
 
     def change(self, topic: str, group: str, maximum: int, **times: datetime | None) -> dict[str, Any]:
         """As plans take them."""
@@ -478,7 +478,7 @@ def seek(
     # A wrong position is an error before the command asks the user.
     start_of(position, datetime.now(UTC), "the position")
     if not yes:
-        confirm(f"Start group '{group}' of topic '{name}' over at {position}?")
+        confirm(f"Reset group '{group}' of topic '{name}' to {position}?")
 
     async def work() -> None:
         async with target.client() as client:
@@ -539,11 +539,13 @@ async def cancel(
     for group_name in cancelled:
         output.say(f"cancelled for {group_name}")
     if too_late:
-        raise CommandError(f"too late for {', '.join(too_late)}", code=ExitCode.FAILED)
+        raise CommandError(f"too late to cancel for {', '.join(too_late)}", code=ExitCode.FAILED)
     if not cancelled:
         raise CommandError(
             f"topic {name} has no queue group: nothing was cancelled",
-            hint="a group that is made later, and begins at the earliest record, will deliver it when it is due",
+            hint=(
+                "a group that is created later and starts at the earliest record will still deliver it when it is due"
+            ),
             code=ExitCode.FAILED,
         )
 
@@ -551,4 +553,4 @@ async def cancel(
 def _breaker(one: QueueCounts) -> str:
     if one.breaker_open_until_ms is not None:
         return f"open until {moment(one.breaker_open_until_ms)}"
-    return "one at a time" if one.breaker_trying else "closed"
+    return "half-open" if one.breaker_trying else "closed"

@@ -126,15 +126,15 @@ async def why_nothing_comes(client: Client, topic: str, group: str) -> str:
     """Say why no message was delivered, so that a user does not search for messages that exist but cannot come."""
     described, counts = await client.queues.describe_group(topic, group)
     if described.settings.paused:
-        return f"the group is paused: 'raftmq queue set {topic} {group} paused=false'"
+        return f"the group is paused; resume it with 'raftmq queue resume {topic} {group}'"
     if any(partition.breaker_open_until_ms is not None for partition in counts):
-        return f"the circuit breaker is open: 'raftmq queue describe {topic} {group}'"
+        return f"the circuit breaker is open; see 'raftmq queue describe {topic} {group}'"
     held = [
         (sum(getattr(partition, state) for partition in counts), state)
         for state in ("leased", "delayed", "waiting", "parked")
     ]
     states = ", ".join(f"{count:,} are {state}" for count, state in held if count)
-    return f"no messages there{f' ({states})' if states else ''}; --wait waits longer"
+    return f"no messages available{f' ({states})' if states else ''}; use --wait to wait longer"
 
 
 # -- by token ----------------------------------------------------------------------------------------------------------
@@ -182,10 +182,10 @@ class LeasedMessages:
                 processed_keys=processed,
             )
         if settled.at_end:
-            output.notice(f"{len(settled.at_end)} had failed too often, and are parked or dropped")
+            output.notice(f"{len(settled.at_end)} reached the delivery limit, and are parked or dropped")
         if settled.already_processed:
             before = ", ".join(keys[position] for position in settled.already_processed)
-            output.notice(f"processed before, under other messages: {before}")
+            output.notice(f"already processed as duplicates: {before}")
         self.check(settled)
 
     def check(self, settled: SettledTokens) -> None:
@@ -193,7 +193,7 @@ class LeasedMessages:
         for position, error in sorted(settled.refused.items()):
             output.complain(f"{self.tokens[position]}: {error.reason}: {error}")
         if settled.refused:
-            raise CommandError(f"{len(settled.refused)} of {len(self.tokens)} were refused", code=ExitCode.FAILED)
+            raise CommandError(f"{len(settled.refused)} of {len(self.tokens)} were rejected", code=ExitCode.FAILED)
 
 
 @client_command
@@ -425,7 +425,7 @@ async def pipe(
     if shutil.which(words[0]) is None:
         raise typer.BadParameter(f"there is no command '{words[0]}'")
     if not re.fullmatch("|key|header:.+", processed_key, re.DOTALL):
-        raise typer.BadParameter("is neither key nor header:NAME", param_hint="--processed-key")
+        raise typer.BadParameter("must be 'key' or 'header:NAME'", param_hint="--processed-key")
     ended: Counter[PipeResult] = Counter()
     async with (
         target.client(RetryNotifier(name, reads=True)) as client,
@@ -438,7 +438,7 @@ async def pipe(
             else:
                 ended[await command_pipe.to_its_end(message)] += 1
     before = ended["processed before"]
-    repeated = f"; {before} of them had been processed before, under other messages" if before else ""
+    repeated = f"; {before} of them were duplicates of messages that were already processed" if before else ""
     output.notice(f"{ended['done'] + before} messages done{repeated}")
     if failed := ended["failed"]:
         raise CommandError(
@@ -476,7 +476,7 @@ class CommandPipe:
         except asyncio.CancelledError:
             is_ending.set()
             # The event loop prints this, not this task: the next Ctrl-C would be raised into the task.
-            waits = f"waiting for {self.words[0]} to end; once more gives up"
+            waits = f"waiting for {self.words[0]} to exit; interrupt again to stop waiting"
             asyncio.get_running_loop().call_soon(output.notice, waits)
             await step
             raise
@@ -490,7 +490,7 @@ class CommandPipe:
             if is_ending.is_set():
                 await message.release()  # Ctrl-C has ended the command, too: the message has not failed
             else:
-                await message.retry(error=f"{self.words[0]} ended with status {ended.returncode}")
+                await message.retry(error=f"{self.words[0]} exited with status {ended.returncode}")
             return "failed"
         printed = ended.stdout.removesuffix(b"\n")
         if self.replies is not None and header(message, REPLY_TO):

@@ -100,7 +100,7 @@ def _nodes(cluster: ClusterConfig, node: int | None) -> list[NodeId]:
         return [cluster.node(node).node_id]
     if len({entry.host for entry in cluster.nodes}) > 1:
         raise CommandError(
-            "the nodes of this cluster have hosts of their own: name the one of this host with --node",
+            "the nodes of this cluster run on different hosts: use --node to select the one on this host",
             code=ExitCode.USAGE,
         )
     return [NodeId(entry.id) for entry in cluster.nodes]
@@ -115,7 +115,7 @@ def _show(backup: Backup, done: list[RestoredNode]) -> None:
             soft_wrap=True,
         )
     for topic in backup.left_out:
-        output.notice(f"topic {topic.name} is left out: it was created during the backup")
+        output.notice(f"topic {topic.name} is skipped because it was created during the backup")
     for line in missing_lines(backup.missing):
         output.notice(f"{line}. Restored without records")
     for line in _retained(backup):
@@ -143,8 +143,8 @@ def _show_other_nodes(cluster: ClusterConfig, restore_id: str, done: list[Restor
     if others:
         which = ", ".join(map(str, others))
         output.notice(
-            f"on the hosts of the other nodes ({which}), with a copy of the same backup and cluster.yml, today:\n"
-            f"  raftmq restore {path} --node {others[0]} --restore-id {restore_id}"
+            f"on the hosts of the other nodes ({which}), run this within a day, with copies of the same backup and "
+            f"cluster.yml:\n  raftmq restore {path} --node {others[0]} --restore-id {restore_id}"
         )
 
 

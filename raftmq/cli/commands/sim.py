@@ -80,7 +80,7 @@ def sim(
     else:
         _show(shown, recorded)
     if not is_whole:
-        output.notice(f"interrupted: {summary.seeds:,} of {len(chosen):,} seeds were run; --resume goes on")
+        output.notice(f"interrupted: {summary.seeds:,} of {len(chosen):,} seeds were run; use --resume to continue")
     if shown.failures:
         raise typer.Exit(ExitCode.FAILED)
     if not is_whole:

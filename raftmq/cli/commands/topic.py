@@ -75,7 +75,7 @@ async def search(
         sys.stdout.buffer.write(json_line(record))
     sys.stdout.flush()
     more = ", and there may be more" if found.is_partial else ""
-    output.notice(f"{output.plural(len(found.records), 'record')} of {found.searched:,} looked at{more}")
+    output.notice(f"{output.plural(len(found.records), 'record')} of {found.searched:,} searched{more}")
 
 
 @app.command()
@@ -246,7 +246,7 @@ async def producers(
     """Show the state that each partition keeps about idempotent producers in order to detect duplicates."""
     async with target.client() as client:
         found = await client.admin.describe_producers(name, partition or (), producer_id=producer_id, limit=limit + 1)
-    nothing = f"no partition of {name} remembers an idempotent producer"
+    nothing = f"no partition of {name} has any idempotent producers"
     output.show_list(found[:limit], PRODUCER_COLUMNS, _producer_row, as_json=as_json, nothing=nothing)
     if len(found) > limit:
         output.notice(f"there are more than {limit}; use --max or --partition to see the others")
@@ -286,7 +286,7 @@ def delete_records(
 ) -> Work:
     """Delete the oldest records of a topic. Asks for confirmation unless --yes is given."""
     if start_of(before, datetime.now(UTC), "--before") == "earliest":
-        raise typer.BadParameter("nothing is before the earliest record", param_hint="--before")
+        raise typer.BadParameter("there are no records before the earliest one", param_hint="--before")
     if not yes:
         confirm(f"Delete the records of topic '{name}' before {before}?")
 
@@ -340,7 +340,7 @@ def _summary(topic: TopicDescription) -> str:
         if getattr(topic, setting.name) != setting.default
     ]
     is_limited = topic.deletes and (topic.retention_ms or topic.retention_bytes)
-    what = "the newest record of each key" if topic.compacts else "records"
+    what = "the latest record per key (compacted)" if topic.compacts else "records"
     kept = [f"{what} kept{'' if is_limited else ' forever'}"] if topic.compacts or not is_limited else []
     partitions, replicas = len(topic.partitions), topic.replication_factor
     counts = f"{output.plural(partitions, 'partition')}, {output.plural(replicas, 'replica')}"

@@ -48,7 +48,9 @@ async def describe(target: Target, id: IdArgument, as_json: JsonOption = False) 
             f" for {_open_for(found.open_ms)}; if its application does not end it, it is aborted in {left_s:,.0f} s"
         )
     if found.started_at_ms is not None:
-        lines.append(f"begun at {moment(found.started_at_ms)}, by producer {found.producer_id}/{found.producer_epoch}")
+        lines.append(
+            f"started at {moment(found.started_at_ms)}, by producer {found.producer_id}/{found.producer_epoch}"
+        )
     if found.partitions:
         lines.append("partitions: " + ", ".join(f"{topic}/{number}" for topic, number in found.partitions))
     if found.groups:

@@ -139,7 +139,7 @@ async def withdraw_key(
     """Revoke an access key. Requests that are signed with it are rejected immediately."""
     async with target.client() as client:
         await client.users.withdraw_key(key_id)
-    output.show_result({"key_id": key_id, "done": "withdrawn"}, f"withdrew access key {key_id}", as_json=as_json)
+    output.show_result({"key_id": key_id, "done": "withdrawn"}, f"revoked access key {key_id}", as_json=as_json)
 
 
 def _described(key: AccessKey) -> dict[str, object]:
@@ -163,7 +163,7 @@ def _password(file: Path | None) -> str:
     given = sys.stdin.readline().removesuffix("\n").removesuffix("\r")
     if not given:
         raise CommandError(
-            "there is no password: write it as one line to the input, or name a file by --password-file",
+            "no password given: write it as one line to standard input, or use --password-file",
             code=ExitCode.USAGE,
         )
     return given

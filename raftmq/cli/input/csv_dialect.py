@@ -176,8 +176,8 @@ def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
         return best
     if len(rows[0].fields) > 1:
         raise RowError(
-            f"{len(rows[0].fields)} fields between {name_of(best)}, the header has {len(header.fields)}; if something "
-            "else separates them, say so with --delimiter",
+            f"found {len(rows[0].fields)} fields separated by {name_of(best)}, but the header has "
+            f"{len(header.fields)}; if the file uses another delimiter, set it with --delimiter",
             rows[0].line + 1,
         )
     return plain  # a single column, whose name has a delimiter in it
@@ -194,7 +194,7 @@ def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | No
         return best[0] if len(best) == 1 else "\t"
     first = next(iter(tables.values()))[0]
     raise RowError(
-        f"{' or '.join(map(name_of, best))} may separate the columns: say which with --delimiter", first.line + 1
+        f"the delimiter could be {' or '.join(map(name_of, best))}: choose one with --delimiter", first.line + 1
     )
 
 

@@ -100,7 +100,7 @@ class CsvTable:
         if self._begun:
             raise RowError(f"the file ends within a quoted field{self._since()}{_QUOTING_HINT}")
         if self._empty_rows:
-            self._note(f"{self._empty_rows:,} rows with nothing in any column are left out")
+            self._note(f"skipped {self._empty_rows:,} empty rows")
         return found
 
     def _begin(self, *, final: bool) -> list[dict[str, str]]:
@@ -113,10 +113,10 @@ class CsvTable:
         if self._layout.delimiter not in (",", self._delimiter):
             self._note(f"its columns are separated by {name_of(self._layout.delimiter)}")
         if self._layout.blanks:
-            self._note("the blanks behind its delimiters are left out")
+            self._note("ignoring the spaces after delimiters")
         above = "".join(line for line in self._head[: self._layout.skipped] if not SEP_LINE.fullmatch(line))
         if title := above.strip(f"{self._layout.delimiter} \r\n"):
-            self._note(f"the header is line {self._layout.skipped + 1}; above it stands {title[:60]!r}")
+            self._note(f"the header is line {self._layout.skipped + 1}; skipping the text above it: {title[:60]!r}")
         found = []
         head, self._head = self._head[self._layout.skipped :], []
         self._line = self._layout.skipped
@@ -167,7 +167,7 @@ class CsvTable:
         if text.startswith(_MARK) and not self._begun and not self._exact:
             text = text.removeprefix(_MARK)
             if text == self._header_line:
-                self._note(f"line {self._line} is the header again, behind a byte order mark: it is left out")
+                self._note(f"skipping line {self._line}, which repeats the header after a byte order mark")
                 return []
         try:
             # A quote before a line that begins within a quoted field lets this line alone show whether the field ends.
@@ -183,7 +183,11 @@ class CsvTable:
             return []
         except csv.Error as error:
             hint = "" if "new-line" in str(error) else _QUOTING_HINT
-            reason = "a CR stands outside quotes; do all lines end alike?" if "new-line" in str(error) else str(error)
+            reason = (
+                "found a CR outside quotes; check whether the file mixes line endings"
+                if "new-line" in str(error)
+                else str(error)
+            )
             raise RowError(f"{reason}{self._since() if self._begun else ''}{hint}") from None
         is_one_line = not self._begun
         self._begun, self._begun_size = [], 0
@@ -216,7 +220,7 @@ class CsvTable:
             self._nameless = len(fields) - len(stripped)
             if len(set(stripped)) == len(stripped):
                 if stripped != fields[: len(stripped)]:
-                    self._note("the blanks around the names of its columns are left out")
+                    self._note("ignoring the spaces around column names")
                 names = stripped
             else:
                 names = fields[: len(stripped)]

@@ -95,8 +95,8 @@ def text_of(line: bytes) -> str:
         begin = max(line.rfind(b" ", 0, error.start), error.start - 20, -1) + 1
         shown = line[begin : error.start + 20].decode("cp1252", errors="replace").strip()
         raise RowError(
-            f"no UTF-8. With --encoding cp1252 (Windows, western Europe) it has {shown!r}; other encodings: cp1250, "
-            "cp1251, ..."
+            f"not valid UTF-8. With --encoding cp1252 (Windows, western Europe) it reads {shown!r}; other encodings: "
+            "cp1250, cp1251, ..."
         ) from None
 
 
@@ -208,7 +208,7 @@ class Lines:
         """
         for begin, what in _ARCHIVES.items():
             if head.startswith(begin):
-                raise RowError(f"this is {what}, no text: save it as CSV (UTF-8), or unpack it", 1)
+                raise RowError(f"this is {what}, not text: save it as CSV (UTF-8), or extract it", 1)
         codec = {(False, True): "utf-16-le", (True, False): "utf-16-be"}.get(
             (head[:1] == b"\0", head[1:2] == b"\0"), ""
         )
@@ -224,7 +224,7 @@ class Lines:
             return self._decoder.decode(chunk, final).encode(), None
         except UnicodeDecodeError as error:
             good = error.object[: error.start].decode(self._codec, errors="ignore").encode()
-            return good, RowError(f"no {self._codec.upper()}: {error.reason}; --encoding says what it is")
+            return good, RowError(f"not valid {self._codec.upper()}: {error.reason}; set the encoding with --encoding")
 
     # -- line ends ---------------------------------------------------------------------------------------------------
 
@@ -263,7 +263,7 @@ class Lines:
         if not first.endswith(b"\r") or _NO_TEXT.search(first[:-1].decode("latin-1")):
             return False
         if self._is_stream and not self._is_marked and self._reading.encoding is None:
-            self._note("its lines end in CR LF, and the CR is sent with them; --encoding utf-8 leaves it out")
+            self._note("its lines end in CR LF, and the CR is sent with them; --encoding utf-8 removes it")
             return False
         self._note("its lines end in CR LF, and are sent without the CR; --exact leaves every byte as it is")
         return True
@@ -271,7 +271,10 @@ class Lines:
     def _report_lone_cr(self) -> None:
         text = self._rest.decode("latin-1")
         if "\r" in text[:-1] and not _NO_TEXT.search(text):
-            self._note("one line with CR in it. If these are line ends, tr '\\r' '\\n' <FILE makes lines of it")
+            self._note(
+                "the input is a single line that contains CR. If these are line endings, convert them to LF with tr "
+                "or dos2unix -c mac"
+            )
 
 
 def _is_text(head: bytes, codec: str, *, final: bool) -> bool | None:

@@ -42,7 +42,7 @@ async def read_lines(
         try:
             async for chunk in _chunks(file, unpacks=unpacks, note=note):
                 if not (unpacks or reading.exact) and lines.is_new and chunk.startswith(_GZIP):
-                    note("this begins as gzip does, and is sent as it is; gunzip -c unpacks it")
+                    note("the input looks like gzip, but is sent unchanged; decompress it with gunzip -c")
                 for found in lines.feed(chunk):
                     yield found
             for found in lines.end():
@@ -89,7 +89,7 @@ def chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lambda _
     while unpacks and len(head) < len(_GZIP) and _GZIP.startswith(head) and (more := read(CHUNK_BYTES)):
         head += more
     if head.startswith(_GZIP):
-        note("it is packed, and read as what gzip unpacks")
+        note("decompressing it with gzip")
         with gzip.GzipFile(fileobj=_PrefixedStream(head, read)) as packed:
             while chunk := packed.read1(CHUNK_BYTES):
                 yield chunk

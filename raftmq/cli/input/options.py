@@ -66,7 +66,7 @@ def reading_of(encoding: str | None, *, exact: bool = False, is_text: bool = Fal
         return ReadOptions(None if encoding is None else encoding_of(encoding), exact=exact, is_text=is_text)
     except (LookupError, ValueError):
         raise typer.BadParameter(
-            f"there is no encoding '{encoding}'; there are utf-8, utf-16, cp1252, cp1250, latin-1, shift_jis, ...",
+            f"unknown encoding '{encoding}'; common ones are utf-8, utf-16, cp1252, cp1250, latin-1 and shift_jis",
             param_hint="--encoding",
         ) from None
 

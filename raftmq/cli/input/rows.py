@@ -82,7 +82,7 @@ def json_fields(line: bytes) -> dict[str, object]:
         if line.startswith(b"["):
             raise _array() from None
         goes_on = line.startswith(b"{") and isinstance(error, json.JSONDecodeError) and error.pos >= len(error.doc) - 1
-        hint = "; the object must stand on one line: jq -c . FILE makes such lines" if goes_on else ""
+        hint = "; each object must be on one line: convert the file with jq -c . FILE" if goes_on else ""
         raise RowError(f"no JSON ({error}){hint}") from None
     if isinstance(fields, list):
         raise _array()
@@ -92,7 +92,7 @@ def json_fields(line: bytes) -> dict[str, object]:
 
 
 def _array() -> RowError:
-    return RowError("an array, and each line must be a JSON object: jq -c '.[]' FILE makes such lines")
+    return RowError("found an array, but each line must be a JSON object: convert the file with jq -c '.[]' FILE")
 
 
 def _key(value: object) -> bytes | None:
@@ -103,7 +103,7 @@ def _key(value: object) -> bytes | None:
     try:
         return text.encode()
     except UnicodeEncodeError:
-        raise RowError(f"the key {json.dumps(text)} is no text: a surrogate stands alone") from None
+        raise RowError(f"the key {json.dumps(text)} is not valid Unicode: it contains an unpaired surrogate") from None
 
 
 def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:

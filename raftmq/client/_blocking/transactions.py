@@ -127,7 +127,10 @@ class BlockingTransaction(Facade[Transaction]):
         try:
             if error is None:
                 if any(reading.has_unseen for reading in self._reading):
-                    text = "the program was interrupted when it got a record, and has not seen it: nothing counts"
+                    text = (
+                        "the transaction is aborted, because the application was interrupted while it was receiving a "
+                        "record"
+                    )
                     raise Unavailable(text, outcome=Outcome.NOT_APPLIED)
                 await self._drain_posted()
         except BaseException as failure:

@@ -172,7 +172,7 @@ def expect_read(
             raise StaleMember(f"topic {key[0]} has been deleted and created again", field="offsets")
         is_older = hand is not None and hand.key == key and hand.is_lost
         if key not in owned or owned[key].is_lost or is_older:
-            raise StaleMember(f"this consumer does not read {key[0]}/{key[1]} (any more)", field="offsets")
+            raise StaleMember(f"this consumer is not assigned {key[0]}/{key[1]}", field="offsets")
 
 
 Ends = Mapping[int, Mapping[int, int | None]]
@@ -265,7 +265,7 @@ async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[
     except asyncio.CancelledError as error:
         if is_cancelled():
             raise
-        raise RuntimeError("something that a callback of the consumer waited for was cancelled") from error
+        raise RuntimeError("an operation that a consumer callback was awaiting was cancelled") from error
 
 
 def offsets_of(given: object) -> Mapping[Partition, int]:
@@ -483,9 +483,11 @@ async def _commit_as_readers(
         if reader := readers.get(key):
             shares.setdefault(reader, {})[key] = offset
         elif key[0] in read:
-            refused[key] = StaleMember("no member reads the partition at this moment", field="offsets")
+            refused[key] = StaleMember("the partition is not assigned to any member right now", field="offsets")
         else:
-            refused[key] = GroupNotEmpty("the group has members, and none of them reads the topic", field="offsets")
+            refused[key] = GroupNotEmpty(
+                "the group has members, but none of them subscribes to the topic", field="offsets"
+            )
     for reader, share in sorted(shares.items()):
         commit = groups_pb2.CommitOffsetsRequest(
             group=calls.group, member_id=reader, member_epoch=group.group_epoch, offsets=_to_commit(share, beside, {})
@@ -500,7 +502,7 @@ async def _commit_as_readers(
 def expect_offsets_of(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> None:
     """Check that `metadata` names only partitions that are in `offsets`. Raises InvalidArgument otherwise."""
     if not isinstance(metadata, str) and (strange := sorted(metadata.keys() - offsets.keys())):
-        raise InvalidArgument(f"names partitions of which no offset is given: {strange}", field="metadata")
+        raise InvalidArgument(f"names partitions that have no offset in this commit: {strange}", field="metadata")
 
 
 def raise_first(refused: Mapping[Partition, RaftmqError]) -> None:
@@ -519,7 +521,7 @@ def _of_each(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> dict
         beside = {key: metadata[key] for key in offsets if key in metadata}
     for text in set(beside.values()):
         if (size := len(text.encode())) > METADATA_BYTES_MAX:
-            raise InvalidArgument(f"has {size} bytes in UTF-8, at most {METADATA_BYTES_MAX}", field="metadata")
+            raise InvalidArgument(f"has {size} bytes in UTF-8, but the limit is {METADATA_BYTES_MAX}", field="metadata")
     return beside
 
 
@@ -536,7 +538,7 @@ def _to_commit(
     for (topic, number), offset in sorted(offsets.items()):
         text, topic_id = beside.get((topic, number), ""), topic_ids.get((topic, number), 0)
         if isinstance(offset, int) and offset < 0:
-            raise InvalidArgument(f"{topic}/{number} at {offset}: the first offset is 0", field="offsets")
+            raise InvalidArgument(f"{topic}/{number} at {offset}: offsets cannot be negative", field="offsets")
         make = groups_pb2.OffsetToCommit
         try:
             found.append(make(topic=topic, partition=number, offset=offset, metadata=text, topic_id=topic_id))

@@ -321,8 +321,8 @@ class PartitionFetcher:
         self._adapt(fetched)
         if response.next_offset != self._fetch_offset:
             raise DataLoss(
-                f"{self._name}: the answer ends at offset {self._fetch_offset} but says to go on at "
-                f"{response.next_offset}",
+                f"{self._name}: the response ends at offset {self._fetch_offset}, but gives {response.next_offset} as "
+                "the next offset",
                 outcome=Outcome.NOT_APPLIED,
             )
         self._on_change()

@@ -122,7 +122,7 @@ def to_timestamp(time: datetime, field: str) -> Timestamp:
     if not isinstance(time, datetime):
         raise InvalidArgument(f"a datetime with a time zone is expected, not {time!r}", field=field)
     if time.tzinfo is None:
-        raise InvalidArgument("a time needs a time zone: whose clock is meant?", field=field)
+        raise InvalidArgument("the datetime must have a time zone", field=field)
     timestamp = Timestamp()
     timestamp.FromDatetime(time)
     return timestamp

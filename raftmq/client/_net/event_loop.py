@@ -144,7 +144,7 @@ class SingleFlight(Generic[Result]):
         if not task.done():
             raise TimeoutError
         if task.cancelled():
-            raise Unavailable("it was closed meanwhile", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable("it was closed during the call", outcome=Outcome.NOT_APPLIED)
         return task.result()
 
     async def close(self) -> None:
@@ -207,7 +207,9 @@ class LoopThread:
             refuse_after_fork()
         if self.is_current:
             work.close()
-            raise RuntimeError("a callback on the client's own thread must not wait for the client: nothing would run")
+            raise RuntimeError(
+                "a callback that runs on the client's thread cannot wait for the client, because that would deadlock"
+            )
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         self._waits.add(future)
         try:

@@ -228,7 +228,7 @@ async def _by_certificate(credentials: Credentials, channel: LoginChannel) -> tu
 async def _read_response(call: LoginCall) -> access_pb2.LoginResponse:
     response = await call.read()
     if response is grpc.aio.EOF:  # type: ignore[attr-defined]  # the stubs do not know it
-        raise Unavailable("the node has ended the login")
+        raise Unavailable("the node closed the login stream")
     found: access_pb2.LoginResponse = response
     return found
 
@@ -247,7 +247,7 @@ def session_of(
         if user is not None or password is not None:
             raise InvalidArgument("already identifies a user: leave out 'user' and 'password'", field="token")
         if credentials is None:
-            raise InvalidArgument("is sent over TLS only: it needs 'tls'", field="token")
+            raise InvalidArgument("requires 'tls', because it is never sent in plain text", field="token")
         if not isinstance(token, str):
             return Session(client_id, partial(_token, token))
         session = Session(client_id)
@@ -272,7 +272,9 @@ def _environment() -> tuple[str | None, Secret | None, Secret | None]:
         token_file = os.environ.get(TOKEN_FILE_VARIABLE)
         return None, None, SecretFile(Path(token_file)) if token_file else os.environ.get(TOKEN_VARIABLE) or None
     if not file:
-        raise InvalidArgument(f"{USER_VARIABLE} is set: {PASSWORD_FILE_VARIABLE} names the file with the password")
+        raise InvalidArgument(
+            f"{USER_VARIABLE} is set, so {PASSWORD_FILE_VARIABLE} must name the file that contains the password"
+        )
     return user, SecretFile(Path(file)), None
 
 
@@ -299,4 +301,4 @@ def read_password(file: Path) -> str:
     try:
         return file.read_text(encoding="utf-8").partition("\n")[0].removesuffix("\r")
     except (OSError, UnicodeDecodeError) as error:
-        raise InvalidArgument(f"the file {file} with the password cannot be read: {error}") from None
+        raise InvalidArgument(f"the password file {file} cannot be read: {error}") from None

@@ -99,7 +99,7 @@ class _PendingRequest:
     def expire(self) -> None:
         # A request that never left is no sign of a slow node: other nodes need not be tried first.
         metadata = {"grpc_code": LATE} if self.is_sent else {}
-        self.fail(DeadlineExceeded("no result came in time", metadata=metadata))
+        self.fail(DeadlineExceeded("timed out waiting for a result", metadata=metadata))
 
 
 class _Window:
@@ -212,8 +212,8 @@ class _Session:
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
-            return Unavailable("the stream broke off", metadata={"grpc_code": "CANCELLED"})
-        return Unavailable("the node has ended the stream", metadata={"grpc_code": "OK"})
+            return Unavailable("the stream was interrupted", metadata={"grpc_code": "CANCELLED"})
+        return Unavailable("the node closed the stream", metadata={"grpc_code": "OK"})
 
     def _settle(self, result: broker_pb2.ProduceStreamResponse) -> None:
         waiting = self.waiting.get(result.correlation_id)

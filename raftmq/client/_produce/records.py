@@ -125,7 +125,7 @@ def due(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock) -> int:
     if not isinstance(deliver_after_ms, int):
         raise InvalidArgument(f"a whole number is expected, not {_kind(deliver_after_ms)}", field="deliver_after_ms")
     if deliver_at_ms:
-        raise InvalidArgument("not together with deliver_at_ms", field="deliver_after_ms")
+        raise InvalidArgument("cannot be combined with deliver_at_ms", field="deliver_after_ms")
     if not 0 < deliver_after_ms <= DELAY_MAX_MS:
         raise InvalidArgument(f"{deliver_after_ms} is not in 0 to {DELAY_MAX_MS}", field="deliver_after_ms")
     return clock.time_ms() + deliver_after_ms

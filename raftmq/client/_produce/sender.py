@@ -93,7 +93,7 @@ class ProducerIdManager:
         try:
             return await self._next.result(timeout_ms)
         except TimeoutError:
-            silence = DeadlineExceeded("no node has given out a producer id", outcome=Outcome.NOT_APPLIED)
+            silence = DeadlineExceeded("no node has assigned a producer id", outcome=Outcome.NOT_APPLIED)
             raise self._failure or silence from None
 
     def transaction(self) -> None:
@@ -364,7 +364,7 @@ class PartitionSender:
         for b in self._sealed:
             b.unnumber()
         for b in doubtful:
-            b.fail(Unavailable("a batch before this one failed while it was in flight", outcome=b.outcome))
+            b.fail(Unavailable("an earlier batch failed while this one was in flight", outcome=b.outcome))
 
     def _divide(self, batch: ProducerBatch) -> bool:
         """Split the first batch, which is too large. False: what may have been applied keeps its number."""
@@ -452,7 +452,9 @@ class PartitionSender:
         assert batch.message is not None
         timeout_ms = min(self._left_ms(batch), self._settings.request_timeout_ms)
         if timeout_ms <= 0:
-            raise DeadlineExceeded("the delivery time was over before it could be sent", outcome=Outcome.NOT_APPLIED)
+            raise DeadlineExceeded(
+                "the delivery timeout expired before the batch could be sent", outcome=Outcome.NOT_APPLIED
+            )
         request = broker_pb2.ProduceRequest(
             topic=self._topic,
             partition=self._partition,

@@ -61,5 +61,5 @@ class TransactionProducer(Producer):
     def _check_open(self) -> None:
         if not self._open:
             self._user.raise_failure()
-            raise RuntimeError("the transaction has ended, and takes no more records")
+            raise RuntimeError("the transaction has ended, and accepts no more records")
         super()._check_open()

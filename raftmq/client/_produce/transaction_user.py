@@ -150,7 +150,7 @@ class TransactionUser:
         """Begin a transaction. Raises FencedProducer, and the last error of a call to the coordinator."""
         self.raise_loss()
         if self.is_busy:
-            text = f"a transaction {self.name} is open in this client: one that runs beside it needs an id of its own"
+            text = f"transaction {self.name} is already open in this client: concurrent transactions need different ids"
             raise PreconditionFailed(text, field="id")
         self.is_busy = True
         try:
@@ -248,7 +248,7 @@ class TransactionUser:
         try:
             return await self._calls.call(select, request, timeout_ms=within_ms, attempt_ms=ATTEMPT_MS)
         except FencedProducer as error:
-            text = f"another process, or client, uses the transactional id {self.name} now, and this one can do no more"
+            text = f"this client is fenced: another process or client now uses the transactional id {self.name}"
             self._loss = FencedProducer(text, field="id")
             raise with_outcome(self._loss, error.outcome) from None
 

@@ -184,7 +184,7 @@ class MessageHandler:
         try:
             if not await message._hand_back(error):
                 where = f"raftmq queue peek {message.topic} {message.group}"
-                end = f", for the last time: it is a dead letter now ({where}), unless the group drops those"
+                end = f", on its last attempt: it is now a dead letter ({where}), unless the group drops dead letters"
         finally:
             _log.warning("%r was not handled%s: %r", message, end, error, exc_info=error)
 

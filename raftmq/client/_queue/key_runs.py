@@ -173,4 +173,4 @@ class _RunCallback:
 
 
 def _overtakes() -> LeaseExpired:
-    return LeaseExpired("an earlier message of its key was not acknowledged: both come again, in their order")
+    return LeaseExpired("an earlier message with the same key was not acknowledged: both will be redelivered in order")

@@ -62,7 +62,7 @@ def check_assertion(data: bytes, roots: bytes, challenge: str) -> tuple[str, int
     except (jwt.PyJWTError, ValueError, TypeError, RecursionError) as error:
         raise Unauthenticated(f"the assertion cannot be used: {error}") from None
     if content["nonce"] != challenge:
-        raise Unauthenticated("the assertion answers another challenge")
+        raise Unauthenticated("the assertion is for a different challenge")
     names = chain[0].subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return (str(names[0].value) if names else ""), int(chain[0].not_valid_after_utc.timestamp())
 
@@ -81,4 +81,4 @@ def _verify(chain: list[x509.Certificate], roots: bytes) -> None:
     except x509.ExtensionNotFound:
         return
     if ExtendedKeyUsageOID.CLIENT_AUTH not in uses:
-        raise verification.VerificationError("a certificate that is not for clients")
+        raise verification.VerificationError("a certificate that is not valid for client authentication")

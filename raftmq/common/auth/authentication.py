@@ -144,15 +144,17 @@ class Authenticator:
                 identity = await self._tokens.verify(credential)
                 caller, expires_s = Caller.user(identity.name, 0), min(expires_s, identity.expires_s)
             case "bearer":
-                raise Unauthenticated("the token is no session of this cluster, and it accepts no others")
+                raise Unauthenticated(
+                    "the token is not a session token of this cluster, and no other token issuers are configured"
+                )
             case "basic" if not is_encrypted:
                 raise Unauthenticated("a password is accepted over TLS only")
             case "basic":
                 caller = await self._by_password(credential, address)
             case _:
-                raise Unauthenticated("'authorization' begins with 'Bearer' or 'Basic'")
+                raise Unauthenticated("'authorization' must begin with 'Bearer' or 'Basic'")
         if not caller.name:
-            raise Unauthenticated("the token names no user that this cluster can have")
+            raise Unauthenticated("the token does not contain a valid user name")
         self._known[self._name_of(authorization)] = _CachedLogin(caller, expires_s, session, users)
         if len(self._known) > REMEMBERED:
             self._known.popitem(last=False)
@@ -163,11 +165,13 @@ class Authenticator:
         users = self._users()
         session = self._signing(users).read(token)
         if session is None:
-            raise Unauthenticated("the session is none of this cluster: sign in again")
+            raise Unauthenticated("the session does not belong to this cluster: sign in again")
         if session.expires_s <= self._clock():
             raise Unauthenticated("the session has expired: sign in again")
         if ended(session, users):
-            raise Unauthenticated("the session has ended: its user has logged out, was deleted or has another password")
+            raise Unauthenticated(
+                "the session has ended: its user has logged out, was deleted or changed their password"
+            )
         return session
 
     async def _by_password(self, credential: str, address: str) -> Caller:
@@ -176,7 +180,7 @@ class Authenticator:
         except (binascii.Error, ValueError):
             colon = ""
         if not colon:
-            raise Unauthenticated("'Basic' is followed by NAME:PASSWORD in base64")
+            raise Unauthenticated("'Basic' must be followed by NAME:PASSWORD in base64")
         version, shown = self._users().version(name), self._name_of(f"Basic {credential}")
         if self._wrong.get(shown) == version:
             self.note_failure(name, address)
@@ -208,13 +212,13 @@ class Authenticator:
         secret = "" if key is None else await self.seeds.secret(key)
         if key is None or key_id not in self._users().keys:
             self.note_failure("", address)  # without the id, which may be a secret in the wrong place
-            raise UnknownKey("there is no access key of this id: it may have been withdrawn")
+            raise UnknownKey("there is no access key with this id: it may have been revoked")
         source = f"{key_id} {network_of(address)}"
         self._key_limits.check(key_id, source)
         if not is_signed_by(secret):
             self._key_limits.failed(key_id, source)
             self.note_failure(key.user, address)
-            raise Unauthenticated("the signature is not that of this request by the secret of this access key")
+            raise Unauthenticated("the signature does not match the request and the access key's secret")
         self._key_limits.succeeded(key_id, source)
         return Caller.user(key.user, 0)
 
@@ -223,7 +227,7 @@ class Authenticator:
     def begin(self, mechanism: str, first: bytes, address: str) -> tuple[bytes, Finish]:
         """Begin a SCRAM login. Return the challenge and the function that checks the proof. Raises InvalidArgument."""
         if mechanism not in MECHANISMS:
-            raise InvalidArgument(f"is none of {', '.join(MECHANISMS)}", field="mechanism")
+            raise InvalidArgument(f"must be one of {', '.join(MECHANISMS)}", field="mechanism")
         try:
             exchange = ServerExchange(mechanism, first)
         except ScramError as error:
@@ -253,7 +257,7 @@ class Authenticator:
     ) -> SignedIn:
         """Issue a session to an authenticated caller. It ends at `until_s` at the latest."""
         if not Caller.user(name).name:
-            raise Unauthenticated("the certificate names no user that this cluster can have")
+            raise Unauthenticated("the certificate does not contain a valid user name")
         users, expires_s = self._users(), min(int(self._clock()) + lifetime_s, until_s)
         while users.has_ended(name, expires_s):  # a login in the same second as a logout gets another session
             expires_s += 1
@@ -275,7 +279,7 @@ class Authenticator:
     def _signing(self, users: UserDirectory) -> SessionSigner:
         if self._signer is None:
             if not users.secret:
-                raise NotReady("this node has not yet learnt the secret of the cluster, by which sessions are signed")
+                raise NotReady("this node has not yet received the cluster's secret for signing sessions")
             self._signer = SessionSigner(users.secret, self.cluster_id)  # the secret never changes
         return self._signer
 

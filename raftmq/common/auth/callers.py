@@ -65,9 +65,9 @@ def by_certificate(certificate: Mapping[str, Any] | None) -> Caller:
 def user_name_problem(name: str) -> str:
     """Return why `name` is not a valid user name, or "" if it is valid."""
     if not name or len(name.encode("utf-8", "replace")) > USER_BYTES_MAX:
-        return f"a user's name has 1 to {USER_BYTES_MAX} bytes"
+        return f"a user name must have 1 to {USER_BYTES_MAX} bytes"
     if name == "*":
-        return "'*' stands for all users"
+        return "'*' is reserved, and means all users"
     if not name.isprintable() or name != name.strip():
-        return "a user's name has no control characters, and no space at its ends"
+        return "a user name cannot contain control characters, or start or end with a space"
     return ""

@@ -96,12 +96,14 @@ class Seeds:
     async def for_new_keys(self) -> tuple[str, bytes]:
         """The name of a seed, and the seed. Raises PreconditionFailed."""
         if self._file is None:
-            raise PreconditionFailed("this cluster has no 'tls:', and takes any access key: it needs none of its own")
+            raise PreconditionFailed(
+                "this cluster has no 'tls:' section, so it accepts any access key and does not issue its own"
+            )
         self._read_at = -math.inf  # whoever makes a key may have written the file a moment ago
         for first in (await self.by_name()).items():
             return first
         raise PreconditionFailed(
-            f"the controller's leader can read no seed of access keys in {self._file}: 'raftmq certs create' writes "
+            f"the controller's leader cannot read the access key seed in {self._file}: 'raftmq certs create' writes "
             "that file; copy it to all nodes"
         )
 

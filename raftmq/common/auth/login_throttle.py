@@ -68,7 +68,7 @@ class GuessLimits:
             wait_s = max(self._of_address.wait_s(network, now), self._of_user.wait_s(user, now))
         if wait_s > 0:
             raise Overloaded(
-                f"too many logins have failed: the next may be tried in {math.ceil(wait_s)} s",
+                f"too many failed logins: try again in {math.ceil(wait_s)} s",
                 retry_after_ms=int(wait_s * 1000) + 1,
             )
 

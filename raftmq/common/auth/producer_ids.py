@@ -51,9 +51,9 @@ class ProducerOwners:
         """Raise PermissionDenied if the id belongs to another user, and NotReady where this node cannot tell yet."""
         if mark := producer_id >> NUMBER_BITS:
             if not self._secret():
-                raise NotReady("this node has yet to learn from the controller whose producer ids there are")
+                raise NotReady("this node has not yet received the owners of producer ids from the controller")
             if mark != self._mark(caller.name):
-                raise PermissionDenied(f"producer id {producer_id} is not one of {caller}", field=field)
+                raise PermissionDenied(f"producer id {producer_id} does not belong to {caller}", field=field)
 
     def _make_mark(self, name: str) -> int:
         digest = hmac.digest(self._secret(), b"producer ids " + name.encode(), "sha256")

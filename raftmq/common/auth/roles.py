@@ -48,13 +48,13 @@ def rules_of(
     named = [resource for resource, names in given.items() if names]
     if role in _EVERYWHERE:
         if named:
-            raise ValueError(f"the role {role.value} is for all topics, groups and exchanges: it takes no names")
+            raise ValueError(f"the role {role.value} applies to all topics, groups and exchanges, so it takes no names")
         return [Rule(user, resource, ANY_NAME, allow) for resource, allow in _EVERYWHERE[role].items()]
     allowed = _NAMED[role]
     if not named:
         raise ValueError(f"the role {role.value} needs names: {' or '.join(_plural(resource) for resource in allowed)}")
     if others := [_plural(resource) for resource in named if resource not in allowed]:
-        raise ValueError(f"the role {role.value} has nothing to do with {' or '.join(others)}")
+        raise ValueError(f"the role {role.value} does not apply to {' or '.join(others)}")
     return [
         Rule(user, resource, name, allowed[resource]) for resource in named for name in dict.fromkeys(given[resource])
     ]

@@ -184,7 +184,7 @@ def rule_from_proto(rule: rules_pb2.AccessRule, field: str) -> Rule:
     try:
         resource = Resource(rule.resource)
     except ValueError:
-        raise InvalidArgument(f"resource {rule.resource} is not known here", field=f"{field}.resource") from None
+        raise InvalidArgument(f"unknown resource {rule.resource}", field=f"{field}.resource") from None
     allow, deny = _operations(rule.allow, f"{field}.allow"), _operations(rule.deny, f"{field}.deny")
     return Rule(rule.user, resource, rule.name, allow, deny)
 
@@ -194,7 +194,7 @@ def _operations(numbers: Iterable[int], field: str) -> int:
     found = 0
     for number in numbers:
         if not 1 <= number <= len(Operation):
-            raise InvalidArgument(f"operation {number} is not known here", field=field)
+            raise InvalidArgument(f"unknown operation {number}", field=field)
         found |= 1 << (number - 1)
     return found
 

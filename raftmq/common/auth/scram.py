@@ -98,7 +98,7 @@ class ClientExchange:
         found = _attributes(challenge, "rsi")
         nonce, salt, iterations = found["r"], _decoded(found["s"]), int(found["i"]) if found["i"].isdigit() else 0
         if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce):
-            raise ScramError("the server has not answered this login: its nonce is another one")
+            raise ScramError("the server's nonce does not match this login")
         if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
             raise ScramError(f"the server asks for {iterations} iterations, not {ITERATIONS_MIN} to {ITERATIONS_MAX}")
         last = b"c=biws,r=" + nonce
@@ -112,7 +112,9 @@ class ClientExchange:
         """Raise ScramError if the server does not know the verifier: then it is not the server of this user."""
         given = _decoded(_attributes(signature, "v")["v"])
         if not self._signature or not hmac.compare_digest(given, self._signature):
-            raise ScramError("the server does not know this user's password: it is not the server that it seems to be")
+            raise ScramError(
+                "the server's signature is invalid: it does not know this user's password, and may be an impostor"
+            )
 
 
 class ServerExchange:
@@ -122,14 +124,14 @@ class ServerExchange:
         """`mechanism`: one of MECHANISMS. Raises ScramError if `first` is no first message."""
         header = _NO_BINDING.match(first[:MESSAGE_BYTES_MAX])
         if header is None:
-            raise ScramError("the first message has to begin with 'n,,': there is no channel binding")
+            raise ScramError("the first message must begin with 'n,,', because channel binding is not supported")
         self._mechanism = mechanism
         self._header = header[0]
         self._bare = first[header.end() :]
         found = _attributes(self._bare, "nr")
         self.user = _unescaped(found["n"])
         if header[2] and _unescaped(header[2]) != self.user:
-            raise ScramError("nobody can sign in as another user")
+            raise ScramError("signing in on behalf of another user is not supported")
         self._nonce = self._clients_nonce = found["r"]
         self._challenge = b""
         self._verifier: Verifier | None = None
@@ -185,12 +187,12 @@ def _attributes(message: bytes, names: str) -> dict[str, bytes]:
     """The values of the attributes `names`, with which `message` begins, in this order. More may follow, but for ``m``,
     which stands for an extension that must be understood. Raises ScramError."""
     if len(message) > MESSAGE_BYTES_MAX:
-        raise ScramError(f"a message of SCRAM has at most {MESSAGE_BYTES_MAX} bytes")
+        raise ScramError(f"a SCRAM message can have at most {MESSAGE_BYTES_MAX} bytes")
     parts = message.split(b",")
     found: dict[str, bytes] = {}
     for name, part in zip(names, [*parts, *[b""] * len(names)], strict=False):
         if not part.startswith(name.encode() + b"=") or len(part) < 3:
-            raise ScramError(f"a message of SCRAM lacks its attribute '{name}'")
+            raise ScramError(f"the SCRAM message lacks the attribute '{name}'")
         found[name] = part[2:]
     return found
 
@@ -199,7 +201,7 @@ def _decoded(text: bytes) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except binascii.Error:
-        raise ScramError("a message of SCRAM has an attribute that is not in base64") from None
+        raise ScramError("the SCRAM message has an attribute that is not valid base64") from None
 
 
 def _escaped(name: str) -> bytes:
@@ -210,7 +212,7 @@ def _unescaped(name: bytes) -> str:
     try:
         text = name.decode()
     except UnicodeDecodeError:
-        raise ScramError("the user's name is not in UTF-8") from None
+        raise ScramError("the user name is not valid UTF-8") from None
     if re.search("=(?!2C|3D)", text):
-        raise ScramError("in the user's name stands '=' for something else than ',' and '='")
+        raise ScramError("the user name has an invalid '=' escape: only =2C and =3D are allowed")
     return text.replace("=2C", ",").replace("=3D", "=")

@@ -153,7 +153,7 @@ def _checked(token: str, issuer: Issuer, keys: Iterable[_Key]) -> Identity:
             raise Unauthenticated(f"the token cannot be used: {error}") from None
         name = claims[issuer.claim]
         if not isinstance(name, str) or not name:
-            raise Unauthenticated(f"the token's claim '{issuer.claim}' is no name")
+            raise Unauthenticated(f"the token's claim '{issuer.claim}' is not a valid user name")
         return Identity(name, int(claims["exp"]))
     raise Unauthenticated("the token is not signed by a key of its issuer")
 
@@ -194,7 +194,7 @@ def read_keys(source: str | Path) -> tuple[_Key, ...]:
         with source.open("rb") as file:
             data = file.read(KEYS_BYTES_MAX + 1)
     if len(data) > KEYS_BYTES_MAX:
-        raise ValueError(f"{source} has more than {KEYS_BYTES_MAX} bytes: it holds no keys")
+        raise ValueError(f"{source} has more than {KEYS_BYTES_MAX} bytes, which is too large for a key file")
     found = _of_pem(data) if data.lstrip().startswith(b"-----BEGIN") else _of_key_set(data)
     if not found:
         raise ValueError(f"{source} holds no public key that can be used: {USABLE}")
@@ -212,14 +212,14 @@ def _fetch(address: str) -> bytes:
             return None
 
     if not address.startswith("https://"):
-        raise ValueError("keys are fetched from https addresses only: anyone on the way could replace them")
+        raise ValueError("keys are only fetched over https, because they could otherwise be replaced in transit")
     try:
         with urllib.request.build_opener(NoRedirect).open(address, timeout=FETCH_TIMEOUT_S) as answer:
             data: bytes = answer.read(KEYS_BYTES_MAX + 1)
             return data
     except urllib.error.HTTPError as error:
         error.close()
-        hint = " (the node shows no login there: docs/security.md says what to do)" if error.code in (401, 403) else ""
+        hint = " (the node sends no credentials there: see docs/security.md)" if error.code in (401, 403) else ""
         raise OSError(f"{address} answers with status {error.code}{hint}") from None
 
 
@@ -237,7 +237,7 @@ def _of_pem(data: bytes) -> list[_Key]:
         elif label in ("PUBLIC KEY", "RSA PUBLIC KEY"):
             key = load_pem_public_key(pem)
         else:
-            raise ValueError(f"a key file holds public keys and certificates, not '{label}'")
+            raise ValueError(f"a key file must contain public keys or certificates, not '{label}'")
         found.append(_Key("", key, algorithms_of(key)))
     return [key for key in found if key.algorithms]
 
@@ -249,7 +249,7 @@ def _of_key_set(data: bytes) -> list[_Key]:
     content = json.loads(data)
     listed = content.get("keys") if isinstance(content, dict) else None
     if not isinstance(listed, list):
-        raise ValueError("there is no PEM, and no JSON web key set with its list 'keys'")
+        raise ValueError("found neither PEM nor a JSON web key set with a 'keys' list")
     found = []
     for item in listed:
         if not isinstance(item, dict) or item.get("kty") not in ("RSA", "EC", "OKP") or item.get("use") == "enc":

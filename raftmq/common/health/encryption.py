@@ -28,7 +28,7 @@ class Progress:
     """The commands that carry out `next`."""
 
     def __str__(self) -> str:
-        back = f". On the way back: {self.back}" if self.back else ""
+        back = f". To revert: {self.back}" if self.back else ""
         return with_commands(f"{self.state}. Next: {self.next}{back}", self.commands)
 
 
@@ -38,10 +38,10 @@ def progress(views: Mapping[int, NodeView]) -> Progress | None:
     plain = {node for node, view in views.items() if view.certificate_expires is None} - both
     secured = views.keys() - both - plain
     if plain and secured:
-        state = f"{_nodes(plain)} without TLS and {_nodes(secured)} with TLS alone do not understand each other"
-        return Progress(state, f"restart them one after the other with {_BOTH}")
+        state = f"{_nodes(plain)} without TLS and {_nodes(secured)} with TLS only cannot communicate"
+        return Progress(state, f"restart them one at a time with {_BOTH}")
     if plain and both:
-        state = f"from open to closed, step 1 of 2: TLS is accepted beside plain text by {_nodes(both)}"
+        state = f"enabling TLS, step 1 of 2: both TLS and plain text are accepted by {_nodes(both)}"
         return Progress(state, _restart(plain, f"with {_BOTH}"), _restart(both, "without 'tls'"))
     if both and not secured:
         return _prepared(views)
@@ -52,21 +52,21 @@ def progress(views: Mapping[int, NodeView]) -> Progress | None:
     if both:
         how = "without 'allow_plain_text'" + " and with 'permissions'" * bool(enforcing)
         back = f"with {_BOTH}" + ", and without 'permissions'" * bool(enforcing)
-        state = f"from open to closed, step 2 of 2: closed are {_nodes(closed)}"
+        state = f"enabling TLS, step 2 of 2: TLS is required by {_nodes(closed)}"
         return Progress(state, _restart(views.keys() - closed, how), _restart(closed, back))
-    state = f"permissions are in force at {_nodes(closed)} alone"
+    state = f"permissions are enforced only by {_nodes(closed)}"
     return Progress(state, _restart(views.keys() - closed, "with 'permissions'"), _restart(closed, "without them"))
 
 
 def _prepared(views: Mapping[int, NodeView]) -> Progress:
     """All nodes accept both: what is left to do before the last step."""
-    state = "from open to closed, step 1 of 2 is done: all nodes accept TLS and plain text"
+    state = "enabling TLS, step 1 of 2 is done: all nodes accept TLS and plain text"
     if todo := "; ".join(before_permissions(views)):
         return Progress(state, todo, commands=commands(missing_rules(views)))
-    closing = "restart the nodes one after the other without 'allow_plain_text' and with 'permissions'"
+    closing = "restart the nodes one at a time without 'allow_plain_text' and with 'permissions'"
     return Progress(
         state,
-        f"no client seen of late would be refused. Once all have been at work, {closing}",
+        f"no recently seen client would be rejected. Once all your clients have connected, {closing}",
         "restart them without 'tls'",
     )
 
@@ -75,11 +75,11 @@ def before_permissions(views: Mapping[int, NodeView]) -> Iterator[str]:
     """Yield what clients still need so that they are not rejected. `commands` may take care of the last item."""
     plain = {host for view in views.values() for host in view.plain_text_clients}
     if plain:
-        yield f"certificates for the clients that spoke plain text within the last hour, from {_named(plain)}"
+        yield f"certificates for the clients that used plain text within the last hour, from {_named(plain)}"
     if nameless := {host for view in views.values() for host in view.nameless_clients} - plain:
-        yield f"a certificate or a login for the clients without a name, from {_named(nameless)}"
+        yield f"a certificate or a login for the unauthenticated clients, from {_named(nameless)}"
     if missing_rules(views):
-        yield "rules for what users do, and 'permissions' would refuse"
+        yield "ACLs for the requests that 'permissions' would deny"
 
 
 def missing_rules(views: Mapping[int, NodeView]) -> list[MissingRule]:

@@ -135,7 +135,10 @@ def unready(node: ClusterNodeDescription, process: ServerDescription) -> tuple[s
     older one, it has not admitted the node since the node's last start.
     """
     if not process.unready and process.boot_count > node.boot_count:
-        return ("the cluster has not taken it in since it was started: its log says why, as where it is too old",)
+        return (
+            "it has not been admitted to the cluster since it started, perhaps because its release is too old: see "
+            "its log",
+        )
     return process.unready
 
 
@@ -172,7 +175,7 @@ def _fatal(snapshot: Snapshot) -> Iterator[str]:
         if described.leader is not None and described.in_sync and len(described.in_sync) < topic.min_in_sync_replicas
     ]
     if starved:
-        few = "with too few replicas in sync to be written to"
+        few = "with too few in-sync replicas to accept writes"
         yield f"{count(len(starved), 'partition')} {few}: {name_partitions(starved)}"
 
 
@@ -183,8 +186,8 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
     if voters and 2 * (len(voters) - len(down)) <= len(voters):
         return (
             f"no quorum: {name_nodes(down)} of the {len(voters)} that elect the controller ({numbers(voters, ', ')}) "
-            f"{'is' if len(down) == 1 else 'are'} away, and nothing can be changed until enough of them run. "
-            "If their disks are lost for good, 'raftmq cluster recover' shows how to go on without them"
+            f"{'is' if len(down) == 1 else 'are'} down, and nothing can be changed until enough of them are back. If "
+            "their disks are lost permanently, 'raftmq cluster recover' shows how to continue without them"
         )
     return "the controller has no leader: an election is in progress"
 
@@ -196,13 +199,15 @@ def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
     yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
     for node, why in snapshot.silent.items():
         if node not in down:
-            yield Finding(f"node {node} runs and does not answer" + (f": {why}" if why else ""), node, is_urgent=True)
+            yield Finding(
+                f"node {node} is running but does not respond" + (f": {why}" if why else ""), node, is_urgent=True
+            )
     yield from _outside(snapshot)
     yield from _expiring(snapshot)
     yield from _restrained(snapshot)
     short = [n.info.node_id for n in cluster.nodes if n.disk in ("low", "full")]
     if short:
-        text = f"little room on the disk of node {numbers(short, ', ')}: no records are taken there"
+        text = f"low disk space on node {numbers(short, ', ')}: it accepts no records"
         yield Finding(text, short[0], is_urgent=True)
     for node, view in sorted(snapshot.views.items()):
         if view.slow_sync_ms:
@@ -228,18 +233,18 @@ def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
 def _links(snapshot: Snapshot) -> Iterator[str]:
     """Report lost connections between running nodes, first those of the node that has lost the most."""
     lost = set(snapshot.lost)
-    look = "though all of them run: look at the network between them"
+    look = "although all of them are running: check the network between them"
     while lost:
         counted = Counter(node for pair in sorted(lost) for node in pair)
         node = max(sorted(counted), key=counted.__getitem__)
         mutual = [other for other in sorted(counted) if {(node, other), (other, node)} <= lost]
         if len(mutual) == 1:
-            yield f"{name_nodes(sorted([node, *mutual]), ' and ')} do not reach each other, {look}"
+            yield f"{name_nodes(sorted([node, *mutual]), ' and ')} cannot reach each other, {look}"
         elif mutual:
-            yield f"node {node} and {name_nodes(mutual)} do not reach each other, {look}"
+            yield f"node {node} and {name_nodes(mutual)} cannot reach each other, {look}"
         for source, target in sorted(lost):
             if node in (source, target) and (target, source) not in lost:
-                yield f"node {source} does not reach node {target}, {look}"
+                yield f"node {source} cannot reach node {target}, {look}"
         lost = {pair for pair in lost if node not in pair}
 
 
@@ -250,7 +255,7 @@ def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
             continue
         left = view.certificate_expires - snapshot.taken
         left_ms = left // timedelta(milliseconds=1)
-        when = f"ends in {duration(left_ms)}" if left_ms > 0 else "has ended: new connections fail"
+        when = f"ends in {duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
         text = f"the certificate of node {node} {when}. 'raftmq certs renew' makes new ones"
         yield Finding(text, node, is_urgent=left < timedelta(days=1))
 
@@ -263,8 +268,8 @@ def _clocks(snapshot: Snapshot) -> Iterator[Finding]:
         if abs(time_ms - middle) >= CLOCKS_APART_MS:
             way = "ahead" if time_ms > middle else "behind"
             yield Finding(
-                f"the clock of node {node} is {duration(abs(time_ms - middle))} {way} of the others': see to the time "
-                "service of its machine",
+                f"the clock of node {node} is {duration(abs(time_ms - middle))} {way} of the others': check time "
+                "synchronization on its host",
                 node,
             )
 
@@ -286,10 +291,10 @@ def _outside(snapshot: Snapshot) -> Iterator[Finding]:
         reasons = [why for why in unready if not why.startswith("controller:")]
         yield from (Finding(f"node {node}: {why}", node) for why in reasons)
         if node not in known and not reasons:
-            yield Finding(f"node {node} runs, and has yet to register with the controller", node)
+            yield Finding(f"node {node} is running, but has not registered with the controller yet", node)
     for node, info in known.items():
         if info.fenced and node not in snapshot.silent and node not in cut:
-            yield Finding(f"node {node} fenced: the controller has not heard it for a while", node)
+            yield Finding(f"node {node} fenced: the controller has not received its heartbeats", node)
 
 
 def _restrained(snapshot: Snapshot) -> Iterator[Finding]:
@@ -305,18 +310,18 @@ def openness(snapshot: Snapshot) -> list[str]:
     cluster, views = snapshot.cluster, snapshot.views
     if open_nodes := sorted(node for node, view in views.items() if view.open):
         which = "" if len(open_nodes) == len(cluster.nodes) else f" at {name_nodes(open_nodes)}"
-        return [f"open{which}: whoever reaches the client port may read and change everything"]
+        return [f"unsecured{which}: anyone who can reach the client port has full access"]
     lax = sorted(
         node for node, view in views.items() if view.certificate_expires is not None and not view.enforces_permissions
     )
     if not lax:
         return []
     which = "" if len(lax) == len(cluster.nodes) else f" at {name_nodes(lax)}"
-    line = f"no permissions{which}: whoever has a certificate may read and change everything"
+    line = f"no permissions{which}: anyone with a certificate has full access"
     if len(lax) < len(views):
         return [line]  # a migration is in progress: ``encryption.progress`` gives the next step
     if not (todo := "; ".join(before_permissions(views))):
-        return [f"{line}. With 'permissions', no client seen of late would be refused"]
+        return [f"{line}. With 'permissions', no recently seen client would be rejected"]
     return [with_commands(f"{line}. Before you add 'permissions': {todo}", commands(missing_rules(views)))]
 
 

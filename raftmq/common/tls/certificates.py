@@ -35,7 +35,7 @@ class Certificate:
         if now > self.not_after:
             return f"it expired on {self.not_after:%Y-%m-%d %H:%M} UTC"
         if now < self.not_before:
-            return f"it is not valid before {self.not_before:%Y-%m-%d %H:%M} UTC: is the clock of this machine right?"
+            return f"it is not valid before {self.not_before:%Y-%m-%d %H:%M} UTC: check this machine's clock"
         return ""
 
 
@@ -58,11 +58,13 @@ def check_pair(pems: Pems, certificate_file: Path | str, key_file: Path | str) -
     try:
         key = serialization.load_pem_private_key(pems.key, None)
     except TypeError:
-        raise CertificateError(f"the key in {key_file} is locked by a password, which raftmq cannot ask for") from None
+        raise CertificateError(
+            f"the key in {key_file} is encrypted with a passphrase, which raftmq does not support"
+        ) from None
     except ValueError:
         raise CertificateError(f"{key_file} holds no private key in PEM form") from None
     if key.public_key() != x509.load_pem_x509_certificate(pems.certificate).public_key():
-        raise CertificateError(f"the key in {key_file} belongs to another certificate than that in {certificate_file}")
+        raise CertificateError(f"the key in {key_file} does not match the certificate in {certificate_file}")
     if problem := own.problem():
         raise CertificateError(f"the certificate in {certificate_file} cannot be used: {problem}")
     return own

@@ -32,7 +32,7 @@ _SETTINGS = b"\x04"
 _OF_KAFKA = struct.pack(">ihhih", 10, 18, 0, 0, -1)
 """An ApiVersions request, which Kafka listeners answer for anyone. They close at once on anything but a request."""
 
-WRONG_PORT = "something else than gRPC answers there: raftmq's clients take a node's `client_port`"
+WRONG_PORT = "this port does not serve gRPC: connect to a node's `client_port`"
 
 
 @cache

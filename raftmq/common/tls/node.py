@@ -48,8 +48,8 @@ def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
     own = check_pair(pems, files.certificate, files.key)
     if not (own.can_serve and own.can_dial):
         raise CertificateError(
-            f"the certificate in {files.certificate} may not be used for listening and dialling, and a node does both: "
-            "it needs the extended key usages serverAuth and clientAuth"
+            f"the certificate in {files.certificate} must be valid for both servers and clients: it needs the "
+            "extended key usages serverAuth and clientAuth"
         )
     return own, _between_nodes(pems, files)
 
@@ -161,8 +161,8 @@ class NodeTls:
         self.certificate, self._between_nodes = _check(self._pems, files)
         if self.name not in [name.lower() for name in self.certificate.names]:
             raise CertificateError(
-                f"the certificate in {files.certificate} is not that of node {node}: it has to stand for "
-                f"{self.name}, and stands for {', '.join(self.certificate.names) or 'no name'}"
+                f"the certificate in {files.certificate} is not for node {node}: it must be issued for {self.name}, "
+                f"but is issued for {', '.join(self.certificate.names) or 'no name'}"
             )
         self.version = 1
         """Grows with each certificate that is taken into use."""
@@ -227,8 +227,8 @@ class NodeTls:
         """
         if (names is None and self.accepts_both) or self._is_node(names, node):
             return ""
-        says = "this port is for nodes" if node is None else f"it says that it is node {node}"
-        return f"{says}, and its certificate stands for {_listed(names)}"
+        says = "this port is for nodes" if node is None else f"it claims to be node {node}"
+        return f"{says}, but its certificate is issued for {_listed(names)}"
 
     def _is_node(self, names: Names, node: int | None) -> bool:
         if node is None:
@@ -258,7 +258,7 @@ class NodeTls:
         """Return why the server of an outbound connection is not `node`, or no node at all. "" means that it is."""
         if self._is_node(names, node):
             return ""
-        return f"{self._name_of(node)} was dialled, and the certificate there stands for {_listed(names)}"
+        return f"expected {self._name_of(node)}, but the certificate at that address is issued for {_listed(names)}"
 
     def _name_of(self, node: int | None) -> str:
         return any_node_name(self._cluster) if node is None else node_name(node, self._cluster)

@@ -39,7 +39,7 @@ def read(path: Path) -> bytes:
     except OSError as error:
         raise CertificateError(f"{path} cannot be read: {error.strerror}") from None
     if len(data) > FILE_BYTES_MAX:
-        raise CertificateError(f"{path} has more than {FILE_BYTES_MAX} bytes: it holds no certificate")
+        raise CertificateError(f"{path} has more than {FILE_BYTES_MAX} bytes, which is too large for a certificate")
     return data
 
 

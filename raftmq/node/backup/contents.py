@@ -74,11 +74,11 @@ class MetadataLog:
         elif isinstance(part, SnapshotHead) and self.end is None:
             self.snapshot = IncomingSnapshot(METADATA_GENERATION, part, None)
         else:
-            raise CorruptEntry("there is something else among the entries of the log")
+            raise CorruptEntry("the log contains data that is not an entry")
 
     def _continue_snapshot(self, snapshot: IncomingSnapshot, part: SnapshotPart) -> None:
         if isinstance(part, SnapshotHead):
-            raise CorruptEntry("the snapshot has a second head")
+            raise CorruptEntry("the snapshot has a second header")
         if isinstance(part, SnapshotEnd):
             self._snapshot_end = part  # It can only be checked after the entries.
         else:
@@ -189,16 +189,16 @@ class PartitionParts:
         self._state: list[SnapshotState] = []
         head = next(self._parts, None)
         if not isinstance(head, SnapshotHead):
-            raise DamagedBackup(f"{self._name} does not begin with its head")
+            raise DamagedBackup(f"{self._name} does not begin with a header")
         for part in self._parts:
             if isinstance(part, SnapshotEnd):
                 self._end = part
                 break
             if not isinstance(part, SnapshotState):
-                raise DamagedBackup(f"{self._name} has no whole state before its log")
+                raise DamagedBackup(f"{self._name} has no complete snapshot before its log")
             self._state.append(part)
         else:
-            raise DamagedBackup(f"{self._name} has no whole state")
+            raise DamagedBackup(f"{self._name} has no complete snapshot")
         with _naming(self._name):
             self.snapshot = IncomingSnapshot(generation, head, held.topic.kind)
 
@@ -207,7 +207,7 @@ class PartitionParts:
         partition has been checked."""
         for part in self._parts:
             if not isinstance(part, SnapshotSegment | SnapshotEntries):
-                raise DamagedBackup(f"{self._name}: there is something else among the entries of its log")
+                raise DamagedBackup(f"{self._name}: its log contains data that is not an entry")
             with _naming(self._name):
                 ops = self.snapshot.take(part)
             yield ops
@@ -223,7 +223,7 @@ def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEnt
         return
     head = next(read_parts(directory, held.file), None)
     if not isinstance(head, SnapshotHead):
-        raise DamagedBackup(f"{held.name} does not begin with its head")
+        raise DamagedBackup(f"{held.name} does not begin with a header")
     index, chain = head.meta.index, head.chain
     for part in _entries_of(read_parts(directory, held.tail, is_tail=True)):
         entries = tuple(entry for entry in part.entries if entry.index <= held.tail.last_index)
@@ -346,5 +346,5 @@ def _end(directory: Path, held: PartitionContents) -> Offset:
 def _entries_of(parts: Iterator[SnapshotPart]) -> Iterator[SnapshotEntries]:
     for part in parts:
         if not isinstance(part, SnapshotEntries):
-            raise DamagedBackup("there is something else among the entries of a log")
+            raise DamagedBackup("a log contains data that is not an entry")
         yield part

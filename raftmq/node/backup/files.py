@@ -144,7 +144,8 @@ class Manifest:
             checksum, found = content.pop("checksum"), content.pop("format")
             if found not in (FORMAT, *_OPTIONAL.values()):
                 raise NoBackup(
-                    f"the backup has format {found!r}, this raftmq reads up to {CUT_FORMAT}: use the one that made it"
+                    f"the backup has format {found!r}, but this release reads up to {CUT_FORMAT}: use the release "
+                    "that created it"
                 )
             if checksum != _checksum({"format": found, **content}):
                 raise DamagedBackup(f"{MANIFEST} fails its checksum")
@@ -176,7 +177,7 @@ def begin(directory: Path) -> None:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if set(os.listdir(directory)) - {"lost+found"}:
         is_broken_off = not (directory / MANIFEST).exists() and (directory / _PARTITIONS).is_dir()
-        what = "a backup that was broken off: remove it" if is_broken_off else "something, and nothing is overwritten"
+        what = "an interrupted backup: remove it" if is_broken_off else ("other files, which are never overwritten")
         raise NoBackup(f"{directory} holds {what}. Each backup needs a new or empty directory")
     directory.chmod(0o700)
     (directory / _PARTITIONS).mkdir(mode=0o700)
@@ -255,7 +256,7 @@ def read_manifest(directory: Path) -> Manifest:
         return Manifest.decode((directory / MANIFEST).read_bytes())
     except FileNotFoundError:
         if is_backup(directory):
-            raise NoBackup(f"the backup in {directory} was broken off before it was whole: make another one") from None
+            raise NoBackup(f"the backup in {directory} was interrupted and is incomplete: take a new one") from None
         raise NoBackup(f"there is no backup in {directory}: it has no {MANIFEST}") from None
 
 
@@ -274,14 +275,14 @@ def _read_file(path: Path, entry: FileEntry) -> Iterator[SnapshotPart]:
         digest.update(data)
         size += len(data)
         if len(data) < count:
-            raise DamagedBackup(f"{path} ends in the middle of a part")
+            raise DamagedBackup(f"{path} is truncated")
         return data
 
     try:
         with path.open("rb") as file:
             magic, found = _HEADER.unpack(take(file, _HEADER.size))
             if (magic, found) != (_MAGIC, FORMAT):
-                raise DamagedBackup(f"{path} is no file of a backup")
+                raise DamagedBackup(f"{path} is not a backup file")
             while size < entry.bytes:
                 length, checksum = _FRAME.unpack(take(file, _FRAME.size))
                 body = take(file, length) if length <= FRAME_BYTES_MAX else b""
@@ -294,4 +295,4 @@ def _read_file(path: Path, entry: FileEntry) -> Iterator[SnapshotPart]:
     except (MalformedFrame, ValueError) as error:
         raise DamagedBackup(f"{path}: {error}") from error
     if not is_whole:
-        raise DamagedBackup(f"{path} is not what {MANIFEST} says: its checksum or length differs")
+        raise DamagedBackup(f"{path} does not match {MANIFEST}: its checksum or length differs")

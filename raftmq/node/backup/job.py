@@ -307,7 +307,7 @@ class BackupJob:
             file.append([part])
             self._read_bytes(len(data))
         if head is None or end is None or head.meta.index < least or digest(rows) != end.digest:
-            raise Unavailable(f"node {node} gave no whole state")
+            raise Unavailable(f"node {node} sent an incomplete snapshot")
         self.progress.states += one.head is None
         one.file, one.head = file, head
         if log is not None:  # a compacted partition arrives whole, with its log
@@ -334,7 +334,7 @@ class BackupJob:
                 self.on_progress(self.progress)
                 return taken > 0
             await self._take_states([one])
-        one.problem = "it loses its oldest records faster than they can be copied: keep them longer"
+        one.problem = "retention deletes its oldest records faster than they can be copied: increase the retention"
         return True
 
     async def _copy(self, one: _PartitionTask) -> bool:
@@ -359,7 +359,7 @@ class BackupJob:
         assert file is not None
         last = head.meta.index
         if log.next_index != last + 1 or (log.end.term, log.end.chain) != (head.meta.term, head.chain):
-            raise DataLoss("the log is another one than the state belongs to")
+            raise DataLoss("the log does not match the snapshot")
         one.entry = file.finish(one.topic.name, one.partition.partition, last)
 
     # -- the consistent cut ------------------------------------------------------------------------------------------
@@ -457,7 +457,7 @@ class BackupJob:
             return SnapshotEntries(()), start
         part = _decoded(data)
         if not isinstance(part, SnapshotEntries) or not part.entries:
-            raise DataLoss(f"a node gave no entries of group {group} from {first} on")
+            raise DataLoss(f"a node sent no entries of group {group} from index {first}")
         return part, start
 
     def _read_bytes(self, count: int) -> None:
@@ -550,7 +550,7 @@ def _decoded(data: bytes) -> SnapshotPart:
     try:
         return decode_part(peer_pb2.SnapshotPart.FromString(data))
     except (MalformedFrame, ValueError) as error:
-        raise DataLoss(f"a node sent what cannot be read: {error}") from error
+        raise DataLoss(f"a node sent unreadable data: {error}") from error
 
 
 def _checked(log: IncomingSnapshot, part: SnapshotPart) -> None:

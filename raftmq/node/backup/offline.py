@@ -111,7 +111,7 @@ def opened(path: Path) -> Iterator[DiskSource]:
     directory = DataDirectory(path, create=False)
     try:
         if not directory.has_database:
-            raise StorageRefused(f"{path} is no data directory of a node: there is no database in it")
+            raise StorageRefused(f"{path} is not a node's data directory: it contains no database")
         database = Database(directory.database, Tuning(), create=False, read_only=True)
         try:
             yield DiskSource(database)

@@ -78,9 +78,9 @@ def check_restore_id(text: str, now: datetime) -> None:
     """
     if abs(now - _began(text)) > ID_GOOD_FOR:
         raise NoBackup(
-            f"the restore {text} began more than a day ago: its id is not good any more. To replace the lost disk of "
-            "one node, start it with an empty directory and run 'raftmq cluster repair-node'; to restore the whole "
-            "cluster once more, leave the id out"
+            f"the restore {text} began more than a day ago: its id has expired. To replace the lost disk of one node, "
+            "start it with an empty directory and run 'raftmq cluster repair-node'; to restore the whole cluster "
+            "again, omit the id"
         )
 
 
@@ -89,7 +89,9 @@ def _began(restore_id: str) -> datetime:
     with suppress(ValueError):
         if found_time := _ID.fullmatch(restore_id):
             return datetime.strptime(found_time[1], _TIME).replace(tzinfo=UTC)
-    raise NoBackup(f"{restore_id!r} is no id of a restore: 'raftmq restore' prints one when it runs on the first host")
+    raise NoBackup(
+        f"{restore_id!r} is not a valid restore id: 'raftmq restore' prints one when it runs on the first host"
+    )
 
 
 def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> RestorePlan:
@@ -120,14 +122,14 @@ def check_vacant(directory: Path) -> None:
     except FileNotFoundError:
         return
     except NotADirectoryError:
-        raise StorageRefused(f"{directory} is no directory: name another one as 'data' in cluster.yml") from None
+        raise StorageRefused(f"{directory} is not a directory: name another one as 'data' in cluster.yml") from None
     if names == {UNFINISHED}:
         raise StorageRefused(
-            f"{directory} holds a restore that was broken off: remove {directory / UNFINISHED}, then restore again"
+            f"{directory} holds an interrupted restore: remove {directory / UNFINISHED}, then restore again"
         )
     if names:
         raise StorageRefused(
-            f"{directory} holds something ({', '.join(sorted(names)[:5])}), and nothing is overwritten: move it away"
+            f"{directory} is not empty ({', '.join(sorted(names)[:5])}), and is never overwritten: move it away"
         )
 
 

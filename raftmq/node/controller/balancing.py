@@ -98,10 +98,10 @@ class Balancer:
         course = self._courses.get(operation.id)
         wait_ms = 0 if course is None else course.resumes - self._clock.tick()
         if course is not None and wait_ms > 0 and _due(image, course.plan):
-            return f"limits.snapshot_bytes_per_s leaves the next replica {-(-wait_ms // 1000)} s"
+            return f"the next replica waits {-(-wait_ms // 1000)} s because of limits.snapshot_bytes_per_s"
         plan, measured = await self.plan(image)
         self.follow(operation.id, plan, measured)
-        return "the next moves are planned" if plan.moves else ""
+        return "planning the next moves" if plan.moves else ""
 
     def preferences(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
         """Return the events that change preferred leaders as planned.

@@ -65,9 +65,9 @@ class Capacity:
         expected = late * (present + more) // max(present, UNCOUNTED)
         if expected > self._late_max:
             raise PreconditionFailed(
-                f"node {node} is busy: it is up to {late / 1000:.1f} s late with {present} replicas, and {more} more "
-                f"would make that {expected / 1000:.1f} s, where {self._late_max / 1000:.1f} s are bearable. Ask "
-                "for fewer partitions, delete topics, or add nodes or processors",
+                f"node {node} is busy: it lags by up to {late / 1000:.1f} s with {present} replicas, and {more} more "
+                f"would raise that to {expected / 1000:.1f} s, above the limit of {self._late_max / 1000:.1f} s. Use "
+                "fewer partitions, delete topics, or add nodes or CPUs",
                 field="partitions",
             )
 
@@ -86,7 +86,7 @@ class Capacity:
             if deadline < self._until:
                 raise PreconditionFailed(
                     f"leaders of up to {len(self._electing)} partitions that were created before are still being "
-                    "elected: create large topics one after the other, when 'raftmq cluster status' shows no partition "
+                    "elected: create large topics one at a time, when 'raftmq cluster status' shows no partition "
                     "without a leader",
                     field="partitions",
                 ) from None

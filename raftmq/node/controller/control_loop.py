@@ -117,8 +117,8 @@ class ControlLoop:
     def trouble(self) -> str:
         """The problem that keeps this node out of the cluster until an operator acts, or "" if there is none."""
         if self.rejection:
-            return f"this node is refused: {self.rejection}"
-        return f"its upkeep fails, and the log says where: {self._mistake}" if self._mistake else ""
+            return f"this node is rejected: {self.rejection}"
+        return f"its maintenance loop is failing; see the log: {self._mistake}" if self._mistake else ""
 
     def _complain(self, error: RaftmqError) -> None:
         """Log an error once per reason: in the next interval the error is probably the same."""
@@ -146,8 +146,8 @@ class ControlLoop:
             if image.nodes:
                 raise
             raise NotReady(
-                "no leader of the controller is heard. If this node is new to the cluster, admit it: "
-                f"raftmq cluster add-node {self._me.id.node} --peer {self._me.peer_host}:{self._me.peer_port}"
+                "no controller leader is reachable. If this node is new to the cluster, admit it: raftmq cluster "
+                f"add-node {self._me.id.node} --peer {self._me.peer_host}:{self._me.peer_port}"
             ) from None
 
     @property
@@ -285,7 +285,7 @@ class MetadataGroup:
         try:
             found = membership.configuration(self._replicas, CONTROLLER_GROUP, self._clock.tick())
             if not found.is_settled:
-                self.waits = "a change of the controller's group is being committed"
+                self.waits = "a change of the controller's membership is being committed"
                 return
             silent = frozenset(member for member in found.membership.learners if self._is_silent(member))
             plan = plan_voters(image, found.membership, found.caught_up, found.match_index, silent)
@@ -293,7 +293,7 @@ class MetadataGroup:
             if plan.target is None and not plan.waits and found.membership.all == {n.id for n in image.nodes.values()}:
                 self._settled = image.nodes, self.membership
             if plan.target is not None:
-                self.waits = self.waits or "a change of the controller's group is being committed"
+                self.waits = self.waits or "a change of the controller's membership is being committed"
                 _log.info("controller's members change", voters=sorted(map(str, plan.target.voters)))
                 membership.propose_membership(
                     self._replicas, CONTROLLER_GROUP, found.index, plan.target, self._clock.tick()

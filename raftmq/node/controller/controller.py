@@ -242,7 +242,7 @@ class Controller:
         known = image.nodes.keys() | {replica.node for replica in image.removed}
         awaited = [node.id for node in self._config.nodes if node.id not in known]
         if len(image.nodes) < wanted <= len(image.nodes) + len(awaited):
-            raise NotReady(f"node {', '.join(map(str, awaited))} has yet to register: try again")
+            raise NotReady(f"node {', '.join(map(str, awaited))} has not registered yet: try again")
 
     def preview(self, decide: Decide) -> MetadataImage:
         """Return the image as it would be after a decision, without making the decision. Raises as ``decide``."""

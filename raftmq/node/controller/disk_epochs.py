@@ -125,7 +125,7 @@ class EpochsRow:
         try:
             message = storage_pb2.EpochsRow.FromString(row or b"")
         except DecodeError as error:
-            raise StorageError(f"the row of this disk's epochs cannot be read: {error}") from error
+            raise StorageError(f"this disk's epochs cannot be read: {error}") from error
         return cls(
             {StoreId(row.witness_store): from_message(ShownEpochs, row) for row in message.shown},
             {StoreId(row.store): from_message(Epoch, row.epoch) for row in message.witnessed},
@@ -264,9 +264,11 @@ class DiskEpochs:
         try:
             message = peer_pb2.WitnessEpochRequest.FromString(request)
         except DecodeError:
-            raise InvalidArgument("the bytes are no request to witness an epoch") from None
+            raise InvalidArgument("the request to witness an epoch is malformed") from None
         if message.witness_store != self._me.store:
-            raise PreconditionFailed("another disk was meant to witness this", field="witness_store")
+            raise PreconditionFailed(
+                "the request to witness an epoch is meant for a different disk", field="witness_store"
+            )
         disk, shown = StoreId(message.disk.store), from_message(Epoch, message.shown)
         confirmed = from_message(Epoch, message.confirmed) if message.HasField("confirmed") else None
         held = self._row.witnessed.get(disk)
@@ -318,7 +320,7 @@ def lost_history(store: Store) -> str | None:
     try:
         row = storage_pb2.LostHistoryRow.FromString(store.node_value(LOST_HISTORY_KEY) or b"")
     except DecodeError as error:
-        raise StorageError(f"the row of a lost history cannot be read: {error}") from error
+        raise StorageError(f"the record of a lost history cannot be read: {error}") from error
     return row.reason or None
 
 
@@ -363,16 +365,16 @@ async def regain(
 
 def _waits_for(missing: list[NodeId]) -> str:
     return (
-        "this disk was put back from an older copy, and takes no part until all others have said what it may have "
-        f"forgotten: waiting for node {', '.join(map(str, missing))}. If one of them is gone for good, run 'raftmq "
-        "cluster remove-node' for it, or 'raftmq cluster recover' where no majority is left"
+        "this disk was restored from an older copy, and cannot rejoin until all other nodes have reported what it may "
+        f"have lost: waiting for node {', '.join(map(str, missing))}. If one of them is permanently lost, run 'raftmq "
+        "cluster remove-node' for it, or 'raftmq cluster recover' if no majority is left"
     )
 
 
 def _given_up(me: NodeId) -> str:
     return (
-        "this disk was put back from an older copy, and was given up by the others since: start the node with an "
-        f"empty data directory, then run 'raftmq cluster repair-node {me}'"
+        "this disk was restored from an older copy, and the other nodes have since abandoned it: start the node with "
+        f"an empty data directory, then run 'raftmq cluster repair-node {me}'"
     )
 
 

@@ -135,7 +135,10 @@ def decide(
             continue
         answer = answers.get(node)
         if answer is None:
-            return f"node {node} does not answer yet: all of nodes {', '.join(map(str, voters))} must, the first time"
+            return (
+                f"node {node} does not answer yet: all of nodes {', '.join(map(str, voters))} must be running for the "
+                "first start"
+            )
         if answer.me.node != node:
             return _misdirected(node, answer)
         if answer.seed_digest != seed_digest:
@@ -158,7 +161,7 @@ def _adopt(
         if answer.me.node != node:
             return _misdirected(node, answer)
         if not formation.is_named(name):
-            return f"node {node} belongs to a cluster of another name than {name!r}: check the addresses"
+            return f"node {node} belongs to a cluster that is not named {name!r}: check the addresses"
     for _, _, formation in known:
         if me in formation.voters:
             return formation
@@ -179,7 +182,7 @@ def _adopt(
             return f"{known_as}: {_way_in(me.node, [answer for _, answer, _ in known])}"
     ids = sorted({formation.cluster_id for _, _, formation in known})
     if len(ids) > 1:
-        return f"the nodes belong to different clusters ({', '.join(ids)}): all but one must be set up again"
+        return f"the nodes belong to different clusters ({', '.join(ids)}): all but one must be reinitialized"
     # This node never was an initial voter, so nothing depends on earlier answers of its disk: it joins as a learner,
     # and the controller admits it.
     return known[0][2]
@@ -189,13 +192,14 @@ def _way_in(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> str:
     """Return what an operator can do for a node with an empty disk, if the cluster knows the node with another disk."""
     repair = f"'raftmq cluster repair-node {me}'"
     if any(me in answer.vacant_nodes for answer in answers):
-        return f"that one was given up, and this one can take its place. Run {repair}"
+        return f"that disk was abandoned, so this one can replace it. Run {repair}"
     why = "this directory is empty or was replaced, and must not vote under the old name. Restore the old directory, or"
     if any(answer.has_controller for answer in answers):
         return f"{why} run {repair}"
     return (
-        f"{why}, once the cluster has a leader, run {repair}. It has none now: start the nodes that are down, with the "
-        "disks that they had. If most disks are lost for good, 'raftmq cluster recover' shows how to go on without them"
+        f"{why}, once the cluster has a leader, run {repair}. It has none now: start the nodes that are down, with "
+        "the disks that they had. If most disks are lost permanently, 'raftmq cluster recover' shows how to continue "
+        "without them"
     )
 
 
@@ -224,9 +228,9 @@ def known_formation(store: Store, name: str) -> Formation | None:
     try:
         formation = Formation.decode(row)
     except DecodeError as error:
-        raise StorageError(f"the row that names the cluster cannot be read: {error}") from error
+        raise StorageError(f"the stored cluster identity cannot be read: {error}") from error
     if not formation.is_named(name):
-        raise StorageRefused(f"this directory belongs to a cluster of another name than {name!r}")
+        raise StorageRefused(f"this directory belongs to a cluster that is not named {name!r}")
     return formation
 
 

@@ -166,7 +166,7 @@ class Operations:
 
     def waits(self, operation: OperationRecord) -> str:
         """Return what an operation waits for, as its driver saw it last; if the operation is over, why it ended."""
-        return operation.reason if operation.is_over else self._waits.get(operation.id, "it has yet to be looked at")
+        return operation.reason if operation.is_over else self._waits.get(operation.id, "it has not started yet")
 
     def moves_left(self, operation: OperationRecord) -> int:
         """Return how many replicas an operation has yet to move."""
@@ -326,7 +326,7 @@ class Operations:
         if step.target is not None:
             self._stepped = True
             await self._groups.change(partition.group, found.index, step.target, CALL_TIMEOUT_MS)
-            return "the group's configuration changes"
+            return "the group's membership is changing"
         if not step.arrived:
             return step.waits
         self._stepped = True
@@ -342,18 +342,18 @@ class Operations:
         is_non_member = known is not None and not is_vacant(known.id) and known.id not in members.all
         if operation.kind is OperationKind.ADD_NODE:
             if known is None or known.id != operation.replica:
-                return f"node {node} has yet to register: it must be up, and reach this cluster"
+                return f"node {node} has not registered yet: it must be running and able to reach this cluster"
             return waits if is_non_member else ""
         if operation.kind is OperationKind.DRAIN_NODE:
             if any(voter.node == node for voter in members.all_voters):
-                return waits or f"node {node} still votes on the metadata"
+                return waits or f"node {node} is still a voter of the controller"
             # A node that has given up its vote is no member of the group for a moment. If it were removed from the
             # cluster then, it would never learn of that.
-            return f"node {node} goes on learning the metadata" if is_non_member else ""
+            return f"node {node} is still replicating the metadata" if is_non_member else ""
         stale = {replica for replica in members.all if replica.node == node and not image.admits(replica)}
         if is_non_member:
-            return f"node {node} has yet to learn the metadata"
-        return waits or ("the controller's group forgets the old disk" if stale else "")
+            return f"node {node} has not caught up with the metadata yet"
+        return waits or ("removing the old disk from the controller's group" if stale else "")
 
     async def _end(self, operation: OperationRecord, *, is_cancelled: bool = False, reason: str = "") -> None:
         self._stepped = True
@@ -393,9 +393,9 @@ def _checked(operation: OperationRecord, foreseen: Outlook) -> DryRunOperation:
 
 def _balanced(plan: BalancePlan, wall_ms: int) -> OperationRecord:
     """Return the result of balancing a cluster in which nothing needs to move."""
-    why = "all nodes have their share"
+    why = "the cluster is balanced"
     if plan.unmoved:
-        why += f"; left out: {plan.unmoved} partitions with replicas that are not in sync, or are being moved"
+        why += f"; skipped: {plan.unmoved} partitions with replicas that are not in sync, or are being moved"
     nobody, nothing = NodeId(0), GroupId(0)
     return OperationRecord(
         0, OperationKind.BALANCE, nobody, None, nothing, nobody, "", 0, 0, wall_ms, OperationState.DONE, why, wall_ms
@@ -423,9 +423,9 @@ def _settled(
     decided = end_move(image, partition.group)
     if operation.kind is OperationKind.MOVE_REPLICA:
         was_late = has_moved and operation.state is OperationState.CANCELLING
-        reason = "it had gone too far to be taken back" if was_late else ""
+        reason = "it had progressed too far to be rolled back" if was_late else ""
         if not has_moved and operation.state is OperationState.RUNNING:
-            reason = "the disk that it led to is not the node's any more"
+            reason = "the target disk no longer belongs to the node"
         decided += operations.ended(image, operation.id, wall_ms, is_cancelled=not has_moved, reason=reason)
     return decided
 
@@ -446,7 +446,7 @@ class Step:
 def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
     """Return the next step to a configuration of exactly these voters, without learners."""
     if not found.is_settled:
-        return Step(waits="a change of the group's configuration is being committed")
+        return Step(waits="a change of the group's membership is being committed")
     goal = frozenset(wanted)
     now = found.membership
     newcomers = goal - now.voters
@@ -454,7 +454,7 @@ def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
         return Step(Membership(now.voters, learners=newcomers))
     if late := sorted(newcomers - frozenset(found.caught_up)):
         behind = found.last_index - found.match_index.get(late[0], 0)
-        return Step(waits=f"the replica on node {late[0].node} catches up: {behind} entries behind")
+        return Step(waits=f"the replica on node {late[0].node} is catching up: {behind} entries behind")
     if now.voters != goal or now.learners:
         return Step(Membership(goal))
     return Step(arrived=True)
@@ -464,7 +464,7 @@ def rollback_step(found: Configuration, before: Collection[ReplicaId], after: Co
     """Return the next step back to `before`, for a move that led to `after`. A move can be taken back only while the
     new replica has no vote. Once it has a vote, the steps lead on to `after`, and ``arrived`` is true there too."""
     if not found.is_settled:
-        return Step(waits="a change of the group's configuration is being committed")
+        return Step(waits="a change of the group's membership is being committed")
     if found.membership.voters == frozenset(before):
         return next_step(found, before)
     return next_step(found, after)

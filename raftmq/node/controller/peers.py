@@ -126,8 +126,8 @@ clusters, an election is over long before."""
 
 REMEDY = (
     "start the nodes that are down. If one has moved, write its new address into cluster.yml (host and peer_port, or "
-    "peer_overrides) and start this node again. If most disks are lost for good, 'raftmq cluster recover' shows how "
-    "to go on without them"
+    "peer_overrides) and start this node again. If most disks are lost permanently, 'raftmq cluster recover' shows "
+    "how to continue without them"
 )
 
 

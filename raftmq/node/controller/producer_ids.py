@@ -54,7 +54,7 @@ class ProducerIds:
         ``Controller.decide``."""
         node = NodeId(storage_pb2.ProducerIdsAllocated.FromString(request).node)
         if node not in self._controller.image.nodes:
-            raise NotReady(f"node {node} has yet to register: try again")
+            raise NotReady(f"node {node} has not registered yet: try again")
         decided = await self._controller.decide(lambda image: nodes.allocate_producer_ids(image, node), timeout_ms)
         (block,) = decided
         assert isinstance(block, events.ProducerIdsAllocated)

@@ -66,7 +66,7 @@ class QueueGroups:
                     await self._controller.change()
         except TimeoutError:
             raise DeadlineExceeded(
-                f"group {name} is made, but this node has not heard of it yet", outcome=Outcome.NOT_APPLIED
+                f"group {name} was created, but this node has not received it yet", outcome=Outcome.NOT_APPLIED
             ) from None
         return found
 

@@ -248,8 +248,8 @@ class Recovery:
         for disk in plan.given_up:
             if disk in survey.heard and disk.node not in survey.replaced:
                 raise PreconditionFailed(
-                    f"node {disk.node} lives: node {survey.heard[disk]} hears it, or has until a moment ago. Nothing "
-                    "can be recovered without a node that is only cut off: repair the network"
+                    f"node {disk.node} is still running: node {survey.heard[disk]} has heard from it recently. "
+                    "Recovery is not possible while a node is only unreachable: repair the network"
                 )
         return plan, survey
 
@@ -283,7 +283,7 @@ class Recovery:
             ) from None
         except RaftmqError as error:
             raise NotReady(
-                f"node {disk.node} is there, and cannot say what it holds ({error.message}): try again"
+                f"node {disk.node} is running, but cannot report its replicas ({error.message}): try again"
             ) from None
         return held_from_proto(peer_pb2.SurveyReplicasResponse.FromString(answer), disk)
 
@@ -295,8 +295,8 @@ class Recovery:
             plan, survey = await self.plan()
             if plan.id != plan_id:
                 raise PreconditionFailed(
-                    "this is not the plan that would be made now: nodes have come back or gone since, or it was "
-                    "carried out. 'raftmq cluster recover' shows the new one",
+                    "this plan is out of date: nodes have returned or failed since, or it was already applied. Run "
+                    "'raftmq cluster recover' for a new one",
                     field="plan_id",
                 )
             _log.warning("recovering without a majority", given_up=[str(disk) for disk in plan.given_up])
@@ -402,7 +402,7 @@ class Recovery:
             async with asyncio.timeout(timeout_ms / 1000):
                 await done
         except TimeoutError:
-            raise NotReady("the disk has not answered in time: look at the plan again") from None
+            raise NotReady("the disk did not respond in time: check the plan again") from None
 
     # -- disks that come back ----------------------------------------------------------------------------------------
 
@@ -434,9 +434,9 @@ class Recovery:
         if disk != self._me or self.trouble:
             return
         self.trouble = (
-            "this node's disk was given up when the others recovered without it. Stop it; with an empty data directory "
-            f"it can come back: 'raftmq cluster repair-node {disk.node}'"
+            "this node's disk was abandoned when the other nodes recovered without it. Stop it, start it with an "
+            f"empty data directory, and run 'raftmq cluster repair-node {disk.node}'"
         )
         _log.error("this disk was given up: no replica here takes part any more", disk=str(disk))
         for group in self._local_partitions.replicas.groups.values():
-            group.halt("this disk was given up")
+            group.halt("this disk was abandoned in a recovery")

@@ -155,7 +155,7 @@ class UnusedTopics:
     async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
         """Report the idle time of each requested topic. Raises InvalidArgument."""
         if len(request) % 8:
-            raise InvalidArgument(f"the bytes are no request of {UNUSED_FOR}")
+            raise InvalidArgument(f"the {UNUSED_FOR} request is malformed")
         image = self._controller.image
         return _packed([self._unused_for(image.topic_by_id(topic_id)) for topic_id in _unpacked(request)])
 

@@ -78,7 +78,7 @@ def test_a_false_server_is_found() -> None:
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
     impostor = ServerExchange("SCRAM-SHA-256", client.first())
     client.proof(impostor.challenge(make_verifier("SCRAM-SHA-256", "guessed")))
-    with pytest.raises(ScramError, match="not the server"):
+    with pytest.raises(ScramError, match="may be an impostor"):
         client.finish(b"v=" + base64.b64encode(bytes(32)))
 
 

@@ -99,7 +99,7 @@ def _text(part: object) -> str:
         ({"exp": 1_000_000_000}, "expired"),
         ({"exp": None}, '"exp"'),
         ({"sub": None}, '"sub"'),
-        ({"sub": ""}, "no name"),
+        ({"sub": ""}, "not a valid user name"),
         ({"aud": "other"}, "another audience"),
         ({"aud": None}, '"aud"'),
         ({"iss": "https://other.test/"}, "issuer"),
@@ -201,7 +201,7 @@ async def test_keys_behind_an_address(issuer: HTTPServer) -> None:
     assert (await verifier.verify(token(kid="a"))).name == "billing"
     with pytest.raises(OSError, match="302"):
         read_keys(f"{address}/moved")
-    with pytest.raises(OSError, match="no login"):
+    with pytest.raises(OSError, match="no credentials"):
         read_keys(f"{address}/closed")
     with pytest.raises(ValueError, match="https"):
         read_keys(f"http://localhost:{issuer.server_port}/keys")

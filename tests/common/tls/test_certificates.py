@@ -60,8 +60,8 @@ def test_what_is_wrong_with_a_key_or_certificate_is_said_with_its_file(authority
     good, other = (authority.issue("a", (), Use.CLIENT) for _ in range(2))
     expired = authority.issue("a", (), Use.CLIENT, days=-0.01)
     cases = {
-        "belongs to another certificate": Pems(b"", good.certificate, other.key),
-        "locked by a password": Pems(b"", good.certificate, _locked(good.key)),
+        "does not match the certificate": Pems(b"", good.certificate, other.key),
+        "encrypted with a passphrase": Pems(b"", good.certificate, _locked(good.key)),
         "holds no private key": Pems(b"", good.certificate, good.certificate),
         "holds no certificate": Pems(b"", b"\xff\xfenothing", good.key),
         "it expired on": expired,
@@ -75,9 +75,9 @@ def test_what_is_wrong_with_a_key_or_certificate_is_said_with_its_file(authority
 def test_a_node_refuses_the_certificate_of_another(authority: Authority, tmp_path: Path) -> None:
     files = write_node(tmp_path, node_pems(authority, 2))
     assert NodeTls(files, 2, CLUSTER).version == 1
-    with pytest.raises(CertificateError, match="is not that of node 1"):
+    with pytest.raises(CertificateError, match="is not for node 1"):
         NodeTls(files, 1, CLUSTER)
-    with pytest.raises(CertificateError, match="is not that of node 2"):
+    with pytest.raises(CertificateError, match="is not for node 2"):
         NodeTls(files, 2, "another-cluster")
 
 

@@ -192,9 +192,9 @@ async def test_a_backup_without_the_controller_fails(tmp_path: Path) -> None:
     source = Headless((old := running()).world, old.metadata)
     with pytest.raises(NotReady):
         await back_up(source, tmp_path / "b")
-    with pytest.raises(NoBackup, match="broken off"):
+    with pytest.raises(NoBackup, match="interrupted"):
         read_manifest(tmp_path / "b")
-    with pytest.raises(NoBackup, match="broken off"):
+    with pytest.raises(NoBackup, match="interrupted"):
         await back_up(source, tmp_path / "b")
 
 

@@ -51,10 +51,10 @@ def test_a_restored_directory_is_whole_and_of_a_cluster(backup: Path, tmp_path: 
 def test_nothing_is_overwritten(backup: Path, tmp_path: Path) -> None:
     directory = tmp_path / "n1"
     restore(backup, directory)
-    with pytest.raises(StorageRefused, match="nothing is overwritten"):
+    with pytest.raises(StorageRefused, match="is never overwritten"):
         restore(backup, directory)
     (tmp_path / "file").write_text("x")
-    with pytest.raises(StorageRefused, match="is no directory"):
+    with pytest.raises(StorageRefused, match="is not a directory"):
         restore(backup, tmp_path / "file")
 
 
@@ -71,7 +71,7 @@ def test_a_node_refuses_a_restore_that_was_broken_off(
         restore(backup, directory)
     with pytest.raises(StorageRefused, match=UNFINISHED):
         RocksStore(directory, node=ONE)
-    with pytest.raises(StorageRefused, match="broken off"):
+    with pytest.raises(StorageRefused, match="interrupted"):
         restore(backup, directory)
 
 
@@ -103,5 +103,5 @@ def test_the_id_of_a_restore_is_good_for_a_day() -> None:
     with pytest.raises(NoBackup, match="repair-node"):
         check_restore_id(made, now + timedelta(hours=25))
     for wrong in ("", "monday", "99999999T999999Z-ab", made + "\n"):
-        with pytest.raises(NoBackup, match="is no id"):
+        with pytest.raises(NoBackup, match="is not a valid restore id"):
             check_restore_id(wrong, now)

@@ -216,7 +216,7 @@ async def test_a_program_without_our_client(node: Node) -> None:
     basic = "Basic " + base64.b64encode(b"billing:" + PASSWORD.encode()).decode()
     answer = await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=(("authorization", basic),))
     assert answer.user == ""
-    with pytest.raises(aio.AioRpcError, match="has not yet learnt"):
+    with pytest.raises(aio.AioRpcError, match="has not yet received"):
         await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=(("authorization", "Bearer rmq1.AAAA"),))
 
 

@@ -51,9 +51,7 @@ def test_what_a_node_does_not_manage_is_refused(late_ms: int, present: int, part
     if not is_refused:
         assert made.expect(decided, before) is decided
         return
-    with pytest.raises(
-        PreconditionFailed, match=rf"node 2 is busy.*{late_ms / 1000:.1f} s late with {present}"
-    ) as told:
+    with pytest.raises(PreconditionFailed, match=rf"node 2 is busy.*{late_ms / 1000:.1f} s with {present}") as told:
         made.expect(decided, before)
     assert told.value.field == "partitions"
 

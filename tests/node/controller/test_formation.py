@@ -120,7 +120,7 @@ def test_a_cluster_of_another_name_is_not_joined() -> None:
     """An address of the file is wrong, and leads into somebody else's cluster."""
     foreign = formed(replica(1), replica(2), replica(3), name="numbers")
     for me in (replica(4), replica(3)):
-        assert "another name" in reason(decided(me, {1: foreign.answer(replica(1))}))
+        assert "is not named" in reason(decided(me, {1: foreign.answer(replica(1))}))
 
 
 def test_a_formation_behind_a_wrong_address_is_not_adopted() -> None:

@@ -105,7 +105,7 @@ def test_a_move_that_waits_can_be_taken_back(cluster: Nodes) -> None:
     cluster.pass_time(3)
     leader = cluster.leader()
     operations = cluster.node_core(leader).operations
-    assert "catches up" in operations.waits(operations.get(operation.id))
+    assert "is catching up" in operations.waits(operations.get(operation.id))
     ask(cluster, "cancel", operation.id)
     over = until_over(cluster, operation)
     assert over.state is OperationState.CANCELLED

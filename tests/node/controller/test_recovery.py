@@ -82,7 +82,7 @@ def test_given_up_disks_that_come_back_together_stop_by_themselves(cluster: Node
     for number in disks:
         cluster.nodes[number].disks += 1  # its processes have names of their own
         cluster.replace_disk(number, 900 + number)
-        cluster.until(lambda number=number: "was given up" in cluster.process(number).waiting_for)  # type: ignore[misc]
+        cluster.until(lambda number=number: "was abandoned" in cluster.process(number).waiting_for)  # type: ignore[misc]
         repair(cluster, number)
     assert cluster.node_core(1).local_partitions.in_sync(topic.partitions[0].group) == (1, 2, 3)
 
@@ -130,7 +130,7 @@ def test_a_node_that_others_hear_is_not_given_up(five: Nodes) -> None:
         five.network.cut(other, 1, Cut.DROP)
     five.pass_time(2)
     assert not plan(five, 2).id
-    with pytest.raises(PreconditionFailed, match=r"node 3 lives: node 2 hears it"):
+    with pytest.raises(PreconditionFailed, match=r"node 3 is still running: node 2 has heard from it"):
         plan(five, 1)
 
 
@@ -153,7 +153,7 @@ def test_partitions_without_a_majority_are_recovered_though_the_metadata_have_on
     for group in terms:
         leader = five.leader(group)
         assert (era(five.group(leader, group).node.term) == 1) == (group in short)
-    with pytest.raises(PreconditionFailed, match="not the plan"):
+    with pytest.raises(PreconditionFailed, match="plan is out of date"):
         five.do(asked, five.node_core(asked).recovery.carry_out(made.id))
 
 

@@ -53,7 +53,7 @@ async def test_nodes_with_certificates_talk_and_are_alive(nodes: tuple[Node, Nod
 async def test_an_address_that_leads_to_another_node_is_not_talked_to(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
     one.transport.set_peers({3: ("127.0.0.1", two.port)})
-    with pytest.raises(Unavailable, match=r"node-3\S+ was dialled, and the certificate there stands for .*node-2"):
+    with pytest.raises(Unavailable, match=r"node-3\S+, but the certificate at that address is issued for .*node-2"):
         await one.transport.forward(3, peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1), TIMEOUT_S)
     assert two.server.counts.snapshot() == {}
 
@@ -114,7 +114,7 @@ async def test_only_a_node_may_call_and_only_as_itself(nodes: tuple[Node, Node])
             if names == (node_name(3, CLUSTER),):  # the others are refused before they have said anything
                 await stream.write(hello(1, to_node=2))
             assert await stream.code() is grpc.StatusCode.FAILED_PRECONDITION
-            assert "its certificate stands for" in str(await stream.details())
+            assert "its certificate is issued for" in str(await stream.details())
     assert two.recorder.frames == []
 
 

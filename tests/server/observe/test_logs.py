@@ -165,6 +165,7 @@ with logging_to(2, NodeId(3)) as sink:
     topics = {5: ("orders", 1)}
     sink.place_of = topics.get
     log = structlog.get_logger("x")
+    log.debug("only with RAFTMQ_DEBUG=1")
     log.info("said", term=4, group=5, other=6)
     log.warning("of another", node=7)
     topics.clear()

@@ -137,7 +137,7 @@ def test_nothing_is_done_behind_an_acknowledgement_that_fails(
     async def handle(message: raftmq.QueueMessage) -> None:
         await asyncio.sleep(0.01)
         if by_itself and (message.offset, message.attempt) == (2, 1):
-            with pytest.raises(LeaseExpired, match="an earlier message of its key"):
+            with pytest.raises(LeaseExpired, match="an earlier message with the same key"):
                 await message.ack()
 
     monkeypatch.setattr(Settler, "_call", losing)

@@ -59,22 +59,22 @@ class CallsBenchmark:
 
     def __str__(self) -> str:
         return (
-            f"{self.seconds:g} s, {self.size:,} B, acks={self.acks.value}, "
-            f"{plural(self.partitions, 'partition')}, {plural(self.producers, 'producer')}, "
-            f"{self.concurrency} in flight {self._way}, straight at the leader"
+            f"{self.seconds:g} s, {self.size:,} B, acks={self.acks.value}, {plural(self.partitions, 'partition')}, "
+            f"{plural(self.producers, 'producer')}, {self.concurrency} in flight {self._way}, sent directly to the "
+            "leader"
         )
 
     @property
     def name(self) -> str:
         if self.packed:
-            return "calls, packed on a stream"
+            return "calls, batched on a stream"
         return "calls on a stream" if self.stream else "calls"
 
     @property
     def _way(self) -> str:
         if self.packed:
-            return "from as many callers of the client, which batches their records into messages of ProduceStream"
-        return "on ProduceStream, a record a message, results joined" if self.stream else "in unary calls"
+            return "from the same number of concurrent callers, whose records the client batches on ProduceStream"
+        return "on ProduceStream, one record per message, with batched results" if self.stream else "in unary calls"
 
     @property
     def client_acks(self) -> Acks:
@@ -94,7 +94,7 @@ class CallsBenchmark:
         floor = floors.stream if self.stream or self.packed else floors.calls
         figures = [Figure("acknowledged", statistics.rate(produced.samples, produced.began), "records/s", floor)]
         if self.packed:
-            figures.append(Figure("packed", produced.acknowledged / produced.messages, "records a message"))
+            figures.append(Figure("packed", produced.acknowledged / produced.messages, "records per message"))
         return Result(
             benchmark=self.name,
             setting=str(self),

@@ -49,7 +49,7 @@ class BenchCluster:
         """The nodes, if they are the benchmark's own and may be killed. Raises CommandError."""
         if self._nodes is None or not self.is_own:
             raise CommandError(
-                "this benchmark kills nodes, and does so only to nodes of its own",
+                "this benchmark kills nodes, so it only runs on a cluster that it starts itself",
                 hint="add --cluster",
                 code=ExitCode.USAGE,
             )
@@ -142,7 +142,7 @@ async def counted(bench: BenchCluster, topic: str, acknowledged: int, unknown: i
     """Whether the topic, empty before, holds what was acknowledged, and no more than that and what may be there."""
     there = sum((await bench.high_watermarks(topic)).values())
     passed = acknowledged <= there <= acknowledged + unknown
-    doubtful = f", {unknown:,} of unknown outcome" if unknown else ""
+    doubtful = f", {unknown:,} with an unknown outcome" if unknown else ""
     return Check("counted", passed, f"{acknowledged:,} acknowledged{doubtful}; the topic holds {there:,}")
 
 
@@ -173,10 +173,10 @@ async def bench_cluster(target: Target, directory: Path | None, *, tls: bool = F
                 bench = BenchCluster(client, cluster.bootstrap, cluster, own=True)
                 yield bench
     except BaseException:
-        output.notice(f"logs and data are left in {folder}")
+        output.notice(f"logs and data were kept in {folder}")
         raise
     if bench.keep:
-        output.notice(f"logs and data are left in {folder}")
+        output.notice(f"logs and data were kept in {folder}")
     else:
         await asyncio.to_thread(shutil.rmtree, folder)
 

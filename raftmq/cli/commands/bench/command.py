@@ -44,7 +44,7 @@ def show_floor(seconds: SecondsOption = 3, directory: DirectoryOption = DIRECTOR
     """
 
     async def command() -> None:
-        with output.notices.status("measuring the bare machine"):
+        with output.notices.status("measuring the baseline (raw gRPC and disk)"):
             result = (await measure_floor(directory, seconds)).result(directory)
         if as_json:
             output.show_json(result.as_json())

@@ -98,7 +98,7 @@ def run_benchmark(setup: Setup, benchmark: Benchmark) -> None:
     """Measure the floor, then run `benchmark`, print its result. Exit code 1 if a check failed."""
 
     async def command() -> None:
-        with output.notices.status("measuring the bare machine"):
+        with output.notices.status("measuring the baseline (raw gRPC and disk)"):
             floors = await measure_floor(setup.disk, FLOOR_SECONDS)
         result = await perform(setup, benchmark, floors)
         if setup.as_json:
@@ -127,7 +127,7 @@ def benchmark_command(
     def command(**options: Any) -> None:
         setup = Setup(**{name: value for name, value in options.items() if name not in own})
         if kills_nodes and not setup.cluster:
-            complaint = "nodes are killed, which is done only to a cluster of its own"
+            complaint = "this benchmark kills nodes, so it only runs on a cluster that it starts itself"
             raise typer.BadParameter(complaint, param_hint="--cluster")
         run_benchmark(setup, function(**{name: options[name] for name in own}))
 
@@ -156,5 +156,7 @@ async def perform(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:
 def where_the_load_is(*, own: bool) -> str:
     """Return a note that says which processes share this machine's cores."""
     cores = len(os.sched_getaffinity(0))
-    nodes = "the three nodes, the load and the measuring itself" if own else "the load and the measuring itself"
+    nodes = (
+        "the three nodes, the load generator and the measurement" if own else "the load generator and the measurement"
+    )
     return f"{nodes} share {cores} core{'' if cores == 1 else 's'} of this machine"

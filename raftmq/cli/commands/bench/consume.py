@@ -29,7 +29,7 @@ def consume(
 ) -> Benchmark:
     """Fill a topic, then measure how fast it is read from beginning to end."""
     if consumers > partitions:
-        raise typer.BadParameter("each needs a partition at least", param_hint="--consumers")
+        raise typer.BadParameter("each consumer needs at least one partition", param_hint="--consumers")
     setting = Setting(partitions, 1, size, batch, 8, Acks.ALL, None, records)
     return lambda cluster, floors: measure(cluster, floors, setting, consumers)
 
@@ -51,8 +51,10 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
     rate = statistics.rate(samples, began)
     return Result(
         benchmark="consume",
-        setting=f"{there:,} records of {setting.size:,} B in batches of {setting.batch:,}, written just before, "
-        f"{plural(setting.partitions, 'partition')}, {plural(consumers, 'consumer')}",
+        setting=(
+            f"{there:,} records of {setting.size:,} B in batches of {setting.batch:,}, freshly written, "
+            f"{plural(setting.partitions, 'partition')}, {plural(consumers, 'consumer')}"
+        ),
         figures=(
             Figure("read", rate, "records/s"),
             Figure("", rate * setting.size / MEGABYTE, "MB/s", floors.stream_megabytes),

@@ -66,7 +66,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
         ),
         latencies=(
             Latency("acknowledgement", statistics.latencies(produced.samples)),
-            Latency("until it was read", statistics.latencies(first.samples)),
+            Latency("end-to-end latency", statistics.latencies(first.samples)),
         ),
         usage=usage,
         checks=(*checks, all_read(there, read)),
@@ -103,5 +103,5 @@ def _panels(produced: ProduceResults, read: ConsumeResults) -> tuple[Panel, ...]
     return (
         Panel(throughput.title, throughput.unit, (*throughput.lines, reading)),
         latency,
-        latency_panel("time until it was read", read.samples, produced.began),
+        latency_panel("end-to-end latency", read.samples, produced.began),
     )

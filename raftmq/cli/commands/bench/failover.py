@@ -79,19 +79,21 @@ async def measure(
     recovery = statistics.percentiles([event.settled_at - event.restarted_at for event in events])
     return Result(
         benchmark="failover",
-        setting=f"{kills} times SIGKILL to the {victim.value} of the one partition, {size:,} B, batches of {batch}, "
-        f"{1 / PAUSE_SECONDS:.0f} a second at most, acks=all, three nodes",
+        setting=(
+            f"{kills} SIGKILLs of the {victim.value} of a single partition, {size:,} B, batches of {batch}, at most "
+            f"{1 / PAUSE_SECONDS:.0f} per second, acks=all, three nodes"
+        ),
         figures=(
-            Figure("produce stood still, median", at_kill.p50 * 1000, "ms"),
-            Figure("produce stood still, 95th percentile", at_kill.p95 * 1000, "ms"),
-            Figure("restarted node in sync again, median", recovery.p50, "s"),
+            Figure("failover time, median", at_kill.p50 * 1000, "ms"),
+            Figure("failover time, 95th percentile", at_kill.p95 * 1000, "ms"),
+            Figure("catch-up time of the restarted node, median", recovery.p50, "s"),
         ),
         latencies=(
-            Latency("stood still at the kill", at_kill),
-            Latency("stood still at the return", at_return),
-            Latency("acknowledgement, kills and all", statistics.latencies(produced.samples)),
+            Latency("produce pause after the kill", at_kill),
+            Latency("produce pause when the node rejoins", at_return),
+            Latency("acknowledgement, including failovers", statistics.latencies(produced.samples)),
         ),
-        checks=(*checks, Check("each kill was survived", len(events) == kills, f"{len(events)} kills")),
+        checks=(*checks, Check("the cluster recovered from every kill", len(events) == kills, f"{len(events)} kills")),
         panels=produce.panels(produced),
     )
 

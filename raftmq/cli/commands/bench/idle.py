@@ -31,7 +31,7 @@ def idle(
 async def measure(cluster: BenchCluster, _floors: Floors, partitions: int, seconds: float) -> Result:
     """Run the idle benchmark. Raises CommandError if the nodes do not run on this machine."""
     if not cluster.processes:
-        raise CommandError("the nodes do not run on this machine: nothing can be seen of them")
+        raise CommandError("this benchmark measures the nodes' processes, so they must run on this machine")
     began = time.monotonic()
     topic = await cluster.create_topic("idle", partitions)
     created = time.monotonic() - began
@@ -41,9 +41,11 @@ async def measure(cluster: BenchCluster, _floors: Floors, partitions: int, secon
         await asyncio.sleep(seconds)
     usage = watch.usage()
     elections = await cluster.epochs(topic.name) - epochs
-    figures = [*_figures(usage), Figure("created, all with leaders", created, "s")]
+    figures = [*_figures(usage), Figure("time to create all partitions and elect leaders", created, "s")]
     if cluster.is_own:
-        figures.append(Figure("all with leaders after SIGKILL of a node", await _fail_one(cluster, topic.name), "s"))
+        figures.append(
+            Figure("time to re-elect all leaders after SIGKILL of a node", await _fail_one(cluster, topic.name), "s")
+        )
     await cluster.drop_topic(topic.name)
     return Result(
         benchmark="idle",

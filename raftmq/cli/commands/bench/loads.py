@@ -76,7 +76,11 @@ class Setting:
 
     def __str__(self) -> str:
         how_long = f"{self.records:,} records" if self.records is not None else f"{self.seconds:g} s"
-        batches = f"batches of {self.batch:,}, {self.in_flight} a partition in flight" if self.batch else "one by one"
+        batches = (
+            f"batches of {self.batch:,}, {self.in_flight} in flight per partition"
+            if self.batch
+            else ("one record at a time")
+        )
         return (
             f"{how_long}, {self.size:,} B, acks={self.acks.name.lower()}, {plural(self.partitions, 'partition')}, "
             f"{plural(self.producers, 'producer')}, {batches}"

@@ -53,9 +53,9 @@ class PlainProgram:
                 measured.acknowledged = 1
                 await signals.started()
                 for name, send in (
-                    ("record after record", self._one_by_one),
+                    ("produce in a loop", self._one_by_one),
                     ("ready-made batches", self._batches),
-                    (f"{CALLERS} callers, a record each", self._callers),
+                    (f"{CALLERS} concurrent callers, one record per call", self._callers),
                 ):
                     began = time.monotonic()
                     sent = await send(producer)

@@ -72,8 +72,8 @@ class QueueBenchmark:
         return (
             f"{self.seconds:g} s, {self.messages:,} messages of {self.size:,} B, "
             f"{plural(self.partitions, 'partition')}, {plural(self.workers, 'worker')} in one process, each with one "
-            f"call in flight, batches of {self.batch:,}, straight at the leaders; held in batches of {HOLD_BATCH:,}; "
-            f"{SCHEDULED:,} scheduled for one moment"
+            f"call in flight, batches of {self.batch:,}, sent directly to the leaders; leased in batches of "
+            f"{HOLD_BATCH:,}; {SCHEDULED:,} scheduled for the same time"
         )
 
     @property
@@ -161,8 +161,8 @@ def _panels(taken: ReceiveResults) -> tuple[Panel, ...]:
     acknowledged = Line("acknowledged", statistics.throughput(taken.settled, taken.began))
     return (
         Panel("throughput", "messages/s", (received, acknowledged)),
-        latency_panel("time of Receive", taken.received, taken.began),
-        latency_panel("time of Ack", taken.settled, taken.began),
+        latency_panel("Receive latency", taken.received, taken.began),
+        latency_panel("Ack latency", taken.settled, taken.began),
     )
 
 
@@ -177,7 +177,7 @@ async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDesc
     nodes = [process for process in usage if process.name.startswith("node ")]
     if nodes:
         growth = max(node.memory_last - node.memory_first for node in nodes) / MEGABYTE
-        found.append(Figure(f"memory for {leased:,} leased, of the node that grew most", growth, "MB"))
+        found.append(Figure(f"memory growth for {leased:,} leased messages, worst node", growth, "MB"))
     sizes = ", ".join(
         f"{node.name} from {node.memory_first / MEGABYTE:,.0f} to {node.memory_last / MEGABYTE:,.0f} MB"
         for node in nodes
@@ -185,7 +185,7 @@ async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDesc
     return Part(
         figures=found,
         checks=(
-            Check("held: counted", leased == there, f"{there:,} there; the group counts {leased:,} leased"),
+            Check("held: counted", leased == there, f"{there:,} received; the group counts {leased:,} leased"),
             *_given_once(taken, "held"),
         ),
         notes=(f"memory while they were leased: {sizes}",) if nodes else (),
@@ -208,12 +208,20 @@ async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
     late = [sample._replace(latency=sample.at - due) for sample in taken.received]
     earliest = min(sample.latency for sample in late)
     return Part(
-        figures=(Figure(f"{SCHEDULED:,} scheduled: the last delivered, after due", late[-1].latency, "s"),),
-        latencies=(Latency("scheduled, delivered after due", statistics.latencies(late)),),
+        figures=(Figure(f"delay of the last of {SCHEDULED:,} scheduled messages", late[-1].latency, "s"),),
+        latencies=(Latency("delay of scheduled messages", statistics.latencies(late)),),
         checks=(
             Check("scheduled: all delivered", taken.different == SCHEDULED, f"{taken.different:,} of {SCHEDULED:,}"),
-            Check("scheduled: written in time", spare > 0, f"{spare * 1000:,.0f} ms before they were due"),
-            Check("scheduled: none too early", earliest >= 0, f"the first {earliest * 1000:,.0f} ms after it was due"),
+            Check(
+                "scheduled messages were written before they were due",
+                spare > 0,
+                f"{spare * 1000:,.0f} ms before they were due",
+            ),
+            Check(
+                "no scheduled message was delivered early",
+                earliest >= 0,
+                f"the first {earliest * 1000:,.0f} ms after it was due",
+            ),
             *_given_once(taken, "scheduled"),
             there._replace(name="scheduled: counted"),
         ),
@@ -260,14 +268,16 @@ def _compared(outcome: CommitLatencies, floors: Floors, there: Check, committed:
     produced, commits = statistics.percentiles(outcome.produced), statistics.percentiles(outcome.committed)
     last = len(outcome.committed)
     return Part(
-        figures=(Figure("committing an offset: its median to that of producing", commits.p50 / produced.p50, "times"),),
+        figures=(Figure("median offset commit latency relative to produce", commits.p50 / produced.p50, "times"),),
         latencies=(
             Latency("produce of one record", produced, floors.durable_call),
             Latency("commit of one offset", commits, floors.durable_call),
         ),
         checks=(
             there._replace(name="produced: counted"),
-            Check("committed: the last one holds", committed == last, f"{last:,} sent last, {committed:,} is there"),
+            Check(
+                "the last committed offset is stored", committed == last, f"last sent {last:,}, stored {committed:,}"
+            ),
         ),
     )
 

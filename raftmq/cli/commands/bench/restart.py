@@ -48,9 +48,9 @@ async def measure(cluster: BenchCluster, _floors: Floors, volume: int, *, size: 
         benchmark="restart",
         setting=f"{volume:,} MB in records of {size:,} B, {plural(partitions, 'partition')}, after SIGKILL",
         figures=(
-            Figure("one node answers", answering, "s", floor),
-            Figure("one node in sync everywhere", in_sync, "s", floor),
-            Figure("all three killed: all partitions led again", everything, "s", floor),
+            Figure("time until a restarted node responds", answering, "s", floor),
+            Figure("time until all its replicas are in sync", in_sync, "s", floor),
+            Figure("time until all partitions have leaders after killing all nodes", everything, "s", floor),
         ),
         checks=checks,
     )

@@ -48,7 +48,7 @@ class Figure:
 
     @property
     def ratio(self) -> float | None:
-        """To the floor. Of rates the share that is left of it, of times the multiple of it."""
+        """The value divided by its baseline, or None without a baseline."""
         return self.value / self.floor.value if self.floor is not None and self.floor.value else None
 
     def __str__(self) -> str:
@@ -125,11 +125,11 @@ class Result:
         title = f"{self.benchmark}: {self.setting}"
         rows = [(figure.name, str(figure), figure.against) for figure in self.figures]
         yield Text(title, style="bold")
-        yield output.table("", ("", "#figure", "ratio to the bare machine"), rows)
+        yield output.table("", ("", "#figure", "ratio to the baseline"), rows)
         if self.latencies:
             yield output.table("", ("ms", "#p50", "#p99", "#max", "median's ratio"), map(_latency_row, self.latencies))
         if self.usage:
-            columns = ["process", "#% of a core", "#MB first", "#MB max", "#MB last", "#MB a minute", "#MB written"]
+            columns = ["process", "#% of a core", "#MB first", "#MB max", "#MB last", "#MB per minute", "#MB written"]
             if self.payload_bytes:
                 columns.append("#written per payload byte")
             yield output.table("", columns, (self._usage_row(usage) for usage in self.usage))

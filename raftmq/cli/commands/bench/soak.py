@@ -64,7 +64,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, keep:
     checks = await produce.checked(cluster, topic.name, produced)
     await cluster.drop_topic(topic.name)
     nodes = [process for process in usage if process.name in cluster.processes]
-    kept = f"the newest {keep / MEGABYTE:,g} MB of a partition kept" if keep else "all of it kept"
+    kept = f"retention of {keep / MEGABYTE:,g} MB per partition" if keep else "unlimited retention"
     return Result(
         benchmark="soak",
         setting=f"{setting}, {kept}",
@@ -78,7 +78,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, keep:
         checks=(*checks, Check("no elections", elections == 0, f"{elections:,} terms passed")),
         panels=produce.panels(produced),
         payload_bytes=produced.acknowledged * setting.size,
-        notes=(f"growth, MB a minute: least squares, without the first {produce.warm_up(setting):g} s",),
+        notes=(f"growth in MB per minute: least-squares fit, excluding the first {produce.warm_up(setting):g} s",),
     )
 
 

@@ -117,7 +117,7 @@ class Worker(Generic[OutcomeT]):
     def raise_if_dead(self) -> None:
         """Check that the process is still running. Raises CommandError otherwise."""
         if not self._process.is_alive():
-            raise CommandError(f"a load's process ended with status {self._process.exitcode}")
+            raise CommandError(f"a load generator process exited with status {self._process.exitcode}")
 
     async def close(self) -> None:
         """End the process, whatever it does."""
@@ -133,7 +133,7 @@ class Worker(Generic[OutcomeT]):
             word, content = await asyncio.to_thread(self._connection.recv)
         except (EOFError, OSError):
             await asyncio.to_thread(self._process.join, _TERMINATE_SECONDS)
-            raise CommandError(f"a load's process ended with status {self._process.exitcode}") from None
+            raise CommandError(f"a load generator process exited with status {self._process.exitcode}") from None
         if word is _Signal.FAILED:
             text, trace = content
             raise CommandError(f"a load failed: {text}", hint=trace)

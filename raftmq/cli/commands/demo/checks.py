@@ -102,7 +102,7 @@ def judge(
         _check("all acknowledged", [f"row {row}" for row in missing], f"{rows:,} rows"),
         _hold("nothing lost", history, (lost,), f"{len(acknowledged):,} acknowledged, all read back unchanged"),
         _hold("nothing twice", history, (no_duplicate, offset_agreement), f"{count}, no row twice"),
-        _hold("nothing foreign", history, (no_phantom,), f"{count}, each was one of those sent"),
+        _hold("nothing foreign", history, (no_phantom,), f"{count}, each of which was sent"),
         _hold("each key in row order", history, (producer_order,), f"{len(keys):,} keys in order", apart),
         _hold("replicas equal", history, (replicas_equal,), _compared(replicas), _silent(replicas, nodes)),
     )
@@ -132,7 +132,7 @@ def _silent(replicas: Sequence[Replica], nodes: Iterable[int]) -> list[str]:
     known = {(replica.node, replica.partition) for replica in replicas}
     partitions = sorted({partition for _, partition in known})
     silent = [
-        f"node {node} says nothing of {name}" for node in nodes for name in partitions if (node, name) not in known
+        f"node {node} does not report {name}" for node in nodes for name in partitions if (node, name) not in known
     ]
     return silent + [
         f"{replica.partition}: node {replica.node} is empty"

@@ -78,7 +78,7 @@ def demo(
     nodes, and does not touch those of 'raftmq up'. Exits with code 1 if a check fails.
     """
     if key is not None and source is None:
-        raise typer.BadParameter("it names a column of --input FILE", param_hint="--key")
+        raise typer.BadParameter("requires --input FILE", param_hint="--key")
     given = None
     if source is not None:
         given = partial(dataset.from_file, source, key, reading_of(encoding).encoding, delimiter_of(delimiter))
@@ -115,9 +115,9 @@ async def _data(
         if given is not None:
             data = given()
         else:
-            with view.phase("fetch the flights out of New York in 2013"):
+            with view.phase("download the 2013 New York flights dataset"):
                 data = await dataset.flights(directory.parent / "cache" / "nycflights13")
-        with view.phase("read the data through"):
+        with view.phase("check the input data"):
             rows = await asyncio.to_thread(data.count, records)
     except DatasetError as error:
         raise CommandError(str(error), code=ExitCode.USAGE) from error
@@ -146,7 +146,7 @@ async def _start(config: Path, directory: Path, view: View, *, tls: bool) -> Loc
 
 async def _end(cluster: LocalCluster, directory: Path, view: View, *, keep: bool, passed: bool) -> None:
     if keep:
-        view.event(f"the cluster stays: raftmq cluster status --config {cluster.config_file}")
+        view.event(f"the cluster is still running: raftmq cluster status --config {cluster.config_file}")
         view.event(f"stop it with: raftmq down --config {cluster.config_file}")
         return
     with view.phase("stop the nodes"):
@@ -179,7 +179,7 @@ def clear(directory: Path) -> None:
     config = directory / CONFIG_NAME
     if directory.exists() and not config.exists() and any(directory.iterdir()):
         raise CommandError(
-            f"{directory} is not empty and not of an earlier demo; it is left alone",
+            f"{directory} is not empty and is not from an earlier demo, so it was not touched",
             hint="name another one with --directory",
             code=ExitCode.USAGE,
         )

@@ -87,7 +87,7 @@ class Sale:
             ("refused", f"{self.refused:,}"),
             ("deepest partition", f"{self.deepest:,} records of {DEPTH:,}"),
         )
-        claim = "the rush was refused, not swallowed; memory stayed flat"
+        claim = "the overload was rejected explicitly, and memory stayed flat"
         return report(f"{self.seconds} s of a flash sale", figures, self.checks, claim)
 
 
@@ -110,13 +110,13 @@ class FlashSale:
             tasks = {asyncio.create_task(self._work(client)), asyncio.create_task(self._watch())}
             try:
                 await self._rush()
-                self._view.event("the rush is over: the workers serve what was accepted, as fast as they can")
+                self._view.event("the overload is over: the workers are draining the backlog")
                 self._hurry.set()
                 self._look_round()
                 async with asyncio.timeout(120):
                     await self._all_served.wait()
             except TimeoutError:
-                self._view.event("what was accepted is not served", style="red")
+                self._view.event("accepted records were not processed", style="red")
             finally:
                 for task in tasks:
                     task.cancel()
@@ -239,7 +239,7 @@ class FlashSale:
                 not strange,
                 f"{len(sale.served):,} served, {len(strange)} of them refused",
             ),
-            Check("no partition was deeper than allowed", sale.deepest <= DEPTH, f"{sale.deepest:,} of {DEPTH:,}"),
+            Check("no partition exceeded its depth limit", sale.deepest <= DEPTH, f"{sale.deepest:,} of {DEPTH:,}"),
             Check(
                 "memory was flat",
                 max(growth.values()) <= GROWTH_MAX_MIB,
