@@ -317,7 +317,7 @@ def test_a_syntax_error_has_its_line() -> None:
 
 
 def test_a_key_that_stands_twice_is_refused() -> None:
-    assert problems(NODES + "cluster: other\n") == ("line 7, column 1: the key 'cluster' stands twice",)
+    assert problems(NODES + "cluster: other\n") == ("line 7, column 1: the key 'cluster' appears twice",)
 
 
 @pytest.mark.parametrize(
@@ -325,7 +325,7 @@ def test_a_key_that_stands_twice_is_refused() -> None:
     [
         ("id: 010", 10, "YAML reads 010 as 8: write 10, or 8 if that is meant"),
         ("id: 1, client_port: 7:04:41", 26, "YAML reads 7:04:41 as 25481: write a number without colons"),
-        ("id: 1, client_port: 7:04:41.5", 26, "7:04:41.5 is 25481.5 to YAML"),
+        ("id: 1, client_port: 7:04:41.5", 26, "YAML reads 7:04:41.5 as 25481.5"),
     ],
 )
 def test_a_number_that_means_another_one_to_people_is_refused(entry: str, place: int, told: str) -> None:
@@ -359,7 +359,7 @@ nodes:
 
 def test_a_key_that_stands_twice_is_refused_beside_a_merge() -> None:
     (problem,) = problems(NODES.replace("- {id: 1,", "- &a {id: 1,") + "  - {<<: *a, id: 4, id: 5}\n")
-    assert problem == "line 7, column 21: the key 'id' stands twice"
+    assert problem == "line 7, column 21: the key 'id' appears twice"
 
 
 def test_merges_of_merges_do_not_grow_without_end() -> None:
@@ -369,7 +369,7 @@ def test_merges_of_merges_do_not_grow_without_end() -> None:
 
 def test_a_home_that_is_not_there_is_named_by_its_place() -> None:
     (problem,) = problems(changed("data: n1", "data: ~no-such-user/n1"))
-    assert problem.startswith("nodes[0].data: '~no-such-user/n1' leads nowhere")
+    assert problem.startswith("nodes[0].data: '~no-such-user/n1' cannot be expanded")
     assert problem.endswith("write the full path")
 
 

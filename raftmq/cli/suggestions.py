@@ -24,6 +24,7 @@ _OPTIONS = {
     "-m": "records come from files or standard input: echo hello | raftmq {verb} TOPIC",
     "--message": "records come from files or standard input: echo hello | raftmq {verb} TOPIC",
 }
+_WITH_TOPIC_OPTION = ("acl", "exchange", "group")
 
 
 def suggestion_for(arguments: Sequence[str]) -> str:
@@ -33,5 +34,7 @@ def suggestion_for(arguments: Sequence[str]) -> str:
     verb, *others = arguments
     if verb in _COMMANDS:
         return _COMMANDS[verb]
+    if verb in _WITH_TOPIC_OPTION:
+        others = [word for word in others if word.partition("=")[0] not in ("--topic", "-t")]
     found = (_OPTIONS.get(word.partition("=")[0], "") for word in others)
     return next((said.format(verb=verb) for said in found if said), "")

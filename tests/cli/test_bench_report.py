@@ -167,7 +167,7 @@ def test_the_machine_is_described() -> None:
 def test_the_set_has_every_family() -> None:
     names = [name for name, _ in suite.selection(20, 30, 1000, 1000)]
     assert len(names) == len(set(names))
-    for family in ("1 KB", "reads along", "backlog", "one record", "callers", "queue", "killed", "idle", "restart"):
+    for family in ("1 KB", "concurrent", "backlog", "one record", "callers", "queue", "killed", "idle", "restart"):
         assert any(family in name for name in names)
 
 

@@ -138,7 +138,7 @@ async def test_without_a_cluster_it_ends_with_3_and_says_what_to_do(
         (("produce", "orders", "--key", "k"), "requires --format json or --format csv"),
         (("produce", "orders", "--format", "csv", "--key-separator", ":"), "requires --format text; use --key"),
         (("demo", "--key", "tail"), "requires --input FILE"),
-        (("demo", "--input", "nothing.csv"), "nothing.csv is no file"),
+        (("demo", "--input", "nothing.csv"), "nothing.csv is not a file"),
         (("request", "quotes", "apple", "--reply-to", "quotes"), "must differ from the request topic"),
         (("topic", "create", "orders", "--retention-ms", "9" * 20), "retention_ms is at most"),
         (("certs", "client", "a/b"), "'a/b' is not a valid name"),
@@ -234,7 +234,7 @@ async def test_a_list_from_excel_is_sent_as_it_is_meant(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("--encoding", "rot13"), "there is no encoding 'rot13'"),
+        (("--encoding", "rot13"), "unknown encoding 'rot13'"),
         (("--delimiter", ";"), "requires --format csv"),
         (("--format", "csv", "--delimiter", "ab"), "it must be one character"),
     ],
@@ -608,4 +608,4 @@ async def test_an_upgrade_is_ended_by_whoever_knows_that_there_is_no_way_back(
     cluster.cluster_version.newest = 7
     cluster.cluster_version.behind_node_ids.append(2)
     early = await client_command("cluster", "upgrade", "--yes")
-    assert (early.code, "version 7 needs node 2 to be upgraded, or removed, first" in early.out) == (FAILED, True)
+    assert (early.code, "version 7 requires node 2 to be upgraded or removed first" in early.out) == (FAILED, True)

@@ -107,7 +107,7 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     redriven = await command("queue", "redrive", "jobs", "mail", "-p", "0", "--offset", "1", "--json")
     assert redriven.document == [{"partition": 0, "matched": 1, "redriven": 1, "looping": 0, "remaining": 0}]
     late = await command("queue", "cancel", "jobs", "0", "2")
-    assert (late.code, "too late for mail" in late.err) == (FAILED, True)
+    assert (late.code, "too late to cancel for mail" in late.err) == (FAILED, True)
     resumed = await command("queue", "resume", "jobs", "mail")
     assert (resumed.code, "breaker is closed" in resumed.out) == (OK, True)
     piped = await command("queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", TIMEOUT_MS, "--", "tr", "1", "x")

@@ -58,7 +58,7 @@ def test_a_quote_within_a_field_is_a_character_like_others() -> None:
 
 
 def test_a_key_that_is_no_text_is_told() -> None:
-    with pytest.raises(RowError, match=r'the key "\\ud800" is no text'):
+    with pytest.raises(RowError, match=r'the key "\\ud800" is not valid Unicode'):
         rows("json", b'{"k":"\\ud800"}', "k")
 
 

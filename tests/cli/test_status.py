@@ -196,10 +196,10 @@ def with_access(snapshot: Snapshot, **access: Any) -> Snapshot:
 
 
 def test_an_open_cluster_is_called_open() -> None:
-    assert "open: whoever reaches" in picture(with_access(surveyed(1, 2, 3), open=True))
+    assert "unsecured: anyone who can reach" in picture(with_access(surveyed(1, 2, 3), open=True))
     assert "whoever" not in picture(with_access(surveyed(1, 2, 3), open=False)), "it may be too old to tell"
     closed = with_access(surveyed(1, 2, 3), open=False, certificate_expires=datetime.max.replace(tzinfo=UTC))
-    assert "no permissions: whoever has a certificate" in picture(closed)
+    assert "no permissions: anyone with a certificate" in picture(closed)
     assert "whoever" not in picture(with_access(closed, enforces_permissions=True))
 
 
@@ -209,7 +209,7 @@ def test_an_open_cluster_is_called_open() -> None:
         (30, None),
         (10.5, "the certificate of node 1 ends in 10 days"),
         (0.97, "the certificate of node 1 ends in 23 h"),
-        (-1, "the certificate of node 1 has ended"),
+        (-1, "the certificate of node 1 has expired"),
     ],
 )
 def test_a_certificate_that_ends_soon_is_a_fault(days: float, words: str | None) -> None:

@@ -66,7 +66,7 @@ async def test_one_login_is_enough_for_all_nodes(home: Home) -> None:
         await client.users.set_password("billing", PASSWORD + "2")
     async with asyncio.timeout(30):
         for address in home.addresses:  # the old session ends there as soon as the node has heard of it
-            with pytest.raises(Unauthenticated, match="another password"):
+            with pytest.raises(Unauthenticated, match="changed their password"):
                 await _while_known(home, address, session)
     async with raftmq.connect(home.addresses[1], tls=home.admin) as admin:
         await admin.users.set_password("billing", PASSWORD)

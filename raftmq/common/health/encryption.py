@@ -111,7 +111,7 @@ def with_commands(text: str, lines: Collection[str]) -> str:
 
 
 def _restart(nodes: Collection[int], how: str) -> str:
-    return f"restart {_nodes(nodes)}{', one after the other,' * (len(nodes) > 1)} {how}"
+    return f"restart {_nodes(nodes)}{', one at a time,' * (len(nodes) > 1)} {how}"
 
 
 def _named(hosts: Collection[str]) -> str:

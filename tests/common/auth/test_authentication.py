@@ -68,7 +68,7 @@ async def test_a_session_holds_at_every_node_until_the_password_changes(cluster:
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
     for node in (first, cluster.node()):
         assert node.recall(session) is None
-        with pytest.raises(Unauthenticated, match="another password"):
+        with pytest.raises(Unauthenticated, match="changed their password"):
             await name(node, session)
 
 
@@ -81,7 +81,7 @@ async def test_a_session_from_a_password_ends_when_the_password_changes(cluster:
     session = f"Bearer {(await node.sign_in_by_password(b'billing:right', HERE, is_encrypted=True)).token}"
     assert await name(cluster.node(), session) == "billing"
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
-    with pytest.raises(Unauthenticated, match="another password"):
+    with pytest.raises(Unauthenticated, match="changed their password"):
         await name(node, session)
 
 

@@ -323,7 +323,7 @@ async def test_what_was_joined_is_on_disk_before_anybody_is_told() -> None:
 async def test_a_cluster_keeps_its_name() -> None:
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
     await join(configuration(1).node(1), replica(1), store, answering({}), nothing_said)
-    with pytest.raises(StorageRefused, match="another name than 'renamed'"):
+    with pytest.raises(StorageRefused, match="not named 'renamed'"):
         known_formation(store, "renamed")
 
 
