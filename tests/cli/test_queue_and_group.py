@@ -297,7 +297,7 @@ async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) 
 
     text = "[/x] by hand"
     committed = await command("group", "commit", "readers", "jobs/0=3", "jobs/1=0", "--metadata", text)
-    assert (committed.code, committed.err) == (OK, "group readers goes on at jobs/0=3, jobs/1=0\n")
+    assert (committed.code, committed.err) == (OK, "group readers resumes at jobs/0=3, jobs/1=0\n")
     assert [row[-3:] for row in cells(await command("group", "describe", "readers"))[-2:]] == [text.split()] * 2
     beyond = await command("group", "commit", "readers", "jobs/0=99999")
     assert (beyond.code, "jobs/0 ends at" in beyond.err) == (4, True)
@@ -310,7 +310,7 @@ async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) 
     unasked = await command("group", "delete", "readers")
     assert (unasked.code, "confirmation needs a terminal" in unasked.err) == (2, True)
     forgotten = await command("group", "delete", "readers", "--yes")
-    assert (forgotten.code, forgotten.err) == (OK, "group readers is deleted\n")
+    assert (forgotten.code, forgotten.err) == (OK, "deleted group readers\n")
     gone = await command("group", "describe", "readers")
     assert (gone.code, "UNKNOWN_GROUP" in gone.err, "'raftmq group list'" in gone.err) == (REFUSED, True, True)
 

@@ -197,10 +197,10 @@ def with_access(snapshot: Snapshot, **access: Any) -> Snapshot:
 
 def test_an_open_cluster_is_called_open() -> None:
     assert "unsecured: anyone who can reach" in picture(with_access(surveyed(1, 2, 3), open=True))
-    assert "whoever" not in picture(with_access(surveyed(1, 2, 3), open=False)), "it may be too old to tell"
+    assert "full access" not in picture(with_access(surveyed(1, 2, 3), open=False)), "it may be too old to tell"
     closed = with_access(surveyed(1, 2, 3), open=False, certificate_expires=datetime.max.replace(tzinfo=UTC))
     assert "no permissions: anyone with a certificate" in picture(closed)
-    assert "whoever" not in picture(with_access(closed, enforces_permissions=True))
+    assert "full access" not in picture(with_access(closed, enforces_permissions=True))
 
 
 @pytest.mark.parametrize(
