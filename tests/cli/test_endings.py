@@ -137,7 +137,7 @@ async def test_ctrl_c_says_what_is_waited_for_and_the_next_one_gives_up(cluster:
     told = b"why nothing is acknowledged, which it says first on a slow machine"
     while told and not told.startswith(b"waiting"):
         told = await producing.stderr.readline()
-    assert told == b"waiting for 2 records to be acknowledged; Ctrl-C again gives up\n"
+    assert told == b"waiting for 2 records to be acknowledged; press Ctrl-C again to stop waiting\n"
     producing.send_signal(signal.SIGINT)
     *_, last = (await producing.stderr.read()).splitlines()
     assert last == b"interrupted: 0 records were acknowledged; 2 were not, but may have been stored"

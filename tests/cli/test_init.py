@@ -67,7 +67,7 @@ async def test_a_port_that_is_taken_is_told(raftmq_command: Command, distance: i
         (("--hosts", "a b"), "nodes[0].host: 'a b' is not a host name"),
         (("--hosts", "a,"), "nodes[1].host: '' is not a host name"),
         (("--hosts", "a,b", "--nodes", "3"), "there is a node for each of --hosts"),
-        (("--cluster", "my cluster"), "cluster: 'my cluster' is no name"),
+        (("--cluster", "my cluster"), "cluster: 'my cluster' is not a valid name"),
         (("--first-port", "65400"), "--first-port"),
     ],
 )

@@ -103,7 +103,7 @@ async def test_going_back_is_refused_and_not_passed_over() -> None:
 @pytest.mark.parametrize(
     ("offsets", "metadata", "error", "field", "said"),
     [
-        ({KEY: 1, ("orders", 1): 1}, "", StaleMember, "offsets", "does not read orders/1"),
+        ({KEY: 1, ("orders", 1): 1}, "", StaleMember, "offsets", "is not assigned orders/1"),
         ({KEY: -1}, "", InvalidArgument, "offsets", "orders/0 at -1"),
         ({KEY: "7"}, "", InvalidArgument, "offsets", "orders/0 at '7'"),
         ({KEY: 1}, "ä" * 2_049, InvalidArgument, "metadata", "4098 bytes in UTF-8, but the limit is 4096"),

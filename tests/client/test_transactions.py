@@ -290,5 +290,5 @@ async def test_they_are_listed_described_and_aborted(cluster: FakeCluster, clien
     assert [one.state for one in await client.transactions.list()] == ["committed"]
     with pytest.raises(errors.UnknownTransaction):
         await client.transactions.describe("nothing")
-    with pytest.raises(errors.InvalidArgument, match="'closed' is none of empty, open"):
+    with pytest.raises(errors.InvalidArgument, match="'closed' is not one of empty, open"):
         await client.transactions.list("closed")  # type: ignore[arg-type]
