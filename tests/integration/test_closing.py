@@ -202,7 +202,7 @@ async def test_an_open_cluster_is_closed_under_load(tmp_path: Path, raftmq_comma
 
         closing.write(BOTH)
         await closing.restart(1)
-        await closing.says("beside plain text by node 1. Next: restart nodes 2, 3")
+        await closing.says("plain text are accepted by node 1. Next: restart nodes 2, 3")
         await closing.restart(2, 3)
         await closing.says("last hour, from 127.0.0.1")
 
@@ -226,7 +226,7 @@ async def test_an_open_cluster_is_closed_under_load(tmp_path: Path, raftmq_comma
 
         closing.write(CLOSED)
         await closing.restart(1, 2)
-        await closing.says("closed are nodes 1, 2. Next: restart node 3")
+        await closing.says("TLS is required by nodes 1, 2. Next: restart node 3")
         await closing.restart(3)
         assert "Next:" not in await closing.run("raftmq cluster status")
         await closing.scrape("billing")
