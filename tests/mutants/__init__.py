@@ -4,5 +4,5 @@ A mutant patches the production code of one process, by ``pytest.MonkeyPatch``; 
 
     make mutants                                        # all of them; goes on where it stopped
     python -m tests.mutants --only forget-the-vote      # some of them
-    python -m tests.mutants --table                     # write what was found into chaos/README.md
+    python -m tests.mutants --table                     # write a table of all results to data/mutants.md
 """

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from raftmq.testing.sim.batch import source_hash
 from tests.mutants.gate import ROOT, Found, Results, run_gate
-from tests.mutants.report import write_table
+from tests.mutants.report import table
 from tests.mutants.table import Mutant, all_mutants
 
-README = ROOT / "chaos" / "README.md"
+TABLE = ROOT / "data" / "mutants.md"
 
 
 def main() -> int:
@@ -26,7 +26,9 @@ def main() -> int:
         if not found.is_caught:
             missed.append(mutant.name)
     if arguments.table:
-        write_table(README, [(mutant, results.of(mutant, source_hash())) for mutant in known.values()])
+        rows = [(mutant, results.of(mutant, source_hash())) for mutant in known.values()]
+        TABLE.parent.mkdir(exist_ok=True)
+        TABLE.write_text(f"{table(rows)}\n", encoding="utf-8")
     print(f"{len(chosen) - len(missed)} of {len(chosen)} mutants caught")
     if missed:
         print(f"NOT CAUGHT: {', '.join(missed)}")
@@ -41,7 +43,7 @@ def _arguments() -> argparse.Namespace:
         "--seeds", type=int, metavar="N", help="of the simulation at most; else as many as a mutant asks for"
     )
     parser.add_argument("--results", type=Path, default=ROOT / "data" / "mutants.json", help="where results are kept")
-    parser.add_argument("--table", action="store_true", help="write the table in chaos/README.md")
+    parser.add_argument("--table", action="store_true", help="write a table of all results to data/mutants.md")
     return parser.parse_args()
 
 

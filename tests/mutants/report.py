@@ -1,22 +1,9 @@
-"""The table in chaos/README.md, made of the results."""
+"""Formats the results as a Markdown table."""
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from tests.mutants.gate import Found
 from tests.mutants.table import Mutant
-
-BEGIN = "<!-- mutants: begin -->"
-END = "<!-- mutants: end -->"
-
-
-def write_table(file: Path, rows: list[tuple[Mutant, Found]]) -> None:
-    """Put the table between its marks."""
-    text = file.read_text(encoding="utf-8")
-    before, _, rest = text.partition(BEGIN)
-    _, _, after = rest.partition(END)
-    file.write_text(f"{before}{BEGIN}\n{table(rows)}\n{END}{after}", encoding="utf-8")
 
 
 def table(rows: list[tuple[Mutant, Found]]) -> str:

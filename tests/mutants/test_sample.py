@@ -8,8 +8,8 @@ import pytest
 
 from raftmq.core.raft import membership
 from tests.mutants import gate, machines
-from tests.mutants.gate import ROOT, Results, Unfit, files_of, search, told
-from tests.mutants.report import BEGIN, END
+from tests.mutants.gate import ROOT, Found, Results, Unfit, files_of, search, told
+from tests.mutants.report import table
 from tests.mutants.table import Mutant, all_mutants
 
 SAMPLE = (
@@ -56,9 +56,8 @@ def test_every_test_that_a_mutant_names_exists() -> None:
 
 
 def test_the_table_has_every_mutant() -> None:
-    text = (ROOT / "chaos" / "README.md").read_text(encoding="utf-8")
-    table = text.partition(BEGIN)[2].partition(END)[0]
-    assert [line.split("`")[1] for line in table.splitlines() if "`" in line] == list(all_mutants())
+    text = table([(mutant, Found(key="source")) for mutant in all_mutants().values()])
+    assert [line.split("`")[1] for line in text.splitlines() if "`" in line] == list(all_mutants())
 
 
 def test_results_are_kept_for_the_same_code_only(tmp_path: Path) -> None:
