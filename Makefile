@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 PROTOS := $(shell find proto -name '*.proto')
 
-.PHONY: help demo test slow sim mutants fuzz bench soak chaos toxiproxy verify fix proto console clean
+.PHONY: help demo test slow sim mutants fuzz bench soak chaos toxiproxy verify fix proto console docs clean
 
 help: ## List the verbs
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -124,5 +124,14 @@ proto: $(STAMP) ## Generate the Python stubs, and the descriptor set of the API,
 		--descriptor_set_out=raftmq/v1/descriptors.binpb $(sort $(wildcard proto/raftmq/v1/*.proto))
 	@$(BIN)/python -m tests.descriptors raftmq/v1/descriptors.binpb
 
+DOCS_STAMP := $(VENV)/.docs-installed
+
+$(DOCS_STAMP): $(STAMP)
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
+	@touch $@
+
+docs: $(DOCS_STAMP) ## Build the manual as a searchable site in build/manual/site; fails on a broken link
+	@$(BIN)/python -m tools.manual
+
 clean: ## Remove what was generated or downloaded, never data
-	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info $(WEB)/node_modules
+	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info build/manual $(WEB)/node_modules

@@ -405,11 +405,3 @@ def test_what_is_no_address_is_refused(text: str) -> None:
 def test_an_address_that_is_written_wrongly_is_told_as_it_should_be(text: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         Address.parse(text)
-
-
-def test_every_key_stands_in_the_reference() -> None:
-    reference = (Path(__file__).parent.parent / "docs" / "configuration.md").read_text()
-    sections = {"nodes", "defaults", "timeouts", "limits"}
-    keys = set(ClusterConfig.model_fields) - sections | set(config.NodeEntry.model_fields)
-    keys |= set(config.Defaults.model_fields) | set(config.Timeouts.model_fields) | set(config.Limits.model_fields)
-    assert [key for key in sorted(keys) if f"{key}`" not in reference] == []

@@ -1,7 +1,7 @@
 """The content of cluster.yml. ``ClusterConfig`` is the same on every node; ``NodeConfig`` is the view of a single node.
 
-``docs/configuration.md`` says what each key is for; the docstrings here add only what the code needs to know. Times are
-milliseconds and sizes are bytes; each name ends with its unit. All classes are frozen.
+The docstrings of the fields are the manual's reference of all keys. Times are milliseconds and sizes are bytes; each
+name ends with its unit. After loading, paths are absolute. All classes are frozen.
 
 There are two environment variables, which only the command line reads: ``RAFTMQ_CONFIG`` (the path of the file) and
 ``RAFTMQ_BOOTSTRAP`` (addresses to connect to instead of those in the file). No variable overrides a key of the file, so
@@ -75,22 +75,37 @@ class Model(BaseModel):
 
 class NodeEntry(Model):
     id: Annotated[int, Field(ge=1, le=2**31 - 1)]
+    """The node's permanent id."""
     host: Host = "127.0.0.1"
+    """The address for clients and peers, which is also used for listening. A name is resolved for each new
+    connection."""
     bind: Host | None = None
+    """The listening address, by default `host`. `::` or `0.0.0.0` means all IPv4 and IPv6 addresses."""
     client_port: Port
+    """The port for gRPC clients."""
     peer_port: Port
+    """The port for other nodes."""
     http_port: Port
+    """The port for metrics, health checks and the console."""
     kafka_port: Port | None = None
+    """The port for Kafka clients. Without it, the listener is disabled."""
     amqp_port: Port | None = None
+    """The port for RabbitMQ clients. Without it, the listener is disabled."""
     sqs_port: Port | None = None
+    """The port for SQS and SNS clients. Without it, the listener is disabled."""
     data: Annotated[Path, Field(strict=False), PlainSerializer(str)]
-    """The data directory, which no other node may use. In the file the path is relative to the file; after loading it
-    is absolute."""
+    """The data directory, relative to the file. It is private to the node's user, and no other node may use it. In a
+    writable directory of another user, such as a volume's root, the node creates `data/`."""
     rack: str = ""
+    """The failure domain. Replicas are spread over racks first."""
     advertised_client_host: Host | None = None
+    """The address that is advertised to clients, by default `host`."""
     advertised_client_port: Port | None = None
+    """The port that is advertised to gRPC clients, by default `client_port`."""
     advertised_kafka_port: Port | None = None
+    """The port that is advertised to Kafka clients, by default `kafka_port`."""
     peer_overrides: dict[int, AddressText] = Field(default_factory=dict)
+    """Other addresses at which this node dials its peers, such as those of a proxy, as `{ID: "HOST:PORT"}`."""
 
     @property
     def ports(self) -> dict[str, int]:
@@ -122,43 +137,66 @@ class NodeEntry(Model):
 
 class Defaults(Model):
     partitions: Annotated[int, Field(ge=1, le=1024)] = 3
+    """The number of partitions of a new topic."""
     replication_factor: Annotated[int, Field(ge=1, le=7)] | None = None
-    """The default is 3, or the number of nodes if that is less."""
+    """The replicas per partition, at most one per node. The default is 3, or all nodes if there are fewer."""
     min_in_sync_replicas: Annotated[int, Field(ge=1, le=7)] | None = None
+    """The fewest in-sync replicas that accept writes, from the majority (the default) to the replication factor."""
 
 
 class Timeouts(Model):
     heartbeat_interval_ms: Milliseconds = 100
+    """The time between heartbeats."""
     election_timeout_ms: Milliseconds = 1000
+    """A silent leader is replaced after one to two times this, or up to tenfold on overloaded nodes. It must span at
+    least ten heartbeats."""
     replica_lag_max_ms: Milliseconds = 2000
-    """A replica stays in sync while it has all entries that the leader's log had this long ago."""
+    """A replica stays in sync while it has all entries that the leader's log had this long ago, plus the time that the
+    majority takes to write."""
     session_timeout_ms: Milliseconds = 6000
+    """A node that is silent for this long gets no new replicas or leaders. It must span two election timeouts."""
     produce_timeout_ms: Milliseconds = 30_000
+    """The default timeout of a produce request."""
     offsets_retention_ms: Annotated[int, Field(ge=0)] = 7 * 86_400_000
+    """An empty consumer group expires after this long without commits, by default 7 days. 0 means never."""
     downgrade_window_ms: Annotated[int, Field(ge=0, le=2**53)] = 3 * 86_400_000
+    """How long downgrades stay possible after an upgrade, by default 3 days. 0 means until `raftmq cluster upgrade`.
+    The longest setting of all nodes applies."""
     shutdown_timeout_ms: Milliseconds = 10_000
+    """The time for handing over leaderships at shutdown."""
 
 
 class Limits(Model):
     max_batch_bytes: Annotated[int, Field(ge=KIB, le=8 * MIB)] = MIB
+    """The default batch size limit of topics."""
     max_message_bytes: Annotated[int, Field(ge=64 * KIB, le=MESSAGE_BYTES_MAX)] = 16 * MIB
+    """The largest client request."""
     memory_bytes: Annotated[int, Field(ge=0)] = 0
+    """The memory of a node's process. Requests that would exceed it fail with `MEMORY_PRESSURE`. 0 means no limit."""
     produce_memory_bytes: Annotated[int, Field(ge=MIB)] = 256 * MIB
-    """The limit for batches on a node that wait for their acknowledgement. Produce calls beyond it fail with
-    OVERLOADED."""
+    """A node's memory for unacknowledged batches. Produce calls beyond it fail with `OVERLOADED`."""
     peer_queue_bytes: Annotated[int, Field(ge=MIB)] = 32 * MIB
-    """The limit for frames that wait to be sent to another node. Frames beyond it are dropped, and their entries are
-    sent again from the log."""
+    """The send queue for each peer. Frames beyond it are dropped, and their entries are sent again from the log."""
     snapshot_bytes_per_s: Annotated[int, Field(ge=KIB)] = 64 * MIB
+    """The rate at which a node sends snapshots."""
     tail_cache_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
+    """The cache of the newest log entries."""
     free_space_percent: Annotated[int, Field(ge=0, le=90)] = 5
+    """A node rejects records if its free space is below both this share of the disk and `free_space_bytes`, or if it
+    has fewer than 64 free inodes. 0 disables the check."""
     free_space_bytes: Annotated[int, Field(ge=0)] = 1024 * MIB
+    """The absolute counterpart of `free_space_percent`. The smaller of the two applies."""
     queue_cache_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
+    """The cache of decoded queue messages."""
     queue_held_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
+    """Each partition's memory for leased, delayed and parked records that outlive retention. When it is full, retention
+    pauses."""
     temporary_queue_bytes: Annotated[int, Field(ge=MIB)] = 256 * MIB
-    """The limit for messages of AMQP's queues that live in a node's memory. Beyond it, their publishers wait."""
+    """A node's memory for transient AMQP queues. When it is full, their publishers are blocked."""
     max_topics: Annotated[int, Field(ge=1)] = 10_000
+    """The most topics in the cluster."""
     max_partitions: Annotated[int, Field(ge=1)] = 20_000
+    """The most partitions in the cluster. A large topic is rejected earlier if it would overload a node."""
 
 
 PathText = Annotated[
@@ -171,13 +209,19 @@ class Tls(Model):
     node. Nodes load changed files without a restart."""
 
     ca: PathText = Path("certs/ca.pem")
+    """The trusted certificate authorities. All paths in this section are relative to the file."""
     certificate: PathText = Path("certs/node-{id}.pem")
+    """The node's certificate. `{id}` stands for its id."""
     key: PathText = Path("certs/node-{id}.key")
+    """The node's private key. `{id}` stands for its id."""
     client_certificates: bool = True
+    """If false, clients need no certificate. Without `permissions`, anyone may then do everything."""
     allow_plain_text: bool = False
+    """Also accepts plain text on all ports, while you secure a running cluster."""
     access_seed: Annotated[Path, Field(strict=False), AfterValidator(_beside_the_file), PlainSerializer(str)] | None = (
         None
     )
+    """The seed for access keys, which must be equal on all nodes. The default is `access.seed` beside `ca`."""
 
     @property
     def seed_file(self) -> Path:
@@ -199,11 +243,13 @@ class TokenIssuer(Model):
     """An identity provider whose JSON Web Tokens authenticate callers."""
 
     issuer: Annotated[str, Field(min_length=1)]
+    """The value of a token's `iss` claim."""
     audience: Annotated[str, Field(min_length=1)]
+    """One of the values of a token's `aud` claim."""
     keys: Annotated[str, Field(min_length=1)]
-    """A file with public keys (PEM, or a JSON web key set), relative to the configuration; or an https address."""
+    """An https address, or a file with public keys (PEM or a JSON Web Key Set) relative to the configuration."""
     claim: Annotated[str, Field(min_length=1)] = "sub"
-    """The claim that is the name of the user."""
+    """The claim that holds the user name."""
 
     @field_validator("keys")
     @classmethod
@@ -221,26 +267,36 @@ class Permissions(Model):
     administrators: Annotated[
         tuple[Annotated[str, AfterValidator(_check_user)], ...], Field(strict=False, max_length=1000)
     ] = ()
+    """The users or certificate common names that may do everything."""
     tokens: Annotated[tuple[TokenIssuer, ...], Field(strict=False, max_length=20)] = ()
+    """The issuers whose JSON Web Tokens are accepted."""
 
 
 class ClusterConfig(Model):
     """The checked content of cluster.yml. ``load`` and ``parse`` return it."""
 
     cluster: Name
+    """The permanent name. Nodes reject peers and data directories with another name."""
     nodes: Annotated[tuple[NodeEntry, ...], Field(max_length=100, strict=False)]
+    """The list of nodes."""
     defaults: Defaults = Defaults()
+    """The defaults for new topics."""
     timeouts: Timeouts = Timeouts()
+    """The timeouts of nodes and requests."""
     limits: Limits = Limits()
+    """The limits on memory, disk space and sizes."""
     reflection: bool = False
+    """Enables gRPC reflection for anyone on the client port, for tools such as grpcurl."""
     kafka_create_topics: bool = True
+    """Creates the topics that Kafka clients request, unless they opt out."""
     console: bool | None = None
-    """Whether nodes serve the console on their HTTP ports. With None, only nodes that listen on loopback do."""
+    """Enables or disables the console on each `http_port`. By default, only nodes that listen on loopback serve it."""
     tls: Tls | None = None
-    """The TLS settings, or None if connections are not encrypted."""
+    """Enables mutual TLS. The line `tls:` is enough. Without it, connections are not encrypted."""
     permissions: Permissions | None = None
-    """The ACL settings, or None if every client that can connect may do everything."""
+    """Enables authentication and ACLs, and requires `tls`. Without it, every client may do everything."""
     insecure: bool = False
+    """Allows listening beyond loopback without client certificates."""
 
     @field_validator("defaults", "timeouts", "limits", "tls", "permissions", mode="before")
     @classmethod

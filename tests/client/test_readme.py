@@ -1,4 +1,4 @@
-"""The examples of the client's README and of the first page: every one of them runs."""
+"""Every example in the client's README runs."""
 
 from __future__ import annotations
 
@@ -36,12 +36,6 @@ def run(block: str, known: dict[str, Any]) -> Any:
 @pytest.fixture
 def known() -> dict[str, Any]:
     return {"asyncio": asyncio, "raftmq": raftmq, "__builtins__": __builtins__}
-
-
-async def test_the_first_page(cluster: FakeCluster, known: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
-    block = examples("README.md", cluster)[0]
-    await run(block, known)()
-    assert "b'customer-7' b'hello'" in capsys.readouterr().out
 
 
 async def test_the_page_of_the_client(

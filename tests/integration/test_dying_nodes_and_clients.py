@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from tests.integration.toolchains import DESCRIPTORS, ROOT, built, copied, fetched, tool
+from tests.integration.toolchains import DESCRIPTORS, ROOT, Command, built, copied, fetched, java, tool
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
@@ -18,17 +17,6 @@ TOPIC = "orders"
 OTHERS = [b"%d" % number for number in range(500)] + [bytes(5 * 2**20)]
 """Records that others have sent, compressed. The last one is above what gRPC clients take by default."""
 EXPECTED = ["sent 200", "found 200 once", "packed 200", "billed 200"]
-
-Command = Callable[[Sequence[str]], list[str]]
-"""How to run a program with its arguments."""
-
-
-def java(place: Path) -> Command:
-    maven = [tool("mvn"), "--quiet", "--batch-mode", f"-Draftmq.proto={ROOT / 'proto'}"]
-    fetched([*maven, "compile", "exec:java", "-Dmaven.main.skip", "-Dexec.skip"], place)
-    built([*maven, "--offline", "compile"], place)
-    pom = str(place / "pom.xml")
-    return lambda arguments: [*maven, "--offline", "--file", pom, "exec:java", f"-Dexec.args={' '.join(arguments)}"]
 
 
 def rust(place: Path) -> Command:

@@ -20,7 +20,7 @@ import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import partition_for_key
-from tests.integration.toolchains import DESCRIPTORS, ROOT, copied, fetched, tool
+from tests.integration.toolchains import DESCRIPTORS, ROOT, copied, fetched, java, tool
 
 pytestmark = pytest.mark.integration
 
@@ -38,19 +38,19 @@ def own_buf() -> Path:
 
 @pytest.fixture
 def go_client(tmp_path: Path) -> Path:
-    """The program in tests/clients/go, built with stubs that are generated now."""
+    """The program in examples/grpc/go, built with stubs that are generated now."""
     go = tool("go")
     place = copied("go", tmp_path)
     fetched([go, "mod", "download"], place, GOTOOLCHAIN="local")
     proto = ROOT / "proto"
     subprocess.run([own_buf(), "generate", proto, "--path", proto / "raftmq" / "v1"], cwd=place, check=True)
-    subprocess.run([go, "build", "-o", "bin/client", "."], cwd=place, check=True)
+    subprocess.run([go, "build", "-o", "bin/", ".", "./hello"], cwd=place, check=True)
     return place / "bin" / "client"
 
 
 @pytest.fixture(scope="module")
 def node_client(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], list[str]]:
-    """How to run a program of tests/clients/node. Stubs are made of the descriptor set."""
+    """How to run a program of examples/grpc/node. Stubs are made of the descriptor set."""
     node, npm = tool("node"), tool("npm")
     place = copied("node", tmp_path_factory.mktemp("clients"))
     fetched([npm, "ci", "--ignore-scripts", "--no-audit", "--no-fund"], place)
@@ -93,6 +93,32 @@ async def test_a_client_in_go(cluster: LocalCluster, go_client: Path) -> None:
     assert [told["consumed"] for told in all_told] == [2 * COUNT] * 3
 
 
+async def check_first_program(cluster: LocalCluster, command: Sequence[str]) -> None:
+    """Run a first program of docs/grpc.md, which prints the record that it has sent."""
+    async with raftmq.connect(cluster.bootstrap) as client:
+        await client.admin.create_topic("greetings")
+    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    output, _ = await process.communicate()
+    assert (process.returncode, output.replace(b"\x1b[0m", b"")) == (0, b"hello\n")  # Maven always resets colours.
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1_800)
+async def test_the_first_program_in_go(cluster: LocalCluster, go_client: Path) -> None:
+    await check_first_program(cluster, [str(go_client.with_name("hello")), cluster.bootstrap.split(",")[0]])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1_800)
+async def test_the_first_program_in_java(cluster: LocalCluster, tmp_path: Path) -> None:
+    command = java(copied("java", tmp_path))(cluster.bootstrap.split(",")[:1])
+    await check_first_program(cluster, [*command, "-Dexec.mainClass=client.Hello"])
+
+
+async def test_the_first_program_in_node(cluster: LocalCluster, node_client: Callable[[str], list[str]]) -> None:
+    await check_first_program(cluster, [*node_client("hello"), cluster.bootstrap.split(",")[0]])
+
+
 async def test_a_client_in_node(cluster: LocalCluster, node_client: Callable[[str], list[str]]) -> None:
     await check(cluster, node_client("main"), "NOT_FOUND")
 
@@ -130,7 +156,7 @@ async def test_a_member_of_a_group_in_node(cluster: LocalCluster, node_client: C
 
 
 async def test_a_command_line_tool_with_the_descriptor_set(cluster: LocalCluster) -> None:
-    """The calls of docs/clients.md: bytes are base64 and 64-bit integers text, as JSON wants them."""
+    """The calls of docs/grpc.md: bytes are base64 and 64-bit integers text, as JSON wants them."""
     buf = own_buf()
     address = str(cluster.config.node(NodeId(2)).client_address)
 

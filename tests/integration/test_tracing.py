@@ -75,7 +75,7 @@ def printed(text: str) -> dict[str, Any]:
 
 
 async def test_the_program_of_the_manual(cluster: LocalCluster) -> None:
-    [section] = re.findall(r"^### Traces\n(.*?)^### ", MANUAL.read_text(), re.DOTALL | re.MULTILINE)
+    [section] = re.findall(r"^## Traces\n(.*?)^## ", MANUAL.read_text(), re.DOTALL | re.MULTILINE)
     [program] = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
     program = program.replace("127.0.0.1:9401", cluster.bootstrap)
     run = await asyncio.create_subprocess_exec(sys.executable, "-c", program, stdout=asyncio.subprocess.PIPE)

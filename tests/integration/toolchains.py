@@ -8,21 +8,26 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
 CLIENTS = ROOT / "tests" / "clients"
+GRPC_EXAMPLES = ROOT / "examples" / "grpc"
 DESCRIPTORS = ROOT / "raftmq" / "v1" / "descriptors.binpb"
 LEFT_OVER = (CLIENTS / ".gitignore").read_text().split()
+
+Command = Callable[[Sequence[str]], list[str]]
+"""How to run a program with its arguments."""
 
 
 def copied(language: str, directory: Path) -> Path:
     """The programs in one language, in a place where they can be built; without what was built beside them."""
     place = directory / language
-    shutil.copytree(CLIENTS / language, place, ignore=shutil.ignore_patterns(*LEFT_OVER))
+    source = GRPC_EXAMPLES if (GRPC_EXAMPLES / language).is_dir() else CLIENTS
+    shutil.copytree(source / language, place, ignore=shutil.ignore_patterns(*LEFT_OVER))
     return place
 
 
@@ -44,3 +49,11 @@ def fetched(command: Sequence[str], directory: Path, **variables: str) -> None:
 def built(command: Sequence[str], directory: Path, **variables: str) -> None:
     """Run what has all that it needs by now: what it refuses is a fault of the program."""
     subprocess.run(command, cwd=directory, env={**os.environ, **variables}, check=True)
+
+
+def java(place: Path) -> Command:
+    maven = [tool("mvn"), "--quiet", "--batch-mode", f"-Draftmq.proto={ROOT / 'proto'}"]
+    fetched([*maven, "compile", "exec:java", "-Dmaven.main.skip", "-Dexec.skip"], place)
+    built([*maven, "--offline", "compile"], place)
+    pom = str(place / "pom.xml")
+    return lambda arguments: [*maven, "--offline", "--file", pom, "exec:java", f"-Dexec.args={' '.join(arguments)}"]

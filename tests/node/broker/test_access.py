@@ -221,7 +221,7 @@ async def test_a_program_without_our_client(node: Node) -> None:
 
 
 async def test_a_login_with_nothing_but_grpc(node: Node) -> None:
-    """What docs/clients.md describes: SCRAM-SHA-256 by hand."""
+    """What docs/grpc.md describes: SCRAM-SHA-256 by hand."""
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
 

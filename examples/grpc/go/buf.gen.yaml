@@ -1,4 +1,4 @@
-# How `buf generate` makes the stubs of this module: docs/clients.md has the command.
+# How `buf generate` makes the stubs of this module: docs/grpc.md has the command.
 version: v2
 managed:
   enabled: true

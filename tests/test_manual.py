@@ -1,0 +1,55 @@
+"""The manual's links lead somewhere, and its references are complete. ``make docs`` also checks anchors."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from raftmq.cli.exits import ExitCode
+from raftmq.config import models
+from raftmq.server import main as server
+from tools.manual import ROOT, markdown, references
+from tools.manual.navigation import configuration, pages_in
+from tools.manual.references import grpc_api
+from tools.manual.references.configuration import SECTIONS, attribute_docstrings
+from tools.manual.sources import BrokenLinks, collect
+
+
+def test_every_key_of_cluster_yml_is_described() -> None:
+    assert set(SECTIONS.values()) == set(models.Model.__subclasses__())
+    for model in SECTIONS.values():
+        assert set(dict(attribute_docstrings(model))) == set(model.model_fields), model
+
+
+def test_the_site_has_every_reference_and_no_broken_link() -> None:
+    generated = references.generate()
+    navigation = set(pages_in(configuration()["nav"]))
+    assert set(generated) <= navigation
+    site = collect(navigation, generated, references.BY_SOURCE)
+    assert b"(reference/errors.md)" in site["README.md"]
+
+    codes = {int(code) for code in re.findall(r"^\| (\d+) \|", generated["reference/exit-codes.md"], re.MULTILINE)}
+    assert codes >= {*ExitCode, server.EXIT_STORAGE_FAILED, server.EXIT_NOT_YET, server.EXIT_REFUSED}
+    assert "### raftmq topic create\n" in generated["reference/commands.md"]
+    for file in grpc_api.files():
+        methods = [f"#{service.name}.{method.name} " for service in file.service for method in service.method]
+        assert [method for method in methods if method not in generated[grpc_api.page_of(file.name)]] == []
+
+
+def test_a_broken_link_is_reported_unless_it_is_in_code() -> None:
+    page = "[a](gone.py) `[b](span.md)` [c](https://example.com/c.md) [d](LICENSE)\n```\n[e](block.md)\n```\n"
+    with pytest.raises(BrokenLinks, match=r"^page\.md: gone\.py does not exist$"):
+        collect(["page.md"], {"page.md": page}, {})
+
+
+def test_blocks_in_list_items_are_indented_for_the_site() -> None:
+    github = "1. Run:\n\n   ```yaml\n   - a\n   ```\n\n   Then wait.\n2. Stop.\n\n```yaml\n- b\n  c\n```\n"
+    site = "1. Run:\n\n    ```yaml\n    - a\n    ```\n\n    Then wait.\n\n2. Stop.\n\n```yaml\n- b\n  c\n```\n"
+    assert markdown.from_github(github) == site
+
+
+@pytest.mark.parametrize("program", ["go/hello/main.go", "java/src/main/java/client/Hello.java", "node/hello.js"])
+def test_the_grpc_guide_shows_the_programs_that_are_tested(program: str) -> None:
+    source = (ROOT / "examples" / "grpc" / program).read_text(encoding="utf-8")
+    assert source in (ROOT / "docs" / "grpc.md").read_text(encoding="utf-8")
