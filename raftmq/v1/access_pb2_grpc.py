@@ -163,8 +163,7 @@ class AccessServicer:
 
     def CreateAccessKey(self, request, context):
         """Creates a key with which SQS and SNS clients sign requests as a user. The user needs no
-        password. The secret is returned only in this response. A retry creates another key. Needs
-        cluster version 12.
+        password. The secret is returned only in this response. A retry creates another key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -62,8 +62,7 @@ class AccessStub:
     """Lists the users that have a password or an access key, from this node's metadata."""
     CreateAccessKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.CreateAccessKeyRequest, _access_pb2.CreateAccessKeyResponse]
     """Creates a key with which SQS and SNS clients sign requests as a user. The user needs no
-    password. The secret is returned only in this response. A retry creates another key. Needs
-    cluster version 12.
+    password. The secret is returned only in this response. A retry creates another key.
     """
     DeleteAccessKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.DeleteAccessKeyRequest, _access_pb2.DeleteAccessKeyResponse]
     """Revokes an access key. Within moments all nodes reject it, and waiting requests end."""
@@ -111,8 +110,7 @@ class AccessAsyncStub(AccessStub):
     """Lists the users that have a password or an access key, from this node's metadata."""
     CreateAccessKey: _aio.UnaryUnaryMultiCallable[_access_pb2.CreateAccessKeyRequest, _access_pb2.CreateAccessKeyResponse]  # type: ignore[assignment]
     """Creates a key with which SQS and SNS clients sign requests as a user. The user needs no
-    password. The secret is returned only in this response. A retry creates another key. Needs
-    cluster version 12.
+    password. The secret is returned only in this response. A retry creates another key.
     """
     DeleteAccessKey: _aio.UnaryUnaryMultiCallable[_access_pb2.DeleteAccessKeyRequest, _access_pb2.DeleteAccessKeyResponse]  # type: ignore[assignment]
     """Revokes an access key. Within moments all nodes reject it, and waiting requests end."""
@@ -199,8 +197,7 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.CreateAccessKeyResponse, _abc.Awaitable[_access_pb2.CreateAccessKeyResponse]]:
         """Creates a key with which SQS and SNS clients sign requests as a user. The user needs no
-        password. The secret is returned only in this response. A retry creates another key. Needs
-        cluster version 12.
+        password. The secret is returned only in this response. A retry creates another key.
         """
 
     @_abc_1.abstractmethod

@@ -181,8 +181,8 @@ class ProduceRequest(_message.Message):
         """One deduplication id per plain record, each 1 to 256 bytes, at most 1,000. The first record
         with an id wins: later ones are skipped whatever their content, even within one call. The rest
         are appended in order as one batch, and `Receipt.places` reports on each record. These ids
-        share the partition's window with `message_id`. Needs `partition` and cluster version 12, and
-        cannot be combined with `message_id`, `expected_offset` or `transaction`.
+        share the partition's window with `message_id`. Needs `partition`, and cannot be combined with
+        `message_id`, `expected_offset` or `transaction`.
         """
 
     def __init__(

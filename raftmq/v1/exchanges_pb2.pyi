@@ -100,7 +100,7 @@ class Binding(_message.Message):
     """
     label: _builtins.str
     """Opaque text of up to 4,096 bytes. Bindings that differ only in their label are distinct, but a
-    topic still gets each record once. Needs cluster version 11. Labels starting with "raftmq-sns:"
+    topic still gets each record once. Labels starting with "raftmq-sns:"
     mark SNS subscriptions with a filter or an envelope, and Publish and TraceRoute fail with
     PRECONDITION_FAILED if they would reach one.
     """
@@ -184,13 +184,13 @@ class DeclareExchangeRequest(_message.Message):
     """Check only; nothing is declared."""
     label: _builtins.str
     """Opaque text of up to 4,096 bytes. An existing exchange keeps its own label, and counts as
-    identical regardless. Needs cluster version 11.
+    identical regardless.
     """
     brief: _builtins.bool
     """Omit the bindings from the response."""
     replaced_label: _builtins.str
     """Instead of declaring, change an existing exchange's label from this value to `label`. If it has
-    some other label, the call fails with PRECONDITION_FAILED. Needs cluster version 12.
+    some other label, the call fails with PRECONDITION_FAILED.
     """
     def __init__(
         self,
@@ -306,7 +306,7 @@ class BindRequest(_message.Message):
     @_builtins.property
     def replaced(self) -> Global___Binding:
         """A binding to remove atomically. If neither it nor the new one exists, the call fails with
-        UNKNOWN_BINDING. Needs cluster version 12.
+        UNKNOWN_BINDING.
         """
 
     def __init__(

@@ -361,8 +361,7 @@ class CommitOffsetsRequest(_message.Message):
     """
     rewind: _builtins.bool
     """Also accept offsets below the committed one, for a member that rereads records. Such commits
-    must be sent one at a time, since a late one would move the group back. It is ignored before
-    cluster version 8.
+    must be sent one at a time, since a late one would move the group back.
     """
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetToCommit]:

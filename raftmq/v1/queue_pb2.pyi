@@ -603,9 +603,7 @@ class QueueMessage(_message.Message):
     append_time_ms: _builtins.int
     """When it was appended, in milliseconds since the Unix epoch."""
     first_delivery_time_ms: _builtins.int
-    """When it was first delivered, by the same clock. A redrive does not change it. It is 0 before
-    cluster version 12.
-    """
+    """When it was first delivered, by the same clock. A redrive does not change it."""
     @_builtins.property
     def record(self) -> _types_pb2.Record: ...
     def __init__(

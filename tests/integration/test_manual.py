@@ -29,7 +29,7 @@ NOT_FOR_SHARED_NODES = (
     "raftmq sim --seeds 1000",
     "raftmq chaos run isolate-leader",
 )
-"""The README's commands that install raftmq or start clusters of their own. The tutorial and .ci/run cover most."""
+"""The README's commands that install raftmq or start clusters of their own."""
 
 
 def snippets(page: str, *, opening_only: bool = False) -> list[tuple[str, str]]:
