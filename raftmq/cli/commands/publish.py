@@ -14,6 +14,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.commands.exchange import ExchangeArgument, RoutingKeyOption
 from raftmq.cli.commands.produce import AcksName, AcksOption
+from raftmq.cli.durations import duration_option
 from raftmq.cli.input import lines, options
 from raftmq.cli.input.line_splitter import ReadOptions, bytes_of
 from raftmq.cli.input.rows import separator_of, split
@@ -59,7 +60,7 @@ async def publish(
     sender = _Sender(name, routing_key, extras.parsed(), mandatory, Acks[acks.name], message_id)
     reading = options.reading_of(encoding, exact=exact)
     try:
-        async with target.client(RetryNotifier(f"a topic behind {name}")) as client:
+        async with target.client(RetryNotifier(f"a topic bound to {name}")) as client:
             await sender.send_all(client, files or [lines.STDIN], reading, separator_of(key_separator))
     finally:
         sender.report(as_json)
@@ -184,7 +185,7 @@ async def request(
     ] = False,
     routing_key: RoutingKeyOption = "",
     key: Annotated[str, typer.Option(metavar="KEY", help="The record key of the request.")] = "",
-    timeout_ms: Annotated[int, typer.Option(min=1, help="How long to wait for the reply, in milliseconds.")] = 30_000,
+    timeout_ms: Annotated[int, duration_option("--timeout", "How long to wait for the reply.", low=1)] = 30_000,
 ) -> None:
     """Send a request, and print the first reply to it.
 
@@ -193,7 +194,8 @@ async def request(
     """
     if name == reply_to and not by_exchange:
         raise typer.BadParameter(
-            "is the topic that takes requests: each would be its own reply", param_hint="--reply-to"
+            "must differ from the request topic, or each request would be read as its own reply",
+            param_hint="--reply-to",
         )
     async with target.client() as client, client.requester(reply_to) as requester:
         reply = await requester.request(

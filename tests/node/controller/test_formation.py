@@ -120,7 +120,7 @@ def test_a_cluster_of_another_name_is_not_joined() -> None:
     """An address of the file is wrong, and leads into somebody else's cluster."""
     foreign = formed(replica(1), replica(2), replica(3), name="numbers")
     for me in (replica(4), replica(3)):
-        assert "another name" in reason(decided(me, {1: foreign.answer(replica(1))}))
+        assert "is not named" in reason(decided(me, {1: foreign.answer(replica(1))}))
 
 
 def test_a_formation_behind_a_wrong_address_is_not_adopted() -> None:
@@ -323,7 +323,7 @@ async def test_what_was_joined_is_on_disk_before_anybody_is_told() -> None:
 async def test_a_cluster_keeps_its_name() -> None:
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
     await join(configuration(1).node(1), replica(1), store, answering({}), nothing_said)
-    with pytest.raises(StorageRefused, match="another name than 'renamed'"):
+    with pytest.raises(StorageRefused, match="not named 'renamed'"):
         known_formation(store, "renamed")
 
 
