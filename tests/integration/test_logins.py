@@ -280,9 +280,8 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         ):  # fmt: skip
             assert (await amqp.rejection(call)).code in (403, 404)
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
-        assert (await other.get("mine.work")).properties.user_id == "rabbit"
         await user.consume("mine.work")
-        await user.delivery()
+        assert (await user.delivery()).properties.user_id == "rabbit"
         await admin.admin.remove_rules(rules[1:])
         assert (await amqp.rejection(user.delivery())).code in (403, 404)
         await admin.users.delete("rabbit")
