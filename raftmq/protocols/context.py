@@ -13,7 +13,16 @@ from typing import Any, Self, TypeVar
 from raftmq.common.auth.callers import ANONYMOUS, NODE, Caller
 from raftmq.common.auth.rules import Resource
 from raftmq.common.ids import GroupId
-from raftmq.errors import DeadlineExceeded, NotEnoughReplicas, NotLeader, RaftmqError, Unavailable
+from raftmq.core.metadata.shared_queues import PROTOCOL_GROUPS
+from raftmq.errors import (
+    DeadlineExceeded,
+    NotEnoughReplicas,
+    NotLeader,
+    PermissionDenied,
+    RaftmqError,
+    Unavailable,
+    UnknownQueueGroup,
+)
 from raftmq.node.broker import rpc
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
@@ -77,7 +86,33 @@ class ClientContext:
 
     def authorize(self, method: Rpc[RequestT, Any], request: RequestT) -> None:
         """Raise the RaftmqError with which the broker would deny this call, without making the call."""
-        self.calls.check(method.name, request, self.caller)
+        try:
+            self.calls.check(method.name, request, self.caller)
+        except UnknownQueueGroup:
+            self._deny_hidden_group(request)
+            raise
+
+    def may(self, method: Rpc[RequestT, Any], request: RequestT) -> bool:
+        """Return whether the client is allowed to make this call."""
+        try:
+            self.authorize(method, request)
+        except RaftmqError:
+            return False
+        return True
+
+    def _deny_hidden_group(self, request: Any) -> None:
+        """Raise PermissionDenied if the client may see the request's queue, but not its protocol's queue group.
+
+        The broker reports such a group as missing. Its name is no secret, and clients would conclude that the queue
+        does not exist.
+        """
+        group = getattr(request, "group", "")
+        if (
+            group in PROTOCOL_GROUPS
+            and not self.sees(Resource.GROUP, group)
+            and self.sees(Resource.TOPIC, request.topic)
+        ):
+            raise PermissionDenied(f"{self.caller} has no permission on group {group!r}", field="group")
 
     def sees(self, resource: Resource, name: str) -> bool:
         """Return whether the client may know that this resource exists."""
@@ -135,6 +170,8 @@ class ClientContext:
             response: ResponseT = await self.audited(method, request, call)
         except RaftmqError as error:
             self.counts.add(name, error.reason)
+            if isinstance(error, UnknownQueueGroup):
+                self._deny_hidden_group(request)
             raise
         self.counts.add(name, "OK")
         if principal is not None:

@@ -10,8 +10,7 @@ A few operations have no broker method, and use the node's state directly. Each 
 - Kafka's group requests use the local coordinator, which takes only names that ``authorized_group`` has returned.
 - Kafka's FindCoordinator creates the internal topics after ``Heartbeat`` or ``BeginTransaction``.
 - Kafka's WriteTxnMarkers aborts a hanging transaction in a local partition after ``AbortTransaction``.
-- AMQP's transient queues are authorized as the topics of their names, and ``queue.purge`` creates a missing queue
-  group after ``DeleteTopic``.
+- AMQP's transient queues are authorized as the topics of their names.
 - SQS releases the messages that a cancelled ``Receive`` of the client has leased.
 """
 
@@ -46,9 +45,10 @@ AMQP_DURABLE_QUEUE = Grant(
 single user. Each channel checks its user before it publishes, consumes, counts or purges, and checks its consumers
 again when the ACLs change."""
 
-AMQP_DECLARE_QUEUE = Grant(rpc.CREATE_TOPIC)
+AMQP_DECLARE_QUEUE = Grant(rpc.CREATE_TOPIC, rpc.ALTER_TOPIC, rpc.SET_GROUP, rpc.DESCRIBE_GROUP)
 """Declaring a durable queue creates a topic and its queue group, which would also need rights on the group. As in
-RabbitMQ, the user needs only `create` on the queue and `write` on the destination of its dead letters."""
+RabbitMQ, the user needs only `create` on the queue and `write` on the destination of its dead letters. A user who may
+consume an existing topic gets its missing group, as with ``Receive``."""
 
 AMQP_IMPLICIT_EXCHANGES = Grant(rpc.DECLARE_EXCHANGE, rpc.DELETE_EXCHANGE)
 """The built-in exchanges (``amq.direct`` and the others) are created when an authorized binding first needs them, and
@@ -56,6 +56,9 @@ an auto-delete exchange is deleted with its last binding. Clients expect both fr
 
 SNS_DELIVERY = Grant(rpc.PRODUCE)
 """A publisher needs `write` on the SNS topic only. The user who subscribed a queue needed `write` on that queue."""
+
+SQS_GROUP_START = Grant(rpc.DESCRIBE_GROUP)
+"""CreateQueue waits until each partition knows where a recreated queue starts. The response is discarded."""
 
 SQS_MOVE_STATUS = Grant(rpc.ALTER_TOPIC, rpc.DESCRIBE_GROUP, rpc.RELEASE)
 """A move task moves messages as the user who started it. It must still be able to release its leases and record that

@@ -498,15 +498,23 @@ class DeleteTopicRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    protocol: _builtins.str
+    """The protocol for whose client the topic is deleted, or empty to delete it whoever uses it. With
+    "amqp" or "sqs", only the queue group of that name is deleted, unless the topic was created as
+    a queue and nobody else needs it. With "kafka", the call fails with PRECONDITION_FAILED if the
+    topic has one of these two groups.
+    """
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        protocol: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "protocol", b"protocol"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

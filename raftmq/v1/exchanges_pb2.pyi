@@ -690,7 +690,8 @@ class PublishResponse(_message.Message):
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicResult]:
         """One result per topic, in the order reached. Check each: the call succeeds even if all topics
-        failed.
+        failed. If transient AMQP queues were reached, they share one last result, which has the topic
+        "(transient queues)" and no partitions.
         """
 
     def __init__(

@@ -71,6 +71,7 @@ AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each oth
 FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep the time of each first delivery
 RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
 SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
+SHARED_QUEUES = 13  # the controller deletes only a protocol's share of a queue (``shared_queues``)
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
 

@@ -11,8 +11,9 @@ from dataclasses import asdict
 from typing import Any
 
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
-from raftmq.core.metadata.features import AMQP, SQS
+from raftmq.core.metadata.features import AMQP, SHARED_QUEUES, SQS
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
+from raftmq.core.metadata.shared_queues import keeps_topic
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
@@ -40,13 +41,14 @@ class AdminService:
     def entries(self) -> dict[str, MethodHandler]:
         create = by_controller(self.create_topic, _timeout_ms, name="topic")
         alter = by_controller(self.alter_topic, _alter_limit_ms, name="topic")
+        delete = by_controller(self.delete_topic, name="topic")
         create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new))
         alter = self._view.understood(alter, AMQP, _is_recent)
         return {
             "Admin.CreateTopic": self._view.understood(create, SQS, lambda request: request.sqs_settings),
             "Admin.CreateTopics": MethodHandler(self.create_topics, reads=False),
             "Admin.AlterTopic": self._view.understood(alter, SQS, lambda request: request.sqs_settings),
-            "Admin.DeleteTopic": by_controller(self.delete_topic, name="topic"),
+            "Admin.DeleteTopic": self._view.understood(delete, SHARED_QUEUES, self._keeps_topic),
             "Admin.ListTopics": MethodHandler(self.list_topics, reads=True),
             "Admin.DescribeTopic": MethodHandler(self.describe_topic, reads=True, target=self._touch_target),
             "Admin.DeleteRecords": MethodHandler(self.delete_records, reads=False, target=self._deletion_target),
@@ -62,6 +64,9 @@ class AdminService:
     ) -> admin_pb2.CreateTopicResponse:
         settings: dict[str, Any] = TOPIC_SETTINGS.given(request)
         groups = _queue_groups(request)
+        transient = self._view.routing.transient
+        if transient is not None and await transient.exists(request.name):
+            raise InvalidArgument(f"a transient queue of AMQP clients has the name {request.name}", field="name")
         topic = await self._view.controller.create_topic(
             CreateTopic(
                 request.name, request.partitions, request.replication_factor, TopicSettings(**settings), groups,
@@ -125,10 +130,14 @@ class AdminService:
         )
         return admin_pb2.AlterTopicResponse(header=self._view.controller_header(), topic=self._view.topic_info(topic))
 
+    def _keeps_topic(self, request: admin_pb2.DeleteTopicRequest) -> bool:
+        image = self._view.controller.image
+        return request.name in image.topics and keeps_topic(image, image.topics[request.name], request.protocol)
+
     async def delete_topic(
         self, request: admin_pb2.DeleteTopicRequest, context: CallContext
     ) -> admin_pb2.DeleteTopicResponse:
-        await self._view.controller.delete_topic(request.name, context.within(DECISION_LIMIT_MS))
+        await self._view.controller.delete_topic(request.name, context.within(DECISION_LIMIT_MS), request.protocol)
         version = self._view.controller.image.version
         return admin_pb2.DeleteTopicResponse(header=self._view.controller_header(), metadata_version=version)
 

@@ -14,10 +14,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
+from raftmq.common import grpc_status
 from raftmq.common.auth.callers import NODE
 from raftmq.common.auth.rules import Resource
 from raftmq.common.ids import CONTROLLER_GROUP
-from raftmq.core.exchanges import Route, Router, Step
+from raftmq.core.exchanges import Route, Step
 from raftmq.core.metadata import exchanges as decisions
 from raftmq.core.metadata.exchanges import SNS, Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_routing_key
 from raftmq.core.metadata.features import AMQP, SQS
@@ -29,6 +30,7 @@ from raftmq.core.records.batch import (
     check_batch,
     check_message_id,
     check_records,
+    decode_records,
     partition_for_key,
 )
 from raftmq.errors import (
@@ -37,6 +39,8 @@ from raftmq.errors import (
     NotReady,
     Outcome,
     PreconditionFailed,
+    RaftmqError,
+    Unavailable,
     UnknownExchange,
     Unroutable,
 )
@@ -63,7 +67,11 @@ VERSION_WAIT_MS = 2_000
 """How long to wait for a metadata version that other nodes already have."""
 MARGIN_MS = 40
 """Per-topic calls end this much before the Publish deadline, so that their results still reach the caller."""
+DELIVERY_MS = 10_000
+"""How long a publish waits for the nodes of transient queues."""
 COUNTED_MAX = 200
+TRANSIENT_QUEUES = "(transient queues)"
+"""The topic of the one result that all transient AMQP queues share. Their names may be secret."""
 OTHERS = "(others)"
 """Stands for the exchanges beyond the first COUNTED_MAX that were published to; none can have this name."""
 
@@ -105,7 +113,6 @@ class PublishMethod:
         self._view = view
         self._dispatcher = dispatcher
         self._counts = counts
-        self._router = Router({})
         self._turns = RoundRobin(view.local_partitions)
         """Chooses partitions for batches that have neither a key nor a message id."""
 
@@ -114,20 +121,23 @@ class PublishMethod:
     ) -> exchanges_pb2.PublishResponse:
         _check(request)
         context = context.narrowed(duration_ms(request, "timeout", CALL_MAX_MS, low=1, high=TIMEOUT_MAX_MS))
-        route, version = await self.route(request, context)
+        route, transient, version = await self.route(request, context)
+        is_routed = bool(route.topics or transient)
         counts = self._counts.of(request.exchange)
         counts.published += 1
-        counts.unroutable += not route.topics
-        if request.mandatory and not route.topics:
+        counts.unroutable += not is_routed
+        if request.mandatory and not is_routed:
             raise Unroutable(
                 f"no binding of exchange {request.exchange} fits the routing key and the headers, nor one of the "
                 "alternates on the way",
                 metadata={"metadata_version": str(version)},
             )
-        _check_amount(request, len(route.topics))
+        _check_amount(request, len(route.topics) + bool(transient))
         # Not one of these outlives the call, and none of them raises.
         inner = replace(context.narrowed(max(1, context.remaining_ms - MARGIN_MS)), caller=NODE)
         results = await asyncio.gather(*(self._append(topic, request, inner) for topic in route.topics))
+        if transient:
+            results.append(await self._deliver(transient, request, results, inner))
         refused = sum(result.HasField("error") for result in results)
         counts.refused += refused
         counts.appended += len(results) - refused
@@ -137,8 +147,8 @@ class PublishMethod:
 
     async def route(
         self, request: exchanges_pb2.PublishRequest | exchanges_pb2.TraceRouteRequest, context: CallContext
-    ) -> tuple[Route, int]:
-        """Return the route of `request` and the metadata version that it is based on.
+    ) -> tuple[Route, Sequence[str], int]:
+        """Return the route of `request`, its transient queues, and the metadata version that it is based on.
 
         Raises UnknownExchange, NotReady, or PreconditionFailed if the route reaches a subscription that only SNS
         publishers may use.
@@ -153,17 +163,17 @@ class PublishMethod:
         leader_retry = self._dispatcher.leader_retry(context)
         while True:
             image = self._view.controller.image
-            if image.exchanges is not self._router.exchanges:
-                self._router = Router(image.exchanges, self._router)
             try:
-                route = self._router.route(request.exchange, request.routing_key, headers)
+                route, transient = self._view.routing.route(
+                    image.exchanges, request.exchange, request.routing_key, headers
+                )
             except UnknownExchange as error:
                 # It may have been declared through another node a moment ago.
                 if self._view.local_partitions.leads(CONTROLLER_GROUP):
                     raise
                 await leader_retry.wait_after(error, UNKNOWN_NAME_WAIT_MS)
             else:
-                return route.unless_refused(), image.version
+                return route.unless_refused(), transient, image.version
 
     async def _until_version(self, version: int, context: CallContext) -> None:
         leader_retry = self._dispatcher.leader_retry(context)
@@ -192,6 +202,33 @@ class PublishMethod:
         if rejection is not None:
             result.error.CopyFrom(rejection)
             result.error.detail.outcome = types_pb2.OUTCOME_UNKNOWN  # other partitions took their records
+        return result
+
+    async def _deliver(
+        self,
+        queues: Sequence[str],
+        request: exchanges_pb2.PublishRequest,
+        appended: Sequence[exchanges_pb2.TopicResult],
+        context: CallContext,
+    ) -> exchanges_pb2.TopicResult:
+        """Put the records into transient queues. Errors are returned in the result instead of being raised.
+
+        These queues remember no message ids, so they are left out while a topic's error makes the client retry.
+        """
+        result, batch = exchanges_pb2.TopicResult(topic=TRANSIENT_QUEUES), request.batch
+        try:
+            if any(one.HasField("error") and grpc_status.from_message(one.error).retriable for one in appended):
+                raise Unavailable("transient queues get the records when the topics have them")
+            records = request.records or decode_records(batch.header, batch.records)
+            if len(records) * len(queues) > RECORDS_MAX:
+                raise MessageTooLarge(
+                    f"{len(records)} records for {len(queues)} transient queues each, at most {RECORDS_MAX} in all",
+                    field="records",
+                )
+            limit_ms = context.within(DELIVERY_MS)
+            await self._view.routing.deliver(queues, request.exchange, request.routing_key, records, limit_ms)
+        except RaftmqError as error:
+            result.error.CopyFrom(told(PUBLISH, error))
         return result
 
     def _produce(self, topic: str, request: exchanges_pb2.PublishRequest) -> broker_pb2.ProduceRequest:
@@ -369,7 +406,7 @@ class ExchangeService:
     async def trace_route(
         self, request: exchanges_pb2.TraceRouteRequest, context: CallContext
     ) -> exchanges_pb2.TraceRouteResponse:
-        route, version = await self._publishing.route(request, context)
+        route, _, version = await self._publishing.route(request, context)
         return exchanges_pb2.TraceRouteResponse(
             header=self._view.controller_header(),
             topics=route.topics,

@@ -12,12 +12,14 @@ from raftmq.common.ids import GroupId, NodeId, Offset, PartitionId, Term
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.features import raised_to
 from raftmq.core.metadata.image import NodeRecord, PartitionRecord, TopicRecord
+from raftmq.core.metadata.shared_queues import limiting_groups
 from raftmq.core.partition.message_ids import DEFAULT_WINDOW
 from raftmq.core.records.batch import HASH_SLOTS, partition_for_key
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, Unimplemented, UnknownPartition, UnknownTopic
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Responders
+from raftmq.node.broker.routing import Routing
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.decisions import Decide
 from raftmq.node.replica.leader.append import Ack, AppendRequest, TopicLimits
@@ -83,6 +85,7 @@ class MetadataView:
         self.transactions: TransactionParts = transactions or _NoTransactions()
         self.temporary_queues: Callable[[], Iterable[tuple[str, queue_pb2.TemporaryQueue]]] = tuple
         """Returns this node's in-memory queues, each with the topic whose ACLs apply. The AMQP listener sets it."""
+        self.routing = Routing()
 
     # -- finding ---------------------------------------------------------------------------------------------------
 
@@ -149,7 +152,7 @@ class MetadataView:
             topic.settings.min_in_sync_replicas,
             topic.settings.max_batch_bytes,
             topic.settings.depth,
-            [group for group in groups if group.settings.depth.holds_back] if groups else (),
+            limiting_groups(groups) if groups else (),
         )
 
     def expect_version(self, needed: int) -> None:

@@ -18,7 +18,7 @@ import structlog
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.config import ClusterConfig
-from raftmq.core.metadata import events, features, nodes, topics
+from raftmq.core.metadata import events, features, nodes, shared_queues, topics
 from raftmq.core.metadata.events import Event, NodeRegistered
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.machine import MetadataMachine
@@ -177,7 +177,8 @@ class Controller:
         self._expect_nodes(spec.replication_factor or self._policy.replication_factor)
 
         def create(image: MetadataImage) -> Sequence[Event]:
-            return topics.create_topic(image, spec, self._policy, self._unreachable(image))
+            created = topics.create_topic(image, spec, self._policy, self._unreachable(image))
+            return shared_queues.resume_redrive_policies(image, created, spec.name)
 
         partitions = spec.partitions or self._policy.partitions
         return await self._set_topic(spec.name, create, partitions, timeout_ms, validate_only)
@@ -282,8 +283,8 @@ class Controller:
                 f"topic {topic} has its partitions, but {which} have no leader yet", outcome=Outcome.APPLIED
             ) from None
 
-    async def delete_topic(self, name: str, timeout_ms: int) -> None:
-        await self.decide(lambda image: topics.delete_topic(image, name), timeout_ms)
+    async def delete_topic(self, name: str, timeout_ms: int, protocol: str = "") -> None:
+        await self.decide(lambda image: shared_queues.delete_topic(image, name, protocol), timeout_ms)
 
     # -- peer methods, which the leader handles ----------------------------------------------------------------------
 

@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftmq.core.metadata import queue_groups
+from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, find
+from raftmq.core.metadata.shared_queues import resume_redrive_policies
 from raftmq.errors import DeadlineExceeded, Outcome, UnknownQueueGroup
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import QueueSettings
@@ -39,9 +41,13 @@ class QueueGroups:
     async def set(self, request: SetQueueGroup, timeout_ms: int, *, validate_only: bool = False) -> QueueGroupRecord:
         """Create or change a group, and return its new state. Raises the errors of ``Controller.decide``, or a
         validation error."""
+
+        def decide(image: MetadataImage) -> Sequence[Event]:
+            return resume_redrive_policies(image, queue_groups.set_group(image, request), request.topic)
+
         if validate_only:
-            return _found(self._controller.preview(lambda image: queue_groups.set_group(image, request)), request)
-        await self._controller.decide(lambda image: queue_groups.set_group(image, request), timeout_ms)
+            return _found(self._controller.preview(decide), request)
+        await self._controller.decide(decide, timeout_ms)
         return _found(self._controller.image, request)
 
     async def delete(self, topic: str, name: str, timeout_ms: int) -> None:

@@ -296,9 +296,8 @@ class Channel(BaseChannel):
         return self._topology.bind(self._session, request, to_queue=True, is_bound=is_bound)
 
     async def _queue_purge(self, request: requests.QueuePurge) -> None:
-        name = self._queue_name(request.name)
-        queue = await self._topology.queue(self._session, name, permissions.to_delete(own_name(name)))
-        self.reply(request, "queue.purge_ok", messages=min(await queue.purge(), _COUNT_MAX))
+        purged = await self._topology.purge_queue(self._session, self._queue_name(request.name))
+        self.reply(request, "queue.purge_ok", messages=min(purged, _COUNT_MAX))
 
     async def _queue_delete(self, request: requests.QueueDelete) -> None:
         name = self._queue_name(request.name)

@@ -46,3 +46,7 @@ def to_create(queue: str, *, is_durable: bool) -> Permission:
 
 def to_delete(queue: str) -> Permission:
     return Permission(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue), queue)
+
+
+def to_purge(queue: str) -> Permission:
+    return Permission(rpc.PURGE, queue_pb2.PurgeRequest(topic=queue, group=GROUP), queue)

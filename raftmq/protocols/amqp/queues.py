@@ -3,6 +3,9 @@
 A name is looked up among the topics, then in this node's memory, and then on other nodes. The directory says which node
 has a queue, and a server-generated name also contains its node.
 
+A topic cannot be created with the name of a transient queue, because the controller's leader looks the name up here
+first. Only if both are created at the same moment, or their nodes cannot reach each other, does the topic win.
+
 To claim a name, a node announces it to the others and then checks for a competing claim. Of two concurrent claims, at
 least one node sees the other's: each node records a claim before it responds, and checks only after all responses. A
 node that sees a competing claim withdraws. Nodes that cannot reach each other may both keep the name. When they
@@ -303,6 +306,10 @@ class Queues:
             if (record := image.topics.get(key)) is None or record.topic_id != topic.identity:
                 del self._topics[key]
                 self._end_if_replaced(key)
+            elif record.settings.amqp_settings != topic.label:  # the queue was deleted or declared, and its topic stays
+                del self._topics[key]
+                if (leased := self._leased.get(key)) is not None and not leased.is_gone:
+                    leased.end()
         for key in [key for key in self.in_memory if key in image.topics]:
             self._give_way(self.in_memory[key], "a topic")
         if gone := {name for name in self._directory.bound_exchanges() if name not in image.exchanges}:

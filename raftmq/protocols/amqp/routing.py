@@ -74,6 +74,13 @@ class Routes:
         self._known_by: tuple[int, int] | None = None
         self._fresh_until_s = 0.0
 
+    def router(self) -> Router:
+        """Return the router for the current exchanges. It names a transient queue as ``directory.place_of`` expects."""
+        exchanges = self._context.cluster.image.exchanges
+        if exchanges is not self._router.exchanges:
+            self._router = _Router(exchanges, self._router, self._directory)
+        return self._router
+
     def at_once(self, envelope: Envelope, keys: Sequence[str] = ()) -> Route | None:
         """Return the route without waiting, or None if it finds no queue and this node's metadata may be stale.
 
@@ -123,10 +130,8 @@ class Routes:
         self, exchanges: Mapping[str, ExchangeRecord], name: str, keys: Sequence[str], envelope: Envelope
     ) -> tuple[Route, bool]:
         """Return the route through an exchange, and whether it depends on the headers."""
-        if exchanges is not self._router.exchanges:
-            self._router = _Router(exchanges, self._router, self._directory)
         headers = [(printable(header), comparable(value)) for header, value in envelope.headers.items()]
-        found = self._router.route(name, keys[0], headers, keys[1:])
+        found = self.router().route(name, keys[0], headers, keys[1:])
         reached = [topic if (place := place_of(topic)) is None else place[1] for topic in found.topics]
         by_headers = any(exchanges[step.exchange].kind is ExchangeKind.HEADERS for step in found.steps)
         declared = exchange_of(exchanges[name])

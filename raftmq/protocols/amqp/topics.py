@@ -62,6 +62,7 @@ class Topic(Outbox[_Item]):
         super().__init__(context)
         self.declared = declared_of(record)
         self.identity = record.topic_id
+        self.label = record.settings.amqp_settings
         self._name = record.name
         self._broker = context.elevated(grants.AMQP_DURABLE_QUEUE)
         self._is_foreign = not record.settings.amqp_settings
@@ -175,6 +176,7 @@ class Topic(Outbox[_Item]):
         self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
     ) -> ReceiveResult:
         request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE, fill=True)
+        request.only_existing_group = True  # a consumer must not bring a deleted queue back
         request.max_wait.FromMilliseconds(wait_ms)
         if self._only_group() is not None:
             request.partition, request.attempt_id = 0, attempt
@@ -221,5 +223,4 @@ class Topic(Outbox[_Item]):
         return sum(one.ready + one.unseen + one.waiting for one in described.partitions)
 
     async def purge(self) -> int:
-        await self._context.cluster.queue_groups.ensure(self._name, GROUP, CALL_MS)
         return (await self._call(rpc.PURGE, queue_pb2.PurgeRequest())).purged

@@ -14,8 +14,18 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from raftmq.common.auth.rules import Resource
+from raftmq.core.metadata import shared_queues
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
-from raftmq.errors import AlreadyExists, NotFound, RaftmqError, UnknownBinding, UnknownExchange, UnknownTopic
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.errors import (
+    AlreadyExists,
+    NotFound,
+    RaftmqError,
+    UnexpectedVersion,
+    UnknownBinding,
+    UnknownExchange,
+    UnknownTopic,
+)
 from raftmq.node.broker import rpc
 from raftmq.node.broker.exchanges import wire_binding
 from raftmq.node.broker.queues.groups import settings_to_proto
@@ -30,6 +40,7 @@ from raftmq.protocols.amqp.declarations import (
     MESSAGE_BYTES_MAX,
     Declaration,
     exchange_of,
+    from_label,
     own_name,
 )
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
@@ -39,11 +50,13 @@ from raftmq.protocols.amqp.permissions import Permission
 from raftmq.protocols.amqp.queue import Queue
 from raftmq.protocols.amqp.queues import CATCH_UP_MS, GENERATED, Queues
 from raftmq.protocols.amqp.session import Session
+from raftmq.protocols.amqp.topics import declared_of
 from raftmq.protocols.amqp.transient.directory import Directory, binding_text
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation, RemoteQueue
-from raftmq.v1 import admin_pb2, exchanges_pb2
+from raftmq.settings import QueueSettings
+from raftmq.v1 import admin_pb2, exchanges_pb2, queue_pb2
 
 if TYPE_CHECKING:
     from raftmq.protocols.amqp import requests
@@ -74,16 +87,29 @@ class Topology:
     # -- queues ------------------------------------------------------------------------------------------------------
 
     async def queue(self, session: Session, name: str, permission: Permission | None) -> Queue:
-        """Return an existing queue. The owner of an exclusive queue needs no permission."""
+        """Return an existing queue. The owner of an exclusive queue needs no permission.
+
+        If the permission is that to consume a topic, its queue group is created where it is missing.
+        """
         queue = self._queues.in_memory.get(own_name(name))
         if permission is not None and (queue is None or queue.owner is not session):
             session.require(permission)
-        if (found := await self._queues.find(own_name(name))) is None:
+        if (found := await self._queues.find(own_name(name))) is None or self._deleted_topic(found.key):
             raise not_found("queue", name)
         if permission is not None and found.owner is not session:
             session.require(permission)  # the name may have turned out to be that of a topic
         _require_unlocked(found, session)
+        if permission is not None and permission.method is rpc.RECEIVE:
+            await self._join(session, found.key)
         return found
+
+    def _deleted_topic(self, key: str) -> TopicRecord | None:
+        """Return the topic that has outlived the deleted queue of this name, if there is one."""
+        topic = self._cluster.image.topics.get(key)
+        return topic if topic is not None and shared_queues.was_deleted(topic, GROUP) else None
+
+    def _topic_without_group(self, key: str) -> TopicRecord | None:
+        return None if self._cluster.queue_groups.known(key, GROUP) else self._cluster.image.topics.get(key)
 
     async def declare_queue(self, session: Session, wanted: Declaration) -> Queue:
         is_named = bool(wanted.name)
@@ -92,14 +118,17 @@ class Topology:
         key = own_name(wanted.name)
         while True:
             queue = await self._queues.find(key, is_expected=False) if session.sees(Resource.TOPIC, key) else None
+            if queue is not None and (topic := self._deleted_topic(key)) is not None:
+                await self._declare_again(session, topic, wanted)
+                continue
             if queue is not None:
                 _require_unlocked(queue, session, wanted)
                 declarations.expect_same(queue.declared, wanted)
+                await self._keep_messages(session, key)
                 return queue
             if is_named and wanted.name.startswith(_RESERVED):
                 raise AmqpError(Code.ACCESS_REFUSED, f"queue name '{wanted.name}' contains reserved prefix 'amq.*'")
-            required = [permissions.to_create(key, is_durable=wanted.is_durable), *_dead_letter_permissions(wanted)]
-            await session.require_audited(*required)
+            await session.require_audited(*_declare_permissions(key, wanted))
             if not is_named:
                 session.require_any_permission()
             if wanted.is_durable:
@@ -121,13 +150,86 @@ class Topology:
             await session.elevated(grants.AMQP_DECLARE_QUEUE).change(rpc.CREATE_TOPIC, request)
         await self._known_everywhere()
 
+    async def _keep_messages(self, session: Session, key: str) -> None:
+        """Make sure that the acknowledgements of other protocols do not remove messages of a declared queue.
+
+        A user who may not consume the queue has no use for a group, and must not make the log grow with one.
+        """
+        topic = self._topic_without_group(key)
+        if topic is not None and shared_queues.needs_group_at_once(self._cluster.image, topic):
+            permission = permissions.to_read(key)
+            if session.may(permission.method, permission.request):
+                await self._join(session, key)
+
+    async def _join(self, session: Session, key: str) -> None:
+        """Create the queue group of a topic that has none for AMQP clients."""
+        if self._topic_without_group(key) is None:
+            return
+        await self._cluster.catch_up(CATCH_UP_MS)
+        if (topic := self._topic_without_group(key)) is not None and not self._deleted_topic(key):
+            await self._set_group(session, topic, declared_of(topic))
+            await self._known_everywhere()
+
+    async def _set_group(self, session: Session, topic: TopicRecord, declared: Declaration) -> None:
+        is_own = shared_queues.was_created_by(topic, GROUP)
+        wanted = declarations.group_settings(declared) if is_own else QueueSettings()
+        settings = shared_queues.joining_settings(self._cluster.image, topic, GROUP, wanted)
+        request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
+        await session.elevated(grants.AMQP_DECLARE_QUEUE).change(rpc.SET_GROUP, request)
+
+    async def _declare_again(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
+        """Declare a deleted queue whose topic has remained.
+
+        The tombstone is removed last. Until then the queue does not exist for clients, so nothing is confirmed before
+        each partition knows where the new group starts, and an interrupted declaration is simply repeated.
+        """
+        is_own = shared_queues.was_created_by(topic, GROUP)
+        declarations.expect_same(Declaration(wanted.name, arguments=wanted.arguments if is_own else {}), wanted)
+        await session.require_audited(*_declare_permissions(topic.name, wanted))
+        if "x-expires" in wanted.arguments and shared_queues.other_groups(self._cluster.image, topic, GROUP):
+            raise precondition_failed(
+                f"invalid arg 'x-expires' for {resource_name('queue', wanted.name)}: other protocols use this queue"
+            )
+        elevated = session.elevated(grants.AMQP_DECLARE_QUEUE)
+        await self._set_group(session, topic, wanted)
+        await self._known_everywhere()
+        await elevated.change(rpc.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=topic.name, group=GROUP))
+        request = admin_pb2.AlterTopicRequest(
+            name=topic.name, amqp_settings=wanted.label if is_own else "", expected_version=topic.version
+        )
+        if life_ms := wanted.arguments.get("x-expires"):
+            request.unused.FromMilliseconds(life_ms)
+        with suppress(UnexpectedVersion):  # the caller looks again
+            await elevated.change(rpc.ALTER_TOPIC, request)
+        await self._known_everywhere()
+
+    async def purge_queue(self, session: Session, name: str) -> int:
+        """Remove the messages that are ready for AMQP consumers, and return their number."""
+        queue = await self.queue(session, name, permissions.to_delete(own_name(name)))
+        if queue.key not in self._cluster.image.topics:
+            return await queue.purge()
+        permission = permissions.to_purge(queue.key)
+        await session.require_audited(permission)
+        topic = self._topic_without_group(queue.key)
+        if topic is not None and shared_queues.other_groups(self._cluster.image, topic, GROUP):
+            raise precondition_failed(
+                f"cannot purge {resource_name('queue', name)}: only clients of other protocols consume it"
+            )
+        await self._join(session, queue.key)
+        return await session.audited(permission.method, permission.request, queue.purge())
+
     async def delete_queue(self, session: Session, name: str, *, if_unused: bool, if_empty: bool) -> int:
-        """Delete a queue, and return its message count. Deleting a missing queue succeeds."""
+        """Delete a queue, and return its message count. Deleting a missing queue succeeds.
+
+        The conditions and the count concern only AMQP consumers, because the controller keeps what others need.
+        """
         key = own_name(name)
         own = self._queues.in_memory.get(key)
         if own is None or own.owner is not session:
             await session.require_audited(permissions.to_delete(key))
         if (queue := await self._queues.find(key)) is None:
+            return 0
+        if self._deleted_topic(key) and self._topic_without_group(key):
             return 0
         _require_unlocked(queue, session)
         left = 0
@@ -148,7 +250,7 @@ class Topology:
         else:
             sources = self._sources(topic=queue.key)
             with suppress(UnknownTopic):
-                await session.change(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.key))
+                await session.change(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.key, protocol=GROUP))
             await self._known_everywhere()
             await self.unbound(sources)
 
@@ -195,7 +297,7 @@ class Topology:
             await self._known_everywhere()
         present = await self._present(wanted.name)
         known = exchange_of(present)
-        if not present.label:  # it was created through another protocol, so only its type is compared
+        if from_label(present.label) is None:  # it was created through another protocol, so only its type is compared
             known = replace(wanted, type=known.type)
         declarations.expect_same(known, wanted)
 
@@ -303,6 +405,14 @@ def _request(declared: Declaration) -> exchanges_pb2.DeclareExchangeRequest:
     return exchanges_pb2.DeclareExchangeRequest(
         name=own_name(declared.name), kind=kind, label=declared.label, brief=True
     )
+
+
+def _declare_permissions(key: str, declared: Declaration) -> list[Permission]:
+    """Return the permissions for a new queue. As through gRPC, a topic that deletes itself needs `delete`."""
+    required = [permissions.to_create(key, is_durable=declared.is_durable), *_dead_letter_permissions(declared)]
+    if declared.is_durable and "x-expires" in declared.arguments:
+        required.append(permissions.to_delete(key))
+    return required
 
 
 def _dead_letter_permissions(declared: Declaration) -> list[Permission]:

@@ -22,6 +22,7 @@ from raftmq.protocols.amqp.errors import AmqpError, Code
 from raftmq.protocols.amqp.queues import Queues
 from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.topology import Topology
+from raftmq.protocols.amqp.transient.bridge import TransientQueueBridge
 from raftmq.protocols.amqp.transient.directory import Directory
 from raftmq.protocols.amqp.transient.gossip import TELL, DirectoryGossip
 from raftmq.protocols.amqp.transient.remote_client import CALL, PUT
@@ -46,6 +47,7 @@ class VirtualHost:
         self.queues.route_dead_letter, self.queues.unbound = self.dead_letters.route_dead_letter, self.topology.unbound
         self.gossip.on_metadata = self._follow
         context.view.temporary_queues = self.queues.listed
+        context.view.routing.transient = TransientQueueBridge(context, self.queues, self.routes)
         self._remote_server = RemoteQueueServer(context, self.queues)
         self._image = MetadataImage()
         self._ready = asyncio.Event()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from uuid import UUID
 
 from raftmq.common.ids import NodeId
+from raftmq.core.metadata.shared_queues import KAFKA
 from raftmq.core.records.kafka import EPOCH_MAX
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker import rpc
@@ -148,7 +149,7 @@ class TopicHandlers:
 
     async def delete_topics(self, request: requests.DeleteTopics, _version: int, session: Session) -> Response:
         async def delete(topic: SimpleNamespace) -> Response:
-            await session.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=topic.name))
+            await session.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=topic.name, protocol=KAFKA))
             return {}
 
         topics = [SimpleNamespace(name=name) for name in request.topic_names or ()]

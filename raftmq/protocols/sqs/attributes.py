@@ -27,6 +27,8 @@ FIFO_SUFFIX = ".fifo"
 VISIBILITY_S_MAX = LEASE_MS_MAX // 1000
 RETENTION_S_MAX = 14 * 86_400
 RECEIVES_MAX = 1_000
+RECORD_OVERHEAD_BYTES = 1_024
+"""The part of a topic's batch size limit that is reserved for the system attributes of a message."""
 POLICY_MAX = 8_192
 TAGS_MAX, TAG_KEY_MAX, TAG_VALUE_MAX = 50, 128, 256
 COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible", "ApproximateNumberOfMessagesDelayed")
@@ -143,12 +145,30 @@ def describe(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -
     found["MessageRetentionPeriod"] = str(-(-settings.message_ttl_ms // 1000) or RETENTION_S_MAX)
     found["SqsManagedSseEnabled"] = "false"
     if settings.dead_letter_topic:
-        count = settings.deliveries_max or settings.attempts_max
+        count = settings.deliveries_max or label.suspended_receives or settings.attempts_max
         policy = {"deadLetterTargetArn": arn(settings.dead_letter_topic), "maxReceiveCount": count}
         found["RedrivePolicy"] = json.dumps(policy)
     if settings.ordered_by_key:
         found |= {"FifoQueue": "true", **{name: choices[0] for name, choices in _OF_FIFO.items()}}
     return found | {name: value for name, value in label.texts.items() if name in _OF_FIFO or name not in found}
+
+
+def topic_limits(topic: TopicRecord, settings: QueueSettings) -> dict[str, int]:
+    """Return the highest value of each attribute that the queue's topic limits.
+
+    A topic that was created for an SQS queue limits none, unless it was altered.
+    """
+    limits = {"MaximumMessageSize": max(1, topic.settings.max_batch_bytes - RECORD_OVERHEAD_BYTES)}
+    if topic.settings.deletes and topic.settings.retention_ms and settings.retention == "log":
+        limits["MessageRetentionPeriod"] = max(1, topic.settings.retention_ms // 1000)
+    return limits
+
+
+def check_topic_limits(topic: TopicRecord, settings: QueueSettings, given: Mapping[str, str]) -> None:
+    """Raise SqsError if one of the attributes `given` promises more than the queue's topic allows."""
+    for name, limit in topic_limits(topic, settings).items():
+        if name in given and _number(name, given[name]) > limit:
+            raise _bad(name, f"The topic of this queue allows at most {limit}: change that with 'raftmq topic alter'.")
 
 
 def changed(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> tuple[QueueSettings, Label]:
@@ -160,7 +180,7 @@ def changed(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> 
         elif name == "MessageRetentionPeriod":
             settings = replace(settings, message_ttl_ms=_number(name, value) * 1000)
         elif name == "RedrivePolicy":
-            settings = _with_redrive(settings, value)
+            settings, label = _with_redrive(settings, value), label.model_copy(update={"suspended_receives": 0})
         elif name in _IN_LABEL:
             label = label.model_copy(update={_IN_LABEL[name]: _number(name, value)})
         else:

@@ -6,7 +6,6 @@ import asyncio
 from collections import Counter
 
 from raftmq.config import ClusterConfig
-from raftmq.core.exchanges import Router
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_watch import LeaderWatch
 from raftmq.node.broker.view import MetadataView
@@ -29,8 +28,6 @@ class SqsContext:
         self.calls = calls
         self.call_counts = counts
         self.leaders = LeaderWatch(view.local_partitions)
-        self.router = Router({})
-        """The router for the exchanges as they were when SNS last published."""
         self.turnstile = Turnstile(AT_ONCE)
         self.bytes_in_flight = 0
         """The size of the large requests in progress, and of the large responses that clients have yet to read."""

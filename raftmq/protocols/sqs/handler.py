@@ -61,6 +61,7 @@ class RequestHandler:
             if name == "ReceiveMessage":
                 connection.require_memory(0)
             session = Session(self._context, caller, connection.host, *_place(request))
+            session.invocation_id = request.headers.get("amz-sdk-invocation-id", "")
             operation = (sns.OPERATIONS if service is query.SNS else OPERATIONS)[name](session, params)
             result = await (
                 self._authenticator.while_known(signed, operation) if name == "ReceiveMessage" else operation

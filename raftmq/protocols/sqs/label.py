@@ -49,7 +49,11 @@ class Label(_Stored):
     """The SQS attributes, tags and move tasks of one queue."""
 
     is_own: bool = False
-    """Whether the topic was created for this queue, and is deleted with it."""
+    """Whether the topic was created for this queue, and is deleted with it unless others still need it."""
+    was_deleted: bool = False
+    """Whether an earlier queue of this topic was deleted. The controller sets it, and the next field."""
+    suspended_receives: Count = 0
+    """The `maxReceiveCount` of the redrive policy while its dead-letter queue does not exist."""
     created_s: Count = 0
     modified_s: Count = 0
     delay_s: Annotated[int, Field(ge=0, le=DELAY_S_MAX)] = 0

@@ -28,6 +28,7 @@ import structlog
 from raftmq.common.auth.callers import Caller
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.maps import differences
+from raftmq.core.metadata.shared_queues import other_groups
 from raftmq.errors import PermissionDenied, RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.protocols import grants
@@ -291,7 +292,7 @@ class _Run:
         left = {message.token for message in leased}
         try:
             for destination, messages in _by_destination(move, due).items():
-                await self._copy(session, source, destination, messages)
+                await self._copy(session, source, move, destination, messages)
                 acks = queue_pb2.AckRequest(topic=source.name, group=GROUP, tokens=[one.token for one in messages])
                 await session.call(rpc.ACK, acks, group=only_group(source), retry=True)
                 left.difference_update(acks.tokens)
@@ -311,11 +312,16 @@ class _Run:
             await self._as_node.call(rpc.RELEASE, request, group=only_group(source), retry=True)
 
     async def _copy(
-        self, session: Session, source: Queue, name: str, messages: Sequence[queue_pb2.QueueMessage]
+        self, session: Session, source: Queue, move: Move, name: str, messages: Sequence[queue_pb2.QueueMessage]
     ) -> None:
         if not name:
             raise SqsError("CouldNotDetermineMessageSource", "A message is no dead letter: name a DestinationArn.")
         destination = await session.queue_named(name)
+        if not move.destination and other_groups(self._context.cluster.image, destination.topic, GROUP):
+            raise SqsError(
+                "UnsupportedOperation",
+                f"Other consumers of {name} would get these messages twice. Name it as DestinationArn to accept that.",
+            )
         origin = records.origin_of(self._context.cluster.cluster_id, source.topic.topic_id)
         copies, ids = [], []
         for message in messages:

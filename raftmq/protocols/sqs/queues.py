@@ -8,15 +8,18 @@ from contextlib import suppress
 
 from raftmq.common import grpc_status
 from raftmq.common.auth.rules import Resource
+from raftmq.core.metadata import shared_queues
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import AlreadyExists, NotReady, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
 from raftmq.node.broker import rpc
+from raftmq.node.broker.queues.admin import REDRIVE_MAX
 from raftmq.node.broker.queues.groups import settings_to_proto
+from raftmq.protocols import grants
 from raftmq.protocols.sqs import attributes, fields
 from raftmq.protocols.sqs.attributes import COUNTS, FIFO_SUFFIX, GROUP, OF_GROUP, Queue, queue_in
 from raftmq.protocols.sqs.errors import SqsError, invalid, missing
 from raftmq.protocols.sqs.fields import Json
-from raftmq.protocols.sqs.label import Label
+from raftmq.protocols.sqs.label import Label, label_of
 from raftmq.protocols.sqs.session import Session, only_group
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, queue_pb2
@@ -48,41 +51,50 @@ async def create_queue(session: Session, params: Json) -> Json:
     if topic is None:
         attributes.check_name(name)
         with suppress(AlreadyExists):
-            await _create(session, name, *_first(session, name, given, tags, is_own=True))
+            await _create(session, name, given, tags)
             return {"QueueUrl": session.url(name)}
         await session.catch_up()
         if (topic := session.context.cluster.image.topics.get(name)) is None:
             raise NotReady("this node has yet to learn of a queue of this name")
     if (queue := queue_in(session.context.cluster.image, name)) is None:
-        await _adopt(session, topic, *_first(session, name, given, tags, is_own=False))
+        await _adopt(session, topic, given, tags)
     else:
         _require_same(session, queue, given)
+        await _until_started(session, name, queue.group.settings)
     return {"QueueUrl": session.url(name)}
 
 
 def _first(
-    session: Session, name: str, given: Mapping[str, str], tags: Mapping[str, str], *, is_own: bool
+    session: Session, name: str, given: Mapping[str, str], tags: Mapping[str, str], defaults: QueueSettings
 ) -> tuple[QueueSettings, Label]:
-    is_fifo, now = given.get("FifoQueue", "").lower() == "true", _now_s(session)
-    if is_own and is_fifo != name.endswith(FIFO_SUFFIX):
-        raise SqsError("InvalidParameterValue", f"The name of a FIFO queue, and of no other, ends with {FIFO_SUFFIX}.")
-    label = attributes.with_tags(Label(is_own=is_own, created_s=now, modified_s=now), tags, name)
-    settings, label = attributes.changed(attributes.first_settings(is_fifo=is_fifo, is_own=is_own), label, given)
+    """Return the settings and the label of a new queue."""
+    now = _now_s(session)
+    label = attributes.with_tags(Label(created_s=now, modified_s=now), tags, name)
+    settings, label = attributes.changed(defaults, label, given)
     _check_dead_letters(session, name, settings)
     return settings, label
 
 
-async def _create(session: Session, name: str, settings: QueueSettings, label: Label) -> None:
+def _is_fifo(given: Mapping[str, str]) -> bool:
+    return given.get("FifoQueue", "").lower() == "true"
+
+
+async def _create(session: Session, name: str, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
     """Create a topic with one partition, led by this node.
 
     An SQS client uses one endpoint, so nothing has to be forwarded. `despite_absent_nodes` is for a controller that
     still runs an older release.
     """
+    if _is_fifo(given) != name.endswith(FIFO_SUFFIX):
+        raise SqsError("InvalidParameterValue", f"The name of a FIFO queue, and of no other, ends with {FIFO_SUFFIX}.")
+    settings, label = _first(
+        session, name, given, tags, attributes.first_settings(is_fifo=_is_fifo(given), is_own=True)
+    )
     request = admin_pb2.CreateTopicRequest(
         name=name,
         partitions=1,
         max_batch_bytes=BATCH_BYTES,
-        sqs_settings=label.text,
+        sqs_settings=label.model_copy(update={"is_own": True}).text,
         leader_node_id=session.context.cluster.node_id,
         despite_absent_nodes=True,
     )
@@ -93,14 +105,27 @@ async def _create(session: Session, name: str, settings: QueueSettings, label: L
     await session.call(rpc.CREATE_TOPIC, request, retry=True)
 
 
-async def _adopt(session: Session, topic: TopicRecord, settings: QueueSettings, label: Label) -> None:
+async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
     """Turn an existing topic into a queue.
 
     The group is created last, so nobody sees an incomplete queue. Of two concurrent attempts, one gets a retriable
     error.
     """
+    image = session.context.cluster.image
+    defaults = attributes.first_settings(is_fifo=_is_fifo(given), is_own=False)
+    settings, label = _first(
+        session, topic.name, given, tags, shared_queues.joining_settings(image, topic, GROUP, defaults)
+    )
+    before = label_of(topic.settings.sqs_settings)
+    label = label.model_copy(update={"is_own": before.is_own, "was_deleted": before.was_deleted})
     group = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
     session.authorize(rpc.SET_GROUP, group)
+    attributes.check_topic_limits(topic, settings, given)
+    if topic.settings.unused_ms:
+        raise SqsError(
+            "QueueNameExists",
+            "A queue or topic of this name already exists, and is deleted with its messages when it is unused.",
+        )
     window_ms, ids = topic.settings.message_id_window_ms, topic.settings.message_id_window_count
     if settings.ordered_by_key and (window_ms, ids) != (DEDUPLICATION_MS, DEDUPLICATION_IDS):
         # The window is not changed implicitly, because the topic's other producers may rely on it.
@@ -112,6 +137,17 @@ async def _adopt(session: Session, topic: TopicRecord, settings: QueueSettings, 
     alter = admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text, expected_version=topic.version)
     await session.call(rpc.ALTER_TOPIC, alter, retry=True)
     await session.call(rpc.SET_GROUP, group, retry=True)
+    await _until_started(session, topic.name, settings)
+
+
+async def _until_started(session: Session, name: str, settings: QueueSettings) -> None:
+    """Wait until each partition has fixed the start of a group that begins at the end of the log.
+
+    A message that was sent before that would be skipped.
+    """
+    if settings.start == "latest":
+        request = queue_pb2.DescribeGroupRequest(topic=name, group=GROUP)
+        await session.elevated(grants.SQS_GROUP_START).call(rpc.DESCRIBE_GROUP, request, retry=True)
 
 
 def _require_same(session: Session, queue: Queue, given: Mapping[str, str]) -> None:
@@ -140,16 +176,9 @@ def _check_dead_letters(session: Session, name: str, settings: QueueSettings) ->
 
 
 async def delete_queue(session: Session, params: Json) -> Json:
-    """Delete a queue. A topic that existed before the queue remains, with its records."""
+    """Delete a queue. The controller keeps its topic if that existed before the queue, or others still need it."""
     queue = await session.queue(params, fresh=True)
-    if queue.label.is_own:
-        await session.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.name), retry=True)
-        return {}
-    request = queue_pb2.DeleteGroupRequest(topic=queue.name, group=GROUP)
-    session.authorize(rpc.DELETE_GROUP, request)
-    if queue.topic.settings.sqs_settings:
-        await session.call(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name, sqs_settings=""), retry=True)
-    await session.call(rpc.DELETE_GROUP, request, retry=True)
+    await session.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.name, protocol=GROUP), retry=True)
     await session.catch_up()
     return {}
 
@@ -230,17 +259,25 @@ def visible(counts: Iterable[queue_pb2.QueueCounts]) -> int:
     return sum(one.ready + one.unseen + one.waiting for one in counts)
 
 
+def _not_visible(counts: Iterable[queue_pb2.QueueCounts], queue: Queue) -> int:
+    """Count the messages in flight, and the parked ones that have not reached a dead-letter queue."""
+    has_dead_letters = queue.group.settings.has_dead_letters
+    return sum(one.leased + (one.unrouted if has_dead_letters else one.parked) for one in counts)
+
+
 async def get_queue_attributes(session: Session, params: Json) -> Json:
     queue, wanted = await session.queue(params, fresh=True), set(fields.texts(params, "AttributeNames"))
     if unknown := wanted - attributes.NAMES:
         raise attributes.unknown(min(unknown))
     found = attributes.describe(queue.group.settings, queue.label, session.arn)
+    for name, limit in attributes.topic_limits(queue.topic, queue.group.settings).items():
+        found[name] = str(min(int(found[name]), limit))
     found["QueueArn"] = session.arn(queue.name)
     found["CreatedTimestamp"] = str(queue.label.created_s)
     found["LastModifiedTimestamp"] = str(queue.label.modified_s)
     if not wanted.isdisjoint(("All", *COUNTS)):
         counts = await counts_of(session, queue)
-        numbers = visible(counts), sum(one.leased for one in counts), sum(one.delayed for one in counts)
+        numbers = visible(counts), _not_visible(counts, queue), sum(one.delayed for one in counts)
         found.update(zip(COUNTS, map(str, numbers), strict=True))
     elif not wanted.isdisjoint(OF_GROUP):
         session.authorize(rpc.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=queue.name, group=GROUP))
@@ -257,8 +294,11 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
     if not given:
         raise missing("Attributes")
     session.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
+    attributes.check_topic_limits(queue.topic, queue.group.settings, given)
+    had_dead_letters = bool(queue.group.settings.dead_letter_topic)
     while (settings := attributes.changed(queue.group.settings, queue.label, given)[0]) != queue.group.settings:
-        if settings.dead_letter_topic != queue.group.settings.dead_letter_topic:
+        is_resumed = settings.deliveries_max and queue.label.suspended_receives
+        if is_resumed or settings.dead_letter_topic != queue.group.settings.dead_letter_topic:
             _check_dead_letters(session, queue.name, settings)
         try:
             await _set_group(session, queue, settings)
@@ -270,7 +310,18 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
         queue, lambda label: attributes.changed(settings, label, given)[1].model_copy(update=modified)
     )
     await session.catch_up()
+    if had_dead_letters and not settings.dead_letter_topic:
+        await _return_dead_letters(session, queue)
     return {}
+
+
+async def _return_dead_letters(session: Session, queue: Queue) -> None:
+    """Deliver the messages again that were waiting for a dead-letter queue when the redrive policy was removed."""
+    request = queue_pb2.RedriveRequest(topic=queue.name, group=GROUP, max_messages=REDRIVE_MAX)
+    request.filter.reason = "TOO_MANY_DELIVERIES"
+    for partition in (await session.call(rpc.REDRIVE, request, group=only_group(queue), retry=True)).partitions:
+        if partition.HasField("error"):
+            raise grpc_status.from_message(partition.error)
 
 
 async def _set_group(session: Session, queue: Queue, settings: QueueSettings) -> None:

@@ -42,6 +42,8 @@ class Session(ClientContext):
         self.address = address
         self.region = region
         self.has_quota = bool(host)
+        self.invocation_id = ""
+        """The id that an AWS SDK sends with a request and with all of its retries, if there is one."""
 
     def url(self, queue: str) -> str:
         return f"{self.address}/{ACCOUNT}/{queue}"

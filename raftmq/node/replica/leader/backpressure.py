@@ -9,6 +9,9 @@ import structlog
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId, PartitionId, QueueId, Tick
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.metadata.shared_queues import apply_shared_limits
+from raftmq.core.partition.queues.machine import Queues
 from raftmq.errors import QueueFull
 from raftmq.node.interfaces import Clock
 from raftmq.node.replica.leader.append import AppendRequest
@@ -65,7 +68,8 @@ class Backpressure:
             return None
         positions = self._positions
         known = positions.queues(group_id) if limits.queue_groups else None
-        groups = rooms(known, limits.queue_groups, request.settled) if known else ()
+        limited = apply_shared_limits(limits.queue_groups, partial(_is_idle_behind, known)) if known else ()
+        groups = rooms(known, limited, request.settled) if known else ()
         low, kept_from = positions.lowest_unconsumed(group_id), positions.kept_from(group_id, now)
         settled = sum(len(op.offsets) for op in request.settled)
         is_known, behind = positions.is_known(group_id, now), partial(self.behind, group_id)
@@ -91,3 +95,11 @@ class Backpressure:
                 about["behind"] = behind
             full = "queue group is full" if queue else "partition is full"
             _log.warning(full, **about, policy=overflow.name.lower(), what=what, records=records)
+
+
+def _is_idle_behind(queues: Queues, group: QueueGroupRecord, other: QueueGroupRecord) -> bool:
+    """Return whether `group` has no message in flight, and more messages left to deliver than `other`."""
+    idle, active = (queues.groups.get(QueueId(record.id)) for record in (group, other))
+    if idle is None or active is None or idle.leases.outstanding:
+        return False
+    return idle.frontier - idle.ready - len(idle.waiting) < active.frontier - active.ready - len(active.waiting)

@@ -1,26 +1,33 @@
 """Publish and PublishBatch. Each queue whose filter matches gets the request's messages in one Produce.
 
-A request succeeds when all its copies are durable. If one queue fails, the request fails, although other queues may
-have their copies. The client's retry then duplicates those, unless the topic is FIFO. As for any exchange, the
-permission to publish is enough, because the user who subscribed a queue was allowed to write to it.
+A request succeeds when all its copies are stored. If one queue fails, the request fails, although other queues may have
+their copies. Two rules keep a full queue from causing duplicates when the client retries. Queues that can be full are
+served first, and on such a route each queue deduplicates by the MessageId, which is the same in every retry of an SDK.
+
+As for any exchange, the permission to publish is enough, because the user who subscribed a queue was allowed to write
+to it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from base64 import b64decode
+from collections.abc import Collection, Sequence
 from hashlib import sha256
 
 from raftmq.common.frozen import frozen
-from raftmq.core.exchanges import Router
+from raftmq.core.exchanges import Route
 from raftmq.core.metadata.exchanges import ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.metadata.shared_queues import limiting_groups
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker import rpc
 from raftmq.node.broker.exchanges import PUBLISH, TOPICS_MAX
+from raftmq.node.broker.routing import Headers
 from raftmq.protocols import grants
+from raftmq.protocols.context import CALL_MS
 from raftmq.protocols.sqs import fields, records, sending
 from raftmq.protocols.sqs.attributes import GROUP, Queue, queue_in
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
@@ -32,7 +39,7 @@ from raftmq.protocols.sqs.sns.messages import BYTES_MAX, Message, message_of
 from raftmq.protocols.sqs.sns.subscriptions import subscription_arn
 from raftmq.protocols.sqs.sns.topics import name_at, topic_named
 from raftmq.settings import QueueSettings
-from raftmq.v1 import exchanges_pb2
+from raftmq.v1 import exchanges_pb2, types_pb2
 
 BYTES_AT_ONCE = 2 * 1024 * 1024
 """The maximum size of one request's copies that are in flight together."""
@@ -58,7 +65,7 @@ async def publish(session: Session, params: Json) -> Json:
     if fields.text(params, "PhoneNumber"):
         raise bad("PhoneNumber: SMS is not offered")
     topic = await _topic(session, name_at(params, "TargetArn" if "TargetArn" in params else "TopicArn"))
-    message = _message(topic, params)
+    message = _message(session, topic, params)
     await _send(session, topic, [message])
     return message.result
 
@@ -69,7 +76,7 @@ async def publish_batch(session: Session, params: Json) -> Json:
     messages = []
     for entry in entries:
         try:
-            messages.append(_message(topic, entry))
+            messages.append(_message(session, topic, entry))
             outcomes.append(messages[-1].result)
         except SqsError as sqs_error:
             if topic_label(topic.label).is_fifo:
@@ -91,8 +98,12 @@ async def _topic(session: Session, name: str) -> ExchangeRecord:
     return topic if topic.bindings else await topic_named(session, name)
 
 
-def _message(topic: ExchangeRecord, params: Json) -> Message:
-    return message_of(params, topic_label(topic.label), records.new_id(), time.time_ns())
+def _message(session: Session, topic: ExchangeRecord, params: Json) -> Message:
+    message = message_of(params, topic_label(topic.label), records.new_id(), time.time_ns())
+    if session.invocation_id:
+        parts = [session.caller.name, session.invocation_id, topic.name, str(params.get("Id", "")), message.text]
+        message.id = records.as_uuid(sha256("\n".join(parts).encode(errors="replace")).hexdigest()[:32])
+    return message
 
 
 async def _send(session: Session, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
@@ -100,22 +111,43 @@ async def _send(session: Session, topic: ExchangeRecord, messages: Sequence[Mess
     if context.calls.quotas.active:
         await context.calls.quotas.until_admitted(session.quota_principal, PUBLISH, size)
     image = context.cluster.image
-    if image.exchanges is not context.router.exchanges:
-        context.router = Router(image.exchanges, context.router)
-    ways = [(message, _ways(context.router, topic.name, message)) for message in messages]
+    routes = [context.view.routing.route(image.exchanges, topic.name, "", _headers(message)) for message in messages]
+    ways = [(message, _ways(route)) for message, (route, _) in zip(messages, routes, strict=True)]
+    transient = [(message, queues) for message, (_, queues) in zip(messages, routes, strict=True) if queues]
     is_light = sum(message.size * len(its) for message, its in ways) <= FILTERED_AT_ONCE
     chosen = deliveries(ways) if is_light else await asyncio.to_thread(deliveries, ways)
     if len(chosen) > TOPICS_MAX:
         raise PreconditionFailed(f"it would go to {len(chosen)} queues, at most {TOPICS_MAX}")
     slots = asyncio.Semaphore(BYTES_AT_ONCE // max(1, size))
+    limited = {name for name in chosen if _can_be_full(image, name)}
+    deduplicates = bool(transient) or (bool(limited) and len(chosen) > 1)
 
-    async def deliver(queue: str, its: Iterable[Delivery]) -> SqsError | None:
+    async def deliver(queue: str) -> SqsError | None:
         async with slots:
-            return await _deliver(session, topic, _queue(image, queue), its)
+            return await _deliver(session, topic, _queue(image, queue), chosen[queue].values(), deduplicates)
 
-    for failure in await asyncio.gather(*(deliver(name, its.values()) for name, its in chosen.items())):
-        if failure is not None:
-            raise failure
+    for names in (sorted(limited), [name for name in chosen if name not in limited]):
+        for failure in await asyncio.gather(*map(deliver, names)):
+            if failure is not None:
+                raise failure
+    for message, queues in transient:  # they come last, because they cannot deduplicate
+        await context.view.routing.deliver(queues, topic.name, "", [_raw_record(message)], CALL_MS)
+
+
+def _can_be_full(image: MetadataImage, name: str) -> bool:
+    topic = image.topics[name]
+    return topic.settings.depth.holds_back or bool(limiting_groups(image.queue_groups_of(topic.topic_id)))
+
+
+def _raw_record(message: Message) -> types_pb2.Record:
+    """Return the body and the attributes of a message as a record for transient AMQP queues."""
+    headers = [
+        types_pb2.Header(
+            name=name, value=one["StringValue"].encode() if "StringValue" in one else b64decode(one["BinaryValue"])
+        )
+        for name, one in message.attributes.items()
+    ]
+    return types_pb2.Record(value=message.text.encode(), headers=headers)
 
 
 def _queue(image: MetadataImage, name: str) -> Queue:
@@ -124,11 +156,14 @@ def _queue(image: MetadataImage, name: str) -> Queue:
     return queue_in(image, name) or Queue(topic, QueueGroupRecord(0, topic.topic_id, GROUP, QueueSettings()), Label())
 
 
-def _ways(router: Router, topic: str, message: Message) -> Ways:
-    """Route a message. Exchanges behind the topic see no routing key, and the attributes as headers."""
-    headers = [(name, one["StringValue"].encode()) for name, one in message.attributes.items() if "StringValue" in one]
+def _headers(message: Message) -> Headers:
+    """Return the attributes as the headers that exchanges behind the topic see. They see no routing key."""
+    return [(name, one["StringValue"].encode()) for name, one in message.attributes.items() if "StringValue" in one]
+
+
+def _ways(route: Route) -> Ways:
     found: Ways = {}
-    for step in router.route(topic, "", headers).steps:
+    for step in route.steps:
         for binding in step.bindings:
             if binding.topic:
                 found.setdefault((binding.topic, step.exchange), binding.label)
@@ -149,13 +184,18 @@ def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Deli
     return found
 
 
-async def _deliver(session: Session, topic: ExchangeRecord, queue: Queue, its: Iterable[Delivery]) -> SqsError | None:
-    """Append the copies to one queue.
+async def _deliver(
+    session: Session, topic: ExchangeRecord, queue: Queue, its: Collection[Delivery], deduplicates: bool
+) -> SqsError | None:
+    """Append the copies to one queue. With `deduplicates`, it drops those whose MessageId it remembers.
 
     Return None if they are durable or the queue is gone, and otherwise an error. It does not name the queue, which the
     caller may not be allowed to see.
     """
     copies = [_copy(session, topic, queue, delivery) for delivery in its]
+    if deduplicates and session.invocation_id:
+        for copy, delivery in zip(copies, its, strict=True):
+            copy.deduplication_id = copy.deduplication_id or f"sns {delivery.message.id}"
     try:
         await sending.append(session.elevated(grants.SNS_DELIVERY), queue, copies)
     except UnknownTopic:

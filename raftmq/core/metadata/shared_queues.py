@@ -1,0 +1,230 @@
+"""The rules for a queue that several protocols use. docs/protocols.md describes them for users.
+
+A durable queue is a topic. AMQP and SQS clients each consume it through a queue group that is named after the protocol,
+and keep their own attributes in a *label*, a JSON text among the topic's settings. A protocol changes only its own
+group and label, so it cannot remove a message that another protocol or a worker has yet to process.
+
+If a protocol deletes its queue and the topic remains, its label becomes a *tombstone*. The tombstone makes the next
+group of that protocol start at the end of the log, so deleted messages are not delivered again.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from raftmq.core.metadata import topics
+from raftmq.core.metadata.events import Event, TopicAltered
+from raftmq.core.metadata.exchanges import SNS, BindingRemoved
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupRecord, QueueGroupSet, find
+from raftmq.errors import InvalidArgument, PreconditionFailed
+from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
+
+AMQP, SQS, KAFKA = "amqp", "sqs", "kafka"
+PROTOCOL_GROUPS = (AMQP, SQS)
+"""The names of the queue groups through which the clients of these protocols consume."""
+
+# The keys of a label that this module reads or writes:
+_IS_OWN = "is_own"
+_WAS_DELETED = "was_deleted"
+_SUSPENDED_RECEIVES = "suspended_receives"
+
+
+# -- labels ------------------------------------------------------------------------------------------------------------
+
+
+def _label(topic: TopicRecord, protocol: str) -> dict[str, Any]:
+    """Parse a label. Anyone who may alter the topic can write any text there, which then counts as empty."""
+    text = topic.settings.amqp_settings if protocol == AMQP else topic.settings.sqs_settings
+    try:
+        label = json.loads(text or "{}")
+    except (ValueError, RecursionError):
+        return {}
+    return label if isinstance(label, dict) else {}
+
+
+def _text(label: dict[str, Any]) -> str:
+    return json.dumps({key: value for key, value in label.items() if value}, separators=(",", ":"), ensure_ascii=False)
+
+
+def was_deleted(topic: TopicRecord, protocol: str) -> bool:
+    """Return whether the protocol's label is a tombstone."""
+    return _label(topic, protocol).get(_WAS_DELETED) is True
+
+
+def was_created_by(topic: TopicRecord, protocol: str) -> bool:
+    """Return whether the topic was created for a queue of this protocol."""
+    if protocol == AMQP and not was_deleted(topic, AMQP):
+        return bool(topic.settings.amqp_settings)
+    return _label(topic, protocol).get(_IS_OWN) is True
+
+
+def was_created_as_queue(topic: TopicRecord) -> bool:
+    return any(was_created_by(topic, protocol) for protocol in PROTOCOL_GROUPS)
+
+
+# -- declaring ---------------------------------------------------------------------------------------------------------
+
+
+def needs_group_at_once(image: MetadataImage, topic: TopicRecord) -> bool:
+    """Return whether a declaration must create the protocol's group, instead of leaving that to its first consumer.
+
+    That is so if acknowledgements remove messages from the log, because only a group keeps them there.
+    """
+    return any(group.settings.retention != "log" for group in image.queue_groups_of(topic.topic_id))
+
+
+def joining_settings(image: MetadataImage, topic: TopicRecord, protocol: str, wanted: QueueSettings) -> QueueSettings:
+    """Return the settings of the group with which a protocol joins an existing topic.
+
+    In a topic that was created as a queue, acknowledged messages leave the log even after the first protocol has left.
+    An SQS queue's retention period also bounds the AMQP group, which may have been declared only by publishers.
+    """
+    if was_created_as_queue(topic):
+        owner = find(image, topic.topic_id, SQS if was_created_by(topic, SQS) else AMQP)
+        wanted = replace(wanted, retention="delete_on_ack" if owner is None else owner.settings.retention)
+        if owner is not None and owner.name == SQS:
+            wanted = replace(wanted, message_ttl_ms=owner.settings.message_ttl_ms)
+    return replace(wanted, start="latest") if was_deleted(topic, protocol) else wanted
+
+
+def other_groups(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[QueueGroupRecord]:
+    """Return the topic's queue groups except that of `protocol`."""
+    return [group for group in image.queue_groups_of(topic.topic_id) if group.name != protocol]
+
+
+# -- length limits -----------------------------------------------------------------------------------------------------
+
+
+def limiting_groups(groups: Sequence[QueueGroupRecord]) -> list[QueueGroupRecord]:
+    """Return the groups whose backlog can reject a publish. ``apply_shared_limits`` narrows them for a partition."""
+    limited = [group for group in groups if group.settings.depth.holds_back]
+    if any(group.name in PROTOCOL_GROUPS for group in limited):
+        limited += [group for group in groups if group.name in PROTOCOL_GROUPS and group not in limited]
+    return limited
+
+
+def apply_shared_limits(
+    groups: Sequence[QueueGroupRecord], is_idle_behind: Callable[[QueueGroupRecord, QueueGroupRecord], bool]
+) -> Sequence[QueueGroupRecord]:
+    """Apply the limit of a protocol without consumers to the backlog of the protocol that does consume the queue.
+
+    Otherwise a queue whose consumers have moved to another protocol would reject its publishers forever.
+    `is_idle_behind` returns whether the first group has no message in flight, and a longer backlog than the second.
+    """
+    shared = [group for group in groups if group.name in PROTOCOL_GROUPS]
+    if len(shared) < len(PROTOCOL_GROUPS):
+        return groups
+    for idle, active in (shared, shared[::-1]):
+        if is_idle_behind(idle, active):
+            return [replace(idle, id=active.id, name=active.name) if group is idle else group for group in groups]
+    return groups
+
+
+# -- deleting ----------------------------------------------------------------------------------------------------------
+
+
+def delete_topic(image: MetadataImage, name: str, protocol: str = "") -> list[Event]:
+    """Delete a topic, or as much of it as belongs to the clients of `protocol`.
+
+    Without a protocol, the topic is deleted whoever uses it. Raises InvalidArgument, UnknownTopic, or
+    PreconditionFailed if a Kafka client would delete a queue of another protocol.
+    """
+    if protocol not in ("", KAFKA, *PROTOCOL_GROUPS):
+        raise InvalidArgument(f"must be empty, {AMQP}, {SQS} or {KAFKA}", field="protocol")
+    topic = topics.topic_of_users(image, name)
+    if keeps_topic(image, topic, protocol):
+        return _leave(image, topic, protocol)
+    return [*topics.delete_topic(image, name), *_suspend_redrive_policies(image, name)]
+
+
+def keeps_topic(image: MetadataImage, topic: TopicRecord, protocol: str) -> bool:
+    """Return whether the topic must outlive a deletion by the clients of `protocol`."""
+    groups = image.queue_groups_of(topic.topic_id)
+    if protocol not in PROTOCOL_GROUPS:
+        return protocol == KAFKA and any(group.name in PROTOCOL_GROUPS for group in groups)
+    is_needed = any(group.name != protocol or group.settings.retention == "all_groups" for group in groups)
+    return is_needed or not was_created_as_queue(topic)
+
+
+def _leave(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[Event]:
+    """Delete a protocol's group, and replace its label with a tombstone."""
+    if protocol == KAFKA:
+        raise PreconditionFailed(
+            f"topic {topic.name} is a queue of AMQP or SQS clients: delete that queue, or use 'raftmq topic delete'",
+            field="protocol",
+        )
+    is_own = was_created_by(topic, protocol)
+    tombstone = _text({_IS_OWN: is_own, _WAS_DELETED: True})
+    if protocol == SQS:
+        settings = replace(topic.settings, sqs_settings=tombstone)
+    else:  # x-expires ends with the declaration
+        settings = replace(topic.settings, amqp_settings=tombstone, unused_ms=0 if is_own else topic.settings.unused_ms)
+    events: list[Event] = [] if settings == topic.settings else [TopicAltered(topic.topic_id, settings)]
+    if (group := find(image, topic.topic_id, protocol)) is not None:
+        events.append(QueueGroupDeleted(group.id))
+        if protocol == SQS:
+            events += [*_unsubscribe(image, topic), *_suspend_redrive_policies(image, topic.name)]
+    return events
+
+
+def _unsubscribe(image: MetadataImage, topic: TopicRecord) -> list[Event]:
+    """Remove the SNS subscriptions of a deleted SQS queue.
+
+    A raw subscription without a filter is a plain binding. It remains while another queue group may depend on it.
+    """
+    is_last = not other_groups(image, topic, SQS)
+    return [
+        BindingRemoved(exchange, binding)
+        for exchange, binding in image.ways.get((topic.name, ""), ())
+        if binding is not None
+        and (binding.label.startswith(SNS) or (is_last and image.exchanges[exchange].label.startswith(SNS)))
+    ]
+
+
+# -- dead-letter queues ------------------------------------------------------------------------------------------------
+
+
+def _redriving_to(image: MetadataImage, name: str) -> list[tuple[TopicRecord, QueueGroupRecord]]:
+    """Return the SQS queues whose redrive policy names the queue `name`."""
+    groups = [one for one in image.queue_groups.values() if one.settings.dead_letter_topic == name and one.name == SQS]
+    found = ((image.topic_by_id(group.topic_id), group) for group in sorted(groups, key=lambda group: group.id))
+    return [(topic, group) for topic, group in found if topic is not None]
+
+
+def _set_receives(topic: TopicRecord, group: QueueGroupRecord, *, in_force: int, suspended: int) -> list[Event]:
+    label = _text(_label(topic, SQS) | {_SUSPENDED_RECEIVES: suspended})
+    return [
+        TopicAltered(topic.topic_id, replace(topic.settings, sqs_settings=label)),
+        QueueGroupSet(group.id, topic.topic_id, SQS, replace(group.settings, deliveries_max=in_force)),
+    ]
+
+
+def _suspend_redrive_policies(image: MetadataImage, name: str) -> list[Event]:
+    """Lift the delivery limit of the SQS queues that lose their dead-letter queue, and keep it in their labels.
+
+    As in SQS, their messages then stay in their queue and are delivered again.
+    """
+    events: list[Event] = []
+    for topic, group in _redriving_to(image, name):
+        if receives := group.settings.deliveries_max:
+            events += _set_receives(topic, group, in_force=0, suspended=receives)
+    return events
+
+
+def resume_redrive_policies(image: MetadataImage, decided: Sequence[Event], name: str) -> list[Event]:
+    """Return `decided` and, if it creates the SQS queue `name`, the events that restore the policies which name it."""
+    events = list(decided)
+    if any(isinstance(one, QueueGroupSet) and one.name == SQS and one.id not in image.queue_groups for one in decided):
+        for topic, group in _redriving_to(image, name):
+            receives = _label(topic, SQS).get(_SUSPENDED_RECEIVES)
+            if (
+                type(receives) is int
+                and 0 < receives <= QUEUE_GROUP_SETTINGS["deliveries_max"].high
+                and not group.settings.deliveries_max
+            ):
+                events += _set_receives(topic, group, in_force=receives, suspended=0)
+    return events

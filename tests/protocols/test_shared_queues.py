@@ -1,0 +1,270 @@
+"""One queue through several protocols, on simulated nodes. docs/protocols.md has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+
+import pytest
+from pamqp.commands import Basic, Queue
+
+import raftmq
+from raftmq.errors import InvalidArgument, OverflowDropped
+from tests.protocols.amqp.client import Client, rejection, until
+from tests.protocols.sqs.speaker import Speaker, arn, redrive, refused
+from tests.support.integration.sqs import bodies, comes_to, status_of
+from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
+
+
+@dataclass
+class Clients:
+    cluster: FrontEndCluster
+    amqp: Client
+    sqs: Speaker
+    grpc: raftmq.Client
+
+    async def groups(self, topic: str) -> list[str]:
+        return sorted(group.group for group in await self.grpc.queues.list_groups(topic))
+
+    async def has_topic(self, name: str) -> bool:
+        await asyncio.sleep(1)  # virtual time, for all nodes to learn of a change
+        return name in [topic.name for topic in await self.grpc.admin.list_topics()]
+
+    async def drain_sqs(self, queue: str) -> list[str]:
+        found = []
+        while messages := await self.sqs.receive(queue, wait=1):
+            for message in messages:
+                await self.sqs.delete(queue, message)
+            found += bodies(messages)
+        return found
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[FrontEndCluster]:
+    with front_end_cluster() as started:
+        yield started
+
+
+def simulated(test: Callable[[Clients], Awaitable[None]]) -> Callable[[FrontEndCluster], None]:
+    """Run a test with an AMQP client on node 1, an SQS client on node 2 and a gRPC client."""
+
+    def run(cluster: FrontEndCluster) -> None:
+        async def connect() -> None:
+            async with cluster.amqp(1) as amqp, cluster.sqs(2) as sqs, cluster.grpc() as grpc:
+                await test(Clients(cluster, amqp, sqs, grpc))
+
+        cluster.run(connect())
+
+    functools.update_wrapper(run, test, assigned=("__name__", "__doc__"))
+    del run.__wrapped__  # type: ignore[attr-defined]  # pytest must see the signature of `run`
+    return run
+
+
+# -- creating and declaring --------------------------------------------------------------------------------------------
+
+
+@simulated
+async def test_no_protocol_takes_the_name_of_a_transient_queue(c: Clients) -> None:
+    await c.amqp.declare("transient", lasts=False)
+    await c.amqp.publish("transient", b"confirmed")
+    async with c.cluster.kafka(3) as kafka:
+        await kafka.metadata("transient")
+    assert await refused(c.sqs.create("transient")) == "InvalidParameterValue"
+    with pytest.raises(InvalidArgument, match="transient queue"):
+        await c.grpc.admin.create_topic("transient")
+    assert await c.amqp.drain("transient") == [b"confirmed"]
+    await c.amqp.call(Queue.Delete(queue="transient"))
+    await c.sqs.create("transient")
+
+
+@simulated
+async def test_a_declaration_keeps_messages_that_sqs_deletes(c: Clients) -> None:
+    await c.sqs.create("declared", MessageRetentionPeriod=600)
+    await c.amqp.count("declared")
+    assert await c.groups("declared") == ["sqs"], "a passive declaration creates nothing"
+    await c.amqp.declare("declared")
+    await c.amqp.publish("declared", b"1", b"2")
+    assert await c.drain_sqs("declared") == ["1", "2"]
+    await asyncio.sleep(15)
+    assert await c.amqp.drain("declared") == [b"1", b"2"]
+    group, _ = await c.grpc.queues.describe_group("declared", "amqp")
+    assert (group.settings.message_ttl_ms, group.settings.retention) == (600_000, "delete_on_ack")
+
+
+@simulated
+async def test_sqs_does_not_join_a_queue_that_expires(c: Clients) -> None:
+    await c.amqp.declare("expiring", x_expires=3_600_000)
+    assert await refused(c.sqs.create("expiring")) == "QueueNameExists"
+
+
+@simulated
+async def test_a_queue_reports_the_limits_of_its_topic(c: Clients) -> None:
+    await c.grpc.admin.create_topic("short", partitions=1, retention_ms=90_000, max_batch_bytes=8_192)
+    assert await refused(c.sqs.create("short", MessageRetentionPeriod=91)) == "InvalidAttributeValue"
+    attributes = await c.sqs.attributes(await c.sqs.create("short"))
+    assert attributes["MessageRetentionPeriod"] == "90"
+    await c.sqs.send("short", "x" * int(attributes["MaximumMessageSize"]))
+    larger = {"MaximumMessageSize": "8192"}
+    assert await refused(c.sqs.ask("SetQueueAttributes", "short", Attributes=larger)) == "InvalidAttributeValue"
+
+
+# -- limits, counts and purges -----------------------------------------------------------------------------------------
+
+
+@simulated
+async def test_a_length_limit_follows_the_protocol_that_consumes(c: Clients) -> None:
+    await c.amqp.declare("limited", x_max_length=2, x_overflow="reject-publish")
+    await c.sqs.create("limited")
+    for number in range(4):
+        await c.amqp.publish("limited", b"%d" % number)
+        assert await c.drain_sqs("limited") == [str(number)]
+    for body in (b"4", b"5", b"beyond the backlog of SQS"):
+        await c.amqp.publish("limited", body)
+    assert c.amqp.refused == [7]
+    await c.drain_sqs("limited")
+    await c.amqp.get("limited", no_ack=False)
+    await c.amqp.publish("limited", b"beyond the backlog of a consumer")
+    assert (c.amqp.refused, await c.amqp.count("limited")) == ([7, 8], 5)
+
+
+@simulated
+async def test_a_purge_removes_and_counts_only_the_messages_of_its_protocol(c: Clients) -> None:
+    await c.sqs.send(await c.sqs.create("purged"), "1", "2")
+    assert "other protocols" in (await rejection(c.amqp.call(Queue.Purge(queue="purged")))).text
+    await c.amqp.declare("purged")
+    assert (await c.amqp.call(Queue.Purge(queue="purged"))).message_count == 2
+    await c.sqs.send("purged", "3")
+    assert (await c.amqp.count("purged"), await c.sqs.counts("purged")) == (1, (3, 0, 0))
+    await c.sqs.ask("PurgeQueue", "purged")
+    assert (await c.amqp.count("purged"), await c.sqs.counts("purged")) == (1, (0, 0, 0))
+
+
+@simulated
+async def test_sqs_counts_parked_messages(c: Clients) -> None:
+    await c.sqs.send(await c.sqs.create("parked"), "hard")
+    async with c.grpc.queue("parked", "sqs") as worker:
+        await (await worker.get(10_000)).park("unreadable")
+    assert await c.sqs.counts("parked") == (0, 1, 0)
+
+
+# -- deleting ----------------------------------------------------------------------------------------------------------
+
+
+@simulated
+async def test_amqp_deletes_only_its_share_of_a_queue(c: Clients) -> None:
+    await c.amqp.declare("amqp-first", x_max_length=5)
+    await c.sqs.send(await c.sqs.create("amqp-first"), "old")
+    assert await c.amqp.drain("amqp-first") == [b"old"]
+    async with c.cluster.amqp(3) as consumer:
+        await consumer.consume("amqp-first")
+        await c.amqp.call(Queue.Delete(queue="amqp-first", if_empty=True))
+        await consumer.expect(Basic.Cancel)
+    assert (await rejection(c.amqp.get("amqp-first"))).code == 404
+    assert (await c.groups("amqp-first"), await c.sqs.counts("amqp-first")) == (["sqs"], (1, 0, 0))
+
+    assert (await c.amqp.declare("amqp-first", x_max_length=1)).message_count == 0
+    await c.amqp.publish("amqp-first", b"overflowed", b"new")
+    assert await c.amqp.drain("amqp-first") == [b"new"]
+    await c.amqp.call(Queue.Delete(queue="amqp-first"))
+    assert await c.drain_sqs("amqp-first") == ["old", "overflowed", "new"]
+    await c.sqs.ask("DeleteQueue", "amqp-first")
+    assert not await c.has_topic("amqp-first")
+
+
+@simulated
+async def test_sqs_deletes_only_its_share_of_a_queue(c: Clients) -> None:
+    await c.sqs.send(await c.sqs.create("sqs-first"), "old")
+    await c.amqp.declare("sqs-first")
+    await c.sqs.ask("DeleteQueue", "sqs-first")
+    await c.sqs.send(await c.sqs.create("sqs-first"), "new")
+    assert await c.drain_sqs("sqs-first") == ["new"]
+    await c.sqs.ask("DeleteQueue", "sqs-first")
+    assert await c.amqp.drain("sqs-first") == [b"old", b"new"]
+    await c.amqp.call(Queue.Delete(queue="sqs-first"))
+    assert not await c.has_topic("sqs-first")
+
+
+@simulated
+async def test_a_topic_outlives_its_queues_and_their_messages_stay_deleted(c: Clients) -> None:
+    await c.grpc.admin.create_topic("log", partitions=2)
+    for body in ("first", "second"):
+        await c.amqp.declare("log")
+        await c.sqs.send(await c.sqs.create("log"), body)
+        assert (await c.drain_sqs("log"), await c.amqp.drain("log")) == ([body], [body.encode()])
+        await c.sqs.ask("DeleteQueue", "log")
+        await c.amqp.call(Queue.Delete(queue="log"))
+    assert sum(one.high_watermark - one.log_start_offset for one in await c.grpc.list_offsets("log")) == 2
+
+
+# -- dead letters ------------------------------------------------------------------------------------------------------
+
+
+@simulated
+async def test_messages_stay_while_their_dead_letter_queue_is_missing(c: Clients) -> None:
+    policy = redrive(await c.sqs.create("dead"), 1)
+    await c.sqs.send(await c.sqs.create("work", RedrivePolicy=policy, VisibilityTimeout=1), "poison")
+    await c.sqs.ask("DeleteQueue", "dead")
+    assert [bodies(await c.sqs.receive("work", wait=5)) for _ in range(3)] == [["poison"]] * 3
+    await c.sqs.create("work", RedrivePolicy=policy)
+    await c.sqs.create("dead")
+    await asyncio.sleep(2)
+    await c.sqs.receive("work", wait=2)
+    assert bodies(await c.sqs.receive("dead", wait=5)) == ["poison"]
+
+
+@simulated
+async def test_removing_a_redrive_policy_returns_the_messages_that_wait_for_it(c: Clients) -> None:
+    await c.sqs.send(await c.sqs.create("full"), "blocker")
+    await c.grpc.queues.alter_group("full", "sqs", max_depth_records=1)
+    await c.sqs.send(await c.sqs.create("stuck", RedrivePolicy=redrive("full", 1), VisibilityTimeout=1), "poison")
+    assert [bodies(await c.sqs.receive("stuck", wait=3)) for _ in range(2)] == [["poison"], []]
+    assert await c.sqs.counts("stuck") == (0, 1, 0)
+    await c.sqs.ask("SetQueueAttributes", "stuck", Attributes={"RedrivePolicy": ""})
+    assert bodies(await c.sqs.receive("stuck", wait=3)) == ["poison"]
+
+
+@simulated
+async def test_a_move_task_does_not_send_messages_to_other_protocols_again(c: Clients) -> None:
+    await c.sqs.create("orders", RedrivePolicy=redrive(await c.sqs.create("failed"), 1), VisibilityTimeout=1)
+    await c.amqp.declare("orders")
+    await c.sqs.send("orders", "once")
+    assert [bodies(await c.sqs.receive("orders", wait=3)) for _ in range(2)] == [["once"], []]
+    await c.sqs.ask("StartMessageMoveTask", SourceArn=arn("failed"))
+    await comes_to(status_of, c.sqs, "failed", value="FAILED")
+    assert (await c.amqp.drain("orders"), await c.sqs.counts("failed")) == ([b"once"], (1, 0, 0))
+    await c.sqs.ask("StartMessageMoveTask", SourceArn=arn("failed"), DestinationArn=arn("orders"))
+    assert bodies(await c.sqs.receive("orders", wait=10)) == ["once"]
+
+
+# -- exchanges ---------------------------------------------------------------------------------------------------------
+
+
+@simulated
+async def test_publish_reaches_transient_queues_without_revealing_their_names(c: Clients) -> None:
+    await c.amqp.exchange("news", "topic")
+    async with c.cluster.amqp(2) as second, c.cluster.amqp(3) as third:
+        listeners = {one: (await one.declare(lasts=False, exclusive=True)).queue for one in (c.amqp, second, third)}
+        for listener, queue in listeners.items():
+            await listener.bind(queue, "news", "eu.*")
+        published = await c.grpc.publish("news", b"for all", routing_key="eu.fr", mandatory=True)
+        assert [one.topic for one in published.topics] == ["(transient queues)"]
+        assert not (await c.grpc.publish("news", b"for nobody", routing_key="us.ny")).routed
+        assert "amq.gen" not in repr(await c.grpc.exchanges.trace_route("news", routing_key="eu.fr"))
+        for listener, queue in listeners.items():
+            got = await until(functools.partial(listener.get, queue))
+            assert (got.body, got.method.exchange, got.method.routing_key) == (b"for all", "news", "eu.fr")
+            assert await listener.get(queue) is None
+
+
+@simulated
+async def test_a_full_transient_queue_fails_a_publish_without_duplicates(c: Clients) -> None:
+    await c.amqp.exchange("alerts", "fanout")
+    await c.amqp.declare("roomy", lasts=False)
+    await c.amqp.declare("tight", lasts=False, x_max_length=0, x_overflow="reject-publish")
+    for queue in ("roomy", "tight"):
+        await c.amqp.bind(queue, "alerts")
+    published = await c.grpc.publish("alerts", b"once", check=False)
+    assert [type(one.error) for one in published.failed] == [OverflowDropped]
+    assert await c.amqp.drain("roomy") == [b"once"]
