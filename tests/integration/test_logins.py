@@ -279,6 +279,9 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
             user.declare(), user.get(generated), user.publish(generated, b""), user.call(Queue.Delete(queue=generated)),
         ):  # fmt: skip
             assert (await amqp.rejection(call)).code in (403, 404)
+        assert (await amqp.rejection(user.declare("mine.expiring", x_expires=60_000))).code == 403
+        await admin.admin.add_rules([AccessRule("rabbit", "topic", "mine.work", allow=("delete",))])
+        assert "may not alter group" in (await amqp.rejection(user.call(Queue.Purge(queue="mine.work")))).text
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
         await user.consume("mine.work")
         await user.delivery()

@@ -10,7 +10,9 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+from botocore.awsrequest import AWSPreparedRequest
 from botocore.exceptions import ClientError
+from pamqp.commands import Exchange
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
@@ -172,6 +174,38 @@ async def test_a_publish_fails_if_one_copy_does_and_a_fifo_topic_doubles_none(
                 assert "small" not in await refused(publish())
     await publish()
     assert [len(await amazon.bodies(queue)) for queue in ("standard", "small.fifo")] == [1, 1]
+
+
+async def test_amqp_clients_declare_a_topic_and_listen_with_a_transient_queue(
+    cluster: LocalCluster, amazon: Amazon
+) -> None:
+    topic = await amazon.topic("shop", DisplayName="Shop")
+    async with amqp.connected(cluster, 3) as rabbit:
+        await rabbit.call(Exchange.Declare(exchange="shop", exchange_type="fanout", durable=False))
+        await rabbit.bind(listener := (await rabbit.declare(lasts=False, exclusive=True)).queue, "shop")
+        await amazon.publish(TopicArn=topic, Message="sold", MessageAttributes=ATTRIBUTES)
+        got = await rabbit.get(listener)
+    assert got is not None
+    assert (got.body, got.method.exchange, got.properties.headers["kind"]) == (b"sold", "shop", "sock")
+
+
+async def test_retries_after_a_full_queue_duplicate_nothing(cluster: LocalCluster, amazon: Amazon) -> None:
+    def same_invocation(request: AWSPreparedRequest, **_: object) -> None:
+        request.headers["amz-sdk-invocation-id"] = "the same in every retry"
+
+    topic = await amazon.topic("shop")
+    async with raftmq.connect(cluster.bootstrap) as client:
+        for queue, limit in (("unlimited", 0), ("roomy", 100), ("full", 1)):
+            await amazon.subscribed(topic, queue, **RAW)
+            await client.queues.alter_group(queue, "sqs", max_depth_records=limit)
+    await amazon.get_queue_url(QueueName="full")
+    await amazon.send_message(QueueUrl="full", MessageBody="blocker")
+    amazon.sns.meta.events.register("before-send.sns.Publish", same_invocation)
+    for _ in range(2):
+        assert "Throttling" in await refused(amazon.publish(TopicArn=topic, Message="once"))
+    assert (await amazon.bodies("unlimited"), await amazon.bodies("full")) == ([], ["blocker"])
+    await amazon.publish(TopicArn=topic, Message="once")
+    assert [await amazon.bodies(queue) for queue in ("unlimited", "roomy", "full")] == [["once"]] * 3
 
 
 async def test_a_fifo_topic_keeps_order_and_loses_nothing_while_a_node_dies(

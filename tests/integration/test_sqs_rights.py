@@ -102,6 +102,9 @@ async def test_rights_and_the_audit_log(tmp_path: Path) -> None:
             await client.admin.add_rules(RULES)
             await operations_need_what_the_same_calls_of_grpc_need(ann, admin)
             await move_tasks_have_the_rights_of_who_started_them(ann, anns_client)
+            await client.admin.remove_rules(RULES[-1:])
+            for asked in (ann.ask("PurgeQueue", "anns-work"), ann.attributes("anns-work")):
+                assert await refused(asked) == "AccessDenied", "a hidden group does not hide its queue"
             assert bodies(await admin.receive("seen")) == ["secret"]
         await cluster.stop_all()
     finally:

@@ -251,7 +251,7 @@ async def test_publish_reaches_transient_queues_without_revealing_their_names(c:
         published = await c.grpc.publish("news", b"for all", routing_key="eu.fr", mandatory=True)
         assert [one.topic for one in published.topics] == ["(transient queues)"]
         assert not (await c.grpc.publish("news", b"for nobody", routing_key="us.ny")).routed
-        assert "amq.gen" not in repr(await c.grpc.exchanges.trace_route("news", routing_key="eu.fr"))
+        assert "amq.gen" not in repr(await c.grpc.exchanges.trace("news", routing_key="eu.fr"))
         for listener, queue in listeners.items():
             got = await until(functools.partial(listener.get, queue))
             assert (got.body, got.method.exchange, got.method.routing_key) == (b"for all", "news", "eu.fr")
@@ -265,6 +265,6 @@ async def test_a_full_transient_queue_fails_a_publish_without_duplicates(c: Clie
     await c.amqp.declare("tight", lasts=False, x_max_length=0, x_overflow="reject-publish")
     for queue in ("roomy", "tight"):
         await c.amqp.bind(queue, "alerts")
-    published = await c.grpc.publish("alerts", b"once", check=False)
-    assert [type(one.error) for one in published.failed] == [OverflowDropped]
+    with pytest.raises(OverflowDropped, match="a transient queue is full"):
+        await c.grpc.publish("alerts", b"once")
     assert await c.amqp.drain("roomy") == [b"once"]

@@ -38,8 +38,8 @@ ADVICE = {
         "or 'raftmq queue seek' moved the group."
     ),
     "amqp queue gives way to another of its name": (
-        "Nodes that could not reach each other both declared this queue, or a topic was created with its name. Its "
-        "messages are lost, and its consumers were notified. This cannot happen to a durable queue."
+        "Nodes that could not reach each other both declared this queue, or a topic of its name was created at the "
+        "same time. Its messages are lost, and its consumers were notified. This cannot happen to a durable queue."
     ),
     "the amqp port failed with a bug": (
         "One connection or queue is affected, and the node keeps running. Please report the trace."

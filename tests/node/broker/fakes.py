@@ -359,7 +359,7 @@ class FakeCluster:
         self.altered.append((wish, validate_only))
         return topic_record(wish.name, [50], topic_id=9)
 
-    async def delete_topic(self, name: str, timeout_ms: int) -> None:
+    async def delete_topic(self, name: str, timeout_ms: int, protocol: str = "") -> None:
         self._decide()
         self.deleted.append(name)
 
