@@ -138,7 +138,8 @@ def delete_topic(image: MetadataImage, name: str, protocol: str = "") -> list[Ev
     topic = topics.topic_of_users(image, name)
     if keeps_topic(image, topic, protocol):
         return _leave(image, topic, protocol)
-    return [*topics.delete_topic(image, name), *_suspend_redrive_policies(image, name)]
+    suspended = _suspend_redrive_policies(image, name) if find(image, topic.topic_id, SQS) else []
+    return [*topics.delete_topic(image, name), *suspended]
 
 
 def keeps_topic(image: MetadataImage, topic: TopicRecord, protocol: str) -> bool:
