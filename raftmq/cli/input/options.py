@@ -9,6 +9,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from raftmq.cli.input.csv_quoting import Quoting
 from raftmq.cli.input.line_splitter import ReadOptions, bytes_of, encoding_of
 from raftmq.cli.times import When, when_option
 from raftmq.client import NewRecord
@@ -43,6 +44,13 @@ DelimiterOption = Annotated[
         "else a comma.",
     ),
 ]
+QuotingOption = Annotated[
+    Quoting,
+    typer.Option(
+        help="How to read quotes in CSV. csv: they enclose fields, as in RFC 4180. none: they are ordinary characters, "
+        "as in most database dumps. auto: detect this in files separated by tabs or '|', and otherwise use csv."
+    ),
+]
 ExactOption = Annotated[
     bool,
     typer.Option(
@@ -58,7 +66,7 @@ def reading_of(encoding: str | None, *, exact: bool = False, is_text: bool = Fal
         return ReadOptions(None if encoding is None else encoding_of(encoding), exact=exact, is_text=is_text)
     except (LookupError, ValueError):
         raise typer.BadParameter(
-            f"there is no encoding '{encoding}'; there are utf-8, utf-16, cp1252, cp1250, latin-1, shift_jis, ...",
+            f"unknown encoding '{encoding}'; common ones are utf-8, utf-16, cp1252, cp1250, latin-1 and shift_jis",
             param_hint="--encoding",
         ) from None
 
