@@ -22,6 +22,7 @@ nav:
       - docs/from-rabbitmq.md
       - docs/sqs.md
       - docs/sns.md
+      - docs/protocols.md
       - Examples: examples/README.md
   - Operate:
       - docs/deploying.md
