@@ -7,8 +7,7 @@ workloads:
   - {workload: consume}
   - {workload: latest}
 faults:
-  - {fault: kill, target: 1, at: 4, lasts: 3}
-  - {fault: kill, target: 2, at: 13, lasts: 3}
-  - {fault: kill, target: 3, at: 22, lasts: 3}
-also: [group-offsets, group-progress, group-fencing, group-owners, group-delivered]
+  - {fault: kill, target: coordinator, at: 4, lasts: 3}
+  - {fault: kill, target: coordinator, at: 13, lasts: 3}
+  - {fault: kill, target: coordinator, at: 22, lasts: 3}
 minimum: {acknowledged: 300}

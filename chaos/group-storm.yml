@@ -8,5 +8,4 @@ workloads:
   - {workload: latest}
 faults:
   - {fault: kill, target: leader, at: 8, lasts: 4}
-also: [group-offsets, group-progress, group-fencing, group-owners, group-delivered]
 minimum: {acknowledged: 300}

@@ -8,4 +8,3 @@ workloads:
 faults:
   - {fault: kill, target: leader, at: 5, lasts: 4}
   - {fault: kill, target: leader, at: 14, lasts: 4}
-also: [group-offsets, group-progress, group-delivered]

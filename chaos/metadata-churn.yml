@@ -10,5 +10,4 @@ faults:
   - {fault: kill, target: controller, at: 5, lasts: 3}
   - {fault: kill, target: controller, at: 18, lasts: 3}
   - {fault: cut, shape: isolate, target: controller, at: 32, lasts: 6}
-also: [topics]
 minimum: {acknowledged: 200}

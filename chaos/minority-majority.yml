@@ -10,4 +10,3 @@ workloads:
 faults:
   - {fault: cut, shape: isolate, target: 1, at: 4, lasts: 7}
   - {fault: cut, shape: isolate, target: leader, at: 18, lasts: 7}
-also: [batch-atomicity]

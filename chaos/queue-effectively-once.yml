@@ -13,5 +13,4 @@ faults:
   - {fault: cut, shape: isolate, target: leader, at: 14, lasts: 6}
   - {fault: kill, target: leader, at: 24, lasts: 4}
   - {fault: workers, manner: kill, count: 2, at: 25, lasts: 1}
-also: [queue-effectively-once, queue-schedule, queue-tokens, queue-no-redelivery, queue-no-vanish, queue-attempts, queue-leases, queue-counts]
 minimum: {acknowledged: 300, faults: 5}

@@ -8,5 +8,4 @@ workloads:
   - {workload: latest}
 faults:
   - {fault: cut, shape: isolate, target: leader, at: 6, lasts: 10}
-also: [queue-tokens, queue-no-redelivery, queue-no-vanish, queue-attempts, queue-leases, queue-counts]
 minimum: {acknowledged: 300}

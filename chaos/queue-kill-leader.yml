@@ -9,5 +9,4 @@ workloads:
 faults:
   - {fault: kill, target: leader, at: 5, lasts: 4}
   - {fault: kill, target: leader, at: 15, lasts: 4}
-also: [queue-tokens, queue-no-redelivery, queue-no-vanish, queue-attempts, queue-leases, queue-counts]
 minimum: {acknowledged: 300}

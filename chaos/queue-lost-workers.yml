@@ -12,5 +12,4 @@ faults:
   - {fault: workers, manner: cut, count: 2, at: 16, lasts: 5}
   - {fault: workers, manner: pause, count: 2, at: 24, lasts: 4}
   - {fault: kill, target: leader, at: 25, lasts: 4}
-also: [queue-tokens, queue-no-redelivery, queue-no-vanish, queue-attempts, queue-leases, queue-counts]
 minimum: {acknowledged: 300}

@@ -11,5 +11,4 @@ workloads:
 faults:
   - {fault: kill, target: leader, at: 6, lasts: 4}
   - {fault: pause, target: leader, at: 16, lasts: 4}
-also: [queue-tokens, queue-no-vanish, queue-attempts, queue-leases, queue-counts, queue-key-order]
 minimum: {acknowledged: 200}

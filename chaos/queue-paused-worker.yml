@@ -8,5 +8,4 @@ workloads:
   - {workload: latest}
 faults:
   - {fault: pause, target: leader, at: 8, lasts: 5}
-also: [queue-tokens, queue-no-redelivery, queue-no-vanish, queue-attempts, queue-leases, queue-counts]
 minimum: {acknowledged: 300}

@@ -9,4 +9,3 @@ faults:
   - {fault: disturb, toxic: latency, attributes: {latency: 2500, jitter: 1500}, links: clients, at: 4, lasts: 8}
   - {fault: cut, shape: clients, manner: hold, target: leader, at: 16, lasts: 6}
   - {fault: pause, target: leader, at: 27, lasts: 5}
-also: [batch-atomicity]

@@ -8,6 +8,5 @@ workloads:
 faults:
   - {fault: kill, target: leader, at: 4, lasts: 3}
   - {fault: pause, target: leader, at: 11, lasts: 4}
-  - {fault: kill, target: 1, at: 18, lasts: 3}
-also: [transaction-atomicity]
+  - {fault: kill, target: coordinator, at: 18, lasts: 3}
 minimum: {acknowledged: 300}

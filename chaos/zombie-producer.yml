@@ -10,4 +10,3 @@ workloads:
 faults:
   - {fault: pause, target: leader, at: 6, lasts: 5}
   - {fault: kill, target: leader, at: 17, lasts: 4}
-also: [fencing]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,8 +12,9 @@ from raftmq.client import Client
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.frames import Frames
 from raftmq.testing.chaos.observer import Observer
-from raftmq.testing.chaos.plans import One, Some
+from raftmq.testing.chaos.plans import Role, Targeted
 from raftmq.testing.chaos.proxies import Proxies
+from raftmq.testing.chaos.roles import CONTROLLER, Leadership, RoleProof, Roles
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.topology import Topology
 from raftmq.testing.chaos.workers import WorkerProcesses
@@ -20,6 +22,12 @@ from raftmq.testing.history.launcher import Processes
 
 TOPIC = "records"
 """The topic that the workloads use."""
+ROLE_SECONDS = 15.0
+"""How long a fault waits for a node to have the role that it targets."""
+
+
+class NotAsPlanned(Exception):
+    """A fault could not be injected. The run continues but cannot pass."""
 
 
 @dataclass(frozen=True)
@@ -46,6 +54,7 @@ class RunContext:
     topology: Topology
     processes: Processes
     observer: Observer
+    roles: Roles
     admin: Client
     """A client that bypasses the proxies."""
     proxies: Proxies | None
@@ -55,6 +64,10 @@ class RunContext:
     rng: random.Random
     python: str
     worker_processes: WorkerProcesses
+    topic: str = TOPIC
+    """The topic to which the targets ``leader`` and ``follower`` refer by default."""
+    coordinator: str = ""
+    """The internal partition whose leader is the target ``coordinator``."""
     given_up: set[NodeId] = field(default_factory=set)
     """Nodes that refuse to start because a fault damaged them. They are not expected to recover."""
 
@@ -65,24 +78,40 @@ class RunContext:
     def data_directory(self, node: int) -> Path:
         return self.topology.config.node(node).data_directory
 
-    def choose(self, target: One | Some) -> tuple[NodeId, ...]:
-        """Resolve a target to nodes. If the target is a leader and there is none, any node is used."""
-        if isinstance(target, int):
-            return (NodeId(target),)
-        if target == "all":
-            return self.nodes
-        leader = self._leader(TOPIC)
-        others = tuple(node for node in self.nodes if node != leader)
-        if target == "leader":
-            return (leader,)
-        if target == "controller":
-            return (self._leader(""),)
-        if target == "follower":
-            return (self.rng.choice(others),)
-        if target == "majority":
-            count = len(self.nodes) // 2 + 1
-            return tuple(sorted([leader, *self.rng.sample(others, count - 1)]))
-        return (self.rng.choice(self.nodes),)
+    def partition_for(self, plan: Targeted) -> str:
+        """Return the partition to which the role in a fault's target refers."""
+        if plan.role == "controller":
+            return CONTROLLER
+        if plan.role == "coordinator":
+            return self.coordinator
+        return f"{plan.topic or self.topic}/{plan.partition}"
 
-    def _leader(self, topic: str) -> NodeId:
-        return self.observer.leader(topic, 0) or self.rng.choice(self.nodes)
+    async def wait_for_role(self, plan: Targeted) -> None:
+        """Wait until a node has the role that a fault targets, for at most ROLE_SECONDS."""
+        deadline = asyncio.get_running_loop().time() + ROLE_SECONDS
+        while plan.role and not _candidates(plan.role, self.roles.now(self.partition_for(plan))):
+            if asyncio.get_running_loop().time() > deadline:
+                return
+            await asyncio.sleep(0.05)
+
+    def choose(self, plan: Targeted) -> tuple[tuple[NodeId, ...], RoleProof | None]:
+        """Resolve a fault's target to nodes and, for a role, its proof. Raises NotAsPlanned if no node has the role."""
+        if isinstance(plan.target, int):
+            return (NodeId(plan.target),), None
+        if plan.role is None:
+            return self.nodes if plan.target == "all" else (self.rng.choice(self.nodes),), None
+        seen = self.roles.now(self.partition_for(plan))
+        candidates = _candidates(plan.role, seen)
+        if not candidates:
+            raise NotAsPlanned(f"no node had the role '{plan.role}' for {seen.partition} within {ROLE_SECONDS:g} s")
+        nodes = [self.rng.choice(candidates)] if plan.role == "follower" else candidates
+        if plan.role == "majority":
+            others = [node for node in self.nodes if node != seen.leader]
+            nodes = sorted([*nodes, *self.rng.sample(others, len(self.nodes) // 2)])
+        return tuple(nodes), RoleProof(role=plan.role, nodes=list(nodes), seen=seen)
+
+
+def _candidates(role: Role, seen: Leadership) -> list[NodeId]:
+    if role == "follower":
+        return seen.followers
+    return [] if seen.leader is None else [seen.leader]

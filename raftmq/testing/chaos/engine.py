@@ -21,8 +21,9 @@ from raftmq.testing.chaos.faults.base import Fault, Layered, Shimmed
 from raftmq.testing.chaos.frames import Frames
 from raftmq.testing.chaos.live import View
 from raftmq.testing.chaos.observer import Observer, direct_client
-from raftmq.testing.chaos.plans import DiskFull, PowerCut
+from raftmq.testing.chaos.plans import DiskFull, PowerCut, Targeted
 from raftmq.testing.chaos.proxies import Proxies
+from raftmq.testing.chaos.roles import Roles
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.topology import Launch, Launcher, Topology
 from raftmq.testing.chaos.verdict import (
@@ -34,6 +35,7 @@ from raftmq.testing.chaos.verdict import (
     Level,
     Verdict,
     judge,
+    with_role_checked,
 )
 from raftmq.testing.chaos.workers import WorkerProcesses
 from raftmq.testing.chaos.workloads.base import Load
@@ -209,6 +211,7 @@ async def _arena(
             topology=built,
             processes=processes,
             observer=view.observer,
+            roles=Roles(processes, view.observer),
             admin=admin,
             proxies=server,
             shims=shims,
@@ -217,6 +220,7 @@ async def _arena(
             rng=random.Random(settings.seed),
             python=settings.python,
             worker_processes=WorkerProcesses(built, folder / HISTORY_FILE, settings.python),
+            coordinator=workloads.coordinator_partition(experiment),
         )
 
 
@@ -359,7 +363,11 @@ class _Run:
     async def _occur(self, number: int, occurrence: Occurrence, began: float) -> None:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(began + occurrence.begin - loop.time())
-        fault = faults.kind(occurrence.plan, self.arena.means)(occurrence.plan, self.arena)
+        plan, due = occurrence.plan, loop.time()
+        if isinstance(plan, Targeted):
+            await self.arena.wait_for_role(plan)
+        began += loop.time() - due  # a fault that had to wait still lasts its full time
+        fault = faults.kind(plan, self.arena.means)(plan, self.arena)
         now_s = self.recorder.now_us / 1e6
         entry: dict[str, Any] = {
             "fault": number,
@@ -368,6 +376,7 @@ class _Run:
             "means": fault.means,
             "healed_s": now_s,
             "fired": False,
+            "role": plan.role if isinstance(plan, Targeted) else None,
             "violation": "",
             "evidence": {},
         }
@@ -403,6 +412,9 @@ class _Run:
             "violation": proof.violation,
             "evidence": proof.evidence,
         }
+        if proof.role is not None:
+            entry["role_proof"] = proof.role.model_dump(mode="json")
+        entry |= with_role_checked(entry)
         self.view.note(f"healed: {fault.title}" + ("" if entry["fired"] else "  (it did not fire)"))
 
 

@@ -14,7 +14,7 @@ import yaml
 from pydantic import Field, ValidationError, model_validator
 
 from raftmq.config import ClusterConfig, Limits
-from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeWorkers, Timed
+from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeWorkers, Targeted, Timed
 from raftmq.testing.history import properties
 
 FOLDERS = (Path("chaos"), Path(__file__).parent / "experiments")
@@ -259,6 +259,37 @@ WorkloadPlan = Annotated[
 ]
 
 
+_QUEUE = ("queue-tokens", "queue-no-vanish", "queue-attempts", "queue-counts")
+_GROUP = ("group-offsets", "group-progress", "group-delivered")
+
+
+def properties_of(plan: WorkloadPlan, others: Sequence[WorkloadPlan] = ()) -> list[str]:
+    """Return the properties that a workload exercises beyond the default checks, when it runs with `others`."""
+    applies: dict[str, bool] = {}
+    match plan:
+        case Produce():
+            has_queue = any(isinstance(other, WorkQueue) for other in others)
+            applies = {"batch-atomicity": plan.batch > 1, "queue-schedule": plan.deliver_after_ms > 0 and has_queue}
+        case WorkQueue():
+            applies = dict.fromkeys((*_QUEUE, "queue-leases"), True) | {
+                "queue-no-redelivery": not plan.late_acks,
+                "queue-key-order": plan.ordered,
+                "queue-effectively-once": plan.ack_and_publish,
+            }
+        case AmqpClients():
+            applies = dict.fromkeys((*_QUEUE, "queue-no-redelivery"), plan.consumers > 0)
+        case SqsClients() if plan.workers:
+            applies = dict.fromkeys((*_QUEUE, "queue-leases"), True) | {"queue-key-order": plan.fifo}
+        case ConsumerGroup():
+            applies = dict.fromkeys((*_GROUP, "group-fencing", "group-owners"), plan.members + plan.zombies > 0)
+        case KafkaClients():
+            applies = dict.fromkeys(_GROUP, plan.members > 0)
+        case _:
+            names = {"churn": "topics", "zombie": "fencing", "transactions": "transaction-atomicity"}
+            applies = {name: workload == plan.workload for workload, name in names.items()}
+    return [name for name, does in applies.items() if does]
+
+
 class Minimum(Model):
     """The minimum numbers of operations, and of faults that took effect. A run with fewer is INVALID."""
 
@@ -319,9 +350,22 @@ class Experiment(Model):
     """The duration of the fault-free load that follows, in seconds."""
     checks: Annotated[tuple[str, ...], Field(strict=False, min_length=1)] = DEFAULT_CHECKS
     also: Annotated[tuple[str, ...], Field(strict=False)] = ()
-    """Properties to check in addition to ``checks``."""
+    """Properties to check in addition to ``checks`` and to those that the workloads bring."""
     minimum: Minimum = Minimum()
     bounds: BoundsPlan = BoundsPlan()
+
+    @property
+    def properties(self) -> tuple[str, ...]:
+        """The properties that a PASS needs: those that the file names, and those of its workloads."""
+        brought = [name for plan in self.workloads for name in properties_of(plan, self.workloads)]
+        return tuple(dict.fromkeys([*self.checks, *self.also, *brought]))
+
+    @property
+    def _has_coordinator(self) -> bool:
+        return any(
+            isinstance(plan, ConsumerGroup | Transactions) or (isinstance(plan, KafkaClients) and plan.members)
+            for plan in self.workloads
+        )
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
@@ -338,6 +382,8 @@ class Experiment(Model):
             target = getattr(plan, "target", None)
             if isinstance(target, int) and target > self.cluster.nodes:
                 problems.append(f"faults[{i}].target: there is no node {target}")
+            if isinstance(plan, Targeted) and plan.role == "coordinator" and not self._has_coordinator:
+                problems.append(f"faults[{i}].target: no workload has a consumer group or transactions to coordinate")
             fewest = plan.fewest_nodes(self.cluster.replicas)
             if fewest > self.cluster.nodes:
                 problems.append(

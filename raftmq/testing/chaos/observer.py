@@ -41,6 +41,10 @@ class Observer:
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
     led: dict[NodeId, dict[str, tuple[int, int, int]]] = field(default_factory=dict)
     """By node and partition: term, high watermark and group."""
+    groups: dict[str, int] = field(default_factory=dict)
+    """The Raft group of each partition that a node has reported."""
+    _replicas: dict[NodeId, tuple[int | None, set[str]]] = field(default_factory=dict)
+    """The process id and the partitions in each node's latest response."""
 
     def __post_init__(self) -> None:
         self.answering = dict.fromkeys(self.ports, False)
@@ -67,9 +71,15 @@ class Observer:
         found = self.leaders().get(f"{topic}/{partition}")
         return found[1] if found else None
 
+    def holds(self, node: NodeId, pid: int, partition: str) -> bool:
+        """Return whether the latest response of this process listed a replica of the partition."""
+        responder, partitions = self._replicas.get(node, (None, set()))
+        return responder == pid and partition in partitions
+
     async def _watch(self, node: NodeId) -> None:
         turn = 0
         while True:
+            pid = self.pid(node)
             try:
                 replicas = await self.client.cluster.list_replicas(node, timeout_ms=CALL_TIMEOUT_MS)
             except RaftmqError:
@@ -77,6 +87,9 @@ class Observer:
                 self.led[node] = {}
             else:
                 self.answering[node] = True
+                groups = {f"{replica.topic}/{replica.partition}": replica.group_id for replica in replicas}
+                self.groups |= groups
+                self._replicas[node] = pid, set(groups)
                 self.led[node] = {
                     f"{replica.topic}/{replica.partition}": (replica.term, replica.high_watermark, replica.group_id)
                     for replica in replicas

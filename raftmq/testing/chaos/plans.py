@@ -10,11 +10,10 @@ Seconds = Annotated[float, Field(ge=0, le=3600)]
 Span = Annotated[tuple[Seconds, Seconds], Field(strict=False)]
 """The minimum and maximum of a randomly drawn duration."""
 
-One = Literal["leader", "follower", "controller", "random"] | Annotated[int, Field(ge=1)]
-"""Selects one node: the leader of the workload's partition 0, a node that does not lead it, the controller's leader, a
-random node, or the node with a given id.
-"""
-Some = Literal["leader", "follower", "controller", "random", "majority", "all"] | Annotated[int, Field(ge=1)]
+Role = Literal["leader", "follower", "majority", "controller", "coordinator"]
+One = Literal["leader", "follower", "controller", "coordinator", "random"] | Annotated[int, Field(ge=1)]
+"""Selects one node by its role, at random, or by its id."""
+Some = One | Literal["majority", "all"]
 
 
 class Model(BaseModel):
@@ -59,14 +58,32 @@ class Timed(Model):
         return max(self.fewest, 2 if getattr(self, "target", None) == "follower" else 1)
 
 
-class Kill(Timed):
+class Targeted(Timed):
+    """A fault that hits particular nodes."""
+
+    target: Some
+    """The nodes to hit: a role, a node id, or ``random``."""
+    topic: str | None = None
+    """The topic to which ``leader``, ``follower`` and ``majority`` refer. The default is the workload's topic."""
+    partition: Annotated[int, Field(ge=0)] = 0
+    """The partition to which ``leader``, ``follower`` and ``majority`` refer."""
+
+    @property
+    def role(self) -> Role | None:
+        """The role that the fault must hit, or None if its target is not a role."""
+        if isinstance(self.target, int) or self.target == "random" or self.target == "all":
+            return None
+        return self.target
+
+
+class Kill(Targeted):
     """Kills nodes with SIGKILL, and restarts them when healed."""
 
     fault: Literal["kill"]
     target: Some = "leader"
 
 
-class Pause(Timed):
+class Pause(Targeted):
     """Pauses nodes with SIGSTOP, and resumes them with SIGCONT when healed."""
 
     fault: Literal["pause"]
@@ -80,7 +97,7 @@ class RollingRestart(Timed):
     fewest = 2  # leadership needs another node to move to
 
 
-class Cut(Timed):
+class Cut(Targeted):
     """Cuts network links."""
 
     fault: Literal["cut"]
@@ -109,7 +126,7 @@ class Cut(Timed):
         return {"clients": 1, "halves": 3, "bridge": 3, "ring": 4}.get(self.shape, 2)
 
 
-class Disturb(Timed):
+class Disturb(Targeted):
     """Degrades network links with one of Toxiproxy's toxics."""
 
     fault: Literal["disturb"]
@@ -118,6 +135,10 @@ class Disturb(Timed):
     links: Literal["peers", "clients", "target"] = "peers"
     """The links to degrade: between nodes (peers), from clients (clients), or one node's peer links (target)."""
     target: One = "leader"
+
+    @property
+    def role(self) -> Role | None:
+        return super().role if self.links == "target" else None
 
     def fewest_nodes(self, replicas: int) -> int:
         return 1 if self.links == "clients" else 2
@@ -129,7 +150,7 @@ class Disturb(Timed):
         return self
 
 
-class SyncError(Timed):
+class SyncError(Targeted):
     """Makes fdatasync and fsync of one node's data fail with EIO. The node must stop."""
 
     fault: Literal["sync-error"]
@@ -137,13 +158,13 @@ class SyncError(Timed):
     count: Annotated[int, Field(ge=1)] = 1
 
 
-class SlowSync(Timed):
+class SlowSync(Targeted):
     fault: Literal["slow-sync"]
     target: Some = "leader"
     delay_ms: Annotated[int, Field(ge=1, le=60_000)] = 200
 
 
-class ReadError(Timed):
+class ReadError(Targeted):
     """Makes reads of one node's tables, blobs and write-ahead logs fail with EIO.
 
     This happens either during startup or while the node serves just after a restart, when nothing is cached.
@@ -155,7 +176,7 @@ class ReadError(Timed):
     when: Literal["start", "serve"] = "start"
 
 
-class SlowRead(Timed):
+class SlowRead(Targeted):
     """Slows down one node's reads of its database files. The node is restarted first, so that nothing is cached."""
 
     fault: Literal["slow-read"]
@@ -163,7 +184,7 @@ class SlowRead(Timed):
     delay_ms: Annotated[int, Field(ge=1, le=60_000)] = 20
 
 
-class Die(Timed):
+class Die(Targeted):
     """Kills a node at an exact point of the write path, and restarts it when healed."""
 
     fault: Literal["die"]
@@ -209,7 +230,7 @@ class Die(Timed):
         return self
 
 
-class DiskFull(Timed):
+class DiskFull(Targeted):
     """Fills a node's own file system. Without root, the preloaded library fails the writes instead."""
 
     fault: Literal["disk-full"]
@@ -218,7 +239,7 @@ class DiskFull(Timed):
     """The number of bytes to leave free (root only). A node that is low on space rejects records but keeps running."""
 
 
-class PowerCut(Timed):
+class PowerCut(Targeted):
     """Cuts the power of nodes, which die and lose their unsynced data.
 
     Every node gets its own file system. Without root, the preloaded library tracks the synced data, and the rest is
@@ -229,7 +250,7 @@ class PowerCut(Timed):
     target: Some = "all"
 
 
-class ClockJump(Timed):
+class ClockJump(Targeted):
     """Makes a node's wall clock jump, and jump back when healed. Its monotonic clock is not affected."""
 
     fault: Literal["clock-jump"]
@@ -237,7 +258,7 @@ class ClockJump(Timed):
     offset_s: Annotated[int, Field(ge=-10 * 365 * 86400, le=10 * 365 * 86400)] = 3600
 
 
-class ClockRate(Timed):
+class ClockRate(Targeted):
     """Runs all clocks of a process, including the monotonic one, too fast or too slow. The drift remains after
     healing."""
 
@@ -253,7 +274,7 @@ class ClockRate(Timed):
         return self
 
 
-class Starve(Timed):
+class Starve(Targeted):
     """Starves a process of CPU time."""
 
     fault: Literal["starve"]
@@ -285,7 +306,7 @@ class Messages(Timed):
         return self
 
 
-class Outlive(Timed):
+class Outlive(Targeted):
     """Cuts off or kills a node until the others have removed the entries that it lacks, so that it needs a snapshot.
 
     This requires ``cluster.retention_bytes``.
@@ -311,7 +332,7 @@ class MoveReplicas(Timed):
         return replicas + 1
 
 
-class DrainNode(Timed):
+class DrainNode(Targeted):
     """Drains a node, and undrains it when healed. Requires more nodes than replicas."""
 
     fault: Literal["drain-node"]
@@ -343,7 +364,7 @@ class StrikeWorkers(Timed):
     """The number of workers, which are chosen at random for each occurrence."""
 
 
-class Damage(Timed):
+class Damage(Targeted):
     """Kills a node, damages its files, and restarts it when healed. The node may refuse to start."""
 
     fault: Literal["damage"]
@@ -352,7 +373,7 @@ class Damage(Timed):
     file: Literal["wal", "sst", "manifest", "current", "marker"] = "wal"
 
 
-class Twin(Timed):
+class Twin(Targeted):
     """Starts a second process with the id and cluster.yml of a running node, and an empty data directory."""
 
     fault: Literal["twin"]

@@ -1,7 +1,7 @@
 """Computes the verdict of a run from its history and its fault log.
 
-- PASS: every property that the experiment names was examined and holds, every fault fired, and there were enough
-  operations.
+- PASS: every property that the experiment names was examined and holds, every fault fired and hit the role that it
+  targets, and there were enough operations.
 - FAIL: a property is violated. The verdict includes the first violations.
 - INVALID: no violation was found, but the run proves nothing. A fault did not fire, there were too few operations, a
   property had nothing to examine, a bound was missed while the machine stalled, or the run was aborted.
@@ -21,6 +21,7 @@ from typing import Any
 
 from raftmq.common.frozen import frozen
 from raftmq.testing.chaos.experiment import Experiment
+from raftmq.testing.chaos.roles import RoleProof
 from raftmq.testing.history import properties, recording
 from raftmq.testing.history.history import History, Outcome
 from raftmq.testing.history.properties import availability, elections, latency, liveness
@@ -85,6 +86,7 @@ class Verdict:
 
 def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> Verdict:
     """Check a history against its properties, and return the verdict."""
+    faults = [with_role_checked(fault) for fault in faults]
     figures = _figures(events, faults)
     # Whatever else happened.
     wrong = [f"{fault['name']}: {fault['violation']}" for fault in faults if fault.get("violation")] + events.amiss
@@ -94,7 +96,7 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
         return Verdict(experiment.name, level, (*wrong, *events.broken), (), figures, tuple(faults))
     bounds = _bounds(experiment)
     promised = properties.promised(bounds)
-    named = {*experiment.checks, *experiment.also, *promised}
+    named = {*experiment.properties, *promised}
     judged, empty = [], []
     for check in properties.all_checks(bounds):
         found = check.run(events)
@@ -111,6 +113,17 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     empty += _shows_nothing(experiment, judged, figures, faults)
     level = Level.FAIL if broken else Level.INVALID if empty else Level.PASS
     return Verdict(experiment.name, level, tuple(broken + empty), tuple(judged), figures, tuple(faults))
+
+
+def with_role_checked(fault: dict[str, Any]) -> dict[str, Any]:
+    """Return an entry of the fault log, marked as not fired unless the nodes' records show the role that it targets."""
+    if not fault["fired"] or not fault.get("role"):
+        return fault
+    if "role_proof" in fault:
+        missed = RoleProof.model_validate(fault["role_proof"]).why_missed()
+    else:
+        missed = f"no record shows that the target had the role '{fault['role']}'"
+    return fault | {"fired": False, "error": missed} if missed else fault
 
 
 def _bounds(experiment: Experiment) -> Bounds:

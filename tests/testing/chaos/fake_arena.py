@@ -21,6 +21,7 @@ from raftmq.testing.chaos.experiment import ClusterPlan
 from raftmq.testing.chaos.faults import probe
 from raftmq.testing.chaos.frames import Frames
 from raftmq.testing.chaos.proxies import Toxic
+from raftmq.testing.chaos.roles import Roles
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.workers import WorkerProcesses
 
@@ -154,6 +155,10 @@ class LeadsAll:
 
     def __init__(self, nodes: Iterable[NodeId]) -> None:
         self.answering = dict.fromkeys(nodes, True)
+        self.groups = {f"{TOPIC}/0": 1}
+
+    def holds(self, node: NodeId, pid: int, partition: str) -> bool:
+        return True
 
     def leader(self, topic: str, partition: int) -> NodeId | None:
         return N1
@@ -187,13 +192,19 @@ async def arena(
         await server.wait_closed()
     worker_processes = WorkerProcesses(built, folder / "history.jsonl", "/bin/false")
     worker_processes.workers[WORKER] = cast(Any, StubbornWorker(WORKER, idle.pid, done))
+    processes = StubbornProcesses(built.config, folder, idle.pid if alive else NOBODY, done)
+    processes.log_file(N1).write_text(
+        f"event='starting' pid={processes.pid(N1)}\nevent='leadership began' group=1 term=1\n"
+    )
+    observer = cast(Any, LeadsAll(built.nodes))
     try:
         yield (
             RunContext(
                 folder=folder,
                 topology=built,
-                processes=StubbornProcesses(built.config, folder, idle.pid if alive else NOBODY, done),
-                observer=cast(Any, LeadsAll(built.nodes)),
+                processes=processes,
+                observer=observer,
+                roles=Roles(processes, observer),
                 admin=cast(Any, Idle(done)),
                 proxies=cast(Any, IdleProxies(dict.fromkeys(built.routes, port), done)) if proxied else None,
                 shims={

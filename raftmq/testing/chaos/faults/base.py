@@ -10,15 +10,13 @@ from typing import Any, ClassVar, Generic, TypeVar
 
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.arena import Capabilities, RunContext
-from raftmq.testing.chaos.plans import Some, Timed
+from raftmq.testing.chaos.arena import NotAsPlanned as NotAsPlanned
+from raftmq.testing.chaos.plans import Targeted, Timed
+from raftmq.testing.chaos.roles import RoleProof
 
 PlanT = TypeVar("PlanT", bound=Timed)
 STOPS_SECONDS = 5.0
 """The time within which a faulty node must exit. Under load it syncs many times a second, so it hits the fault soon."""
-
-
-class NotAsPlanned(Exception):
-    """A fault could not be injected. The run continues but cannot pass."""
 
 
 @dataclass(slots=True)
@@ -29,6 +27,8 @@ class Proof:
     evidence: dict[str, Any] = field(default_factory=dict)
     violation: str = ""
     """Describes forbidden behaviour of a node during the fault, if it was observed directly."""
+    role: RoleProof | None = None
+    """The role of the affected nodes when they were hit. It is None if the target is not a role."""
 
 
 class Fault(ABC, Generic[PlanT]):
@@ -72,15 +72,41 @@ class Fault(ABC, Generic[PlanT]):
     async def heal(self) -> None:
         """Undo the fault, even if `inject` failed partway."""
 
-    def choose_running(self, target: Some) -> dict[NodeId, int]:
+    def choose(self) -> tuple[NodeId, ...]:
+        """Resolve the target to nodes, and record their role. Raises NotAsPlanned if no node has the role.
+
+        A fault that waits for anything before it takes effect must call `confirm_role` when it does.
+        """
+        assert isinstance(self.plan, Targeted)
+        nodes, role = self.arena.choose(self.plan)
+        self.proof.role = role or self.proof.role  # a fault inside another one shares that one's proof
+        return nodes
+
+    def confirm_role(self) -> None:
+        """Record the role of the chosen nodes again, at the moment when the fault takes effect."""
+        if (role := self.proof.role) is not None:
+            role.seen = self.arena.roles.now(role.seen.partition)
+
+    def confirm_role_at_stop(self) -> None:
+        """Complete the record of the role from the last log lines of the chosen nodes, which are now dead or paused."""
+        if (role := self.proof.role) is not None:
+            role.seen = self.arena.roles.at_stop(role.seen, self.targets)
+
+    async def kill_targets(self) -> None:
+        """Kill the affected nodes, and record the role in which they died."""
+        self.confirm_role()
+        await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
+        self.confirm_role_at_stop()
+
+    def choose_running(self) -> dict[NodeId, int]:
         """Choose the running nodes among the target, and return their process ids.
 
         Raises NotAsPlanned if there are none.
         """
-        pids = {node: self.arena.processes.pid(node) for node in self.arena.choose(target)}
+        pids = {node: self.arena.processes.pid(node) for node in self.choose()}
         running = {node: pid for node, pid in pids.items() if pid is not None}
         if not running:
-            raise NotAsPlanned(f"none of the nodes meant by '{target}' runs")
+            raise NotAsPlanned(f"the target is not running: {named(pids)}")
         self.targets = tuple(running)
         return running
 

@@ -39,7 +39,7 @@ class TwinFault(Fault[Twin]):
     _process: subprocess.Popen[bytes] | None = None
 
     async def inject(self) -> None:
-        (node,) = self.targets = self.arena.choose(self.plan.target)
+        (node,) = self.targets = self.choose()
         self._directory = self.arena.folder / f"twin-{node}"
         self._directory.mkdir(exist_ok=True)
         config = self.arena.topology.config
@@ -171,7 +171,7 @@ class DrainNodeFault(Fault[DrainNode]):
     means = "operations"
 
     async def inject(self) -> None:
-        (node,) = self.targets = self.arena.choose(self.plan.target)
+        (node,) = self.targets = self.choose()
         drained = await self._done(await self.arena.admin.cluster.drain_node(node))
         held = [r.topic for r in await self.arena.admin.cluster.list_replicas(node) if r.topic == TOPIC]
         self.proof.evidence |= {"drained": drained, "replicas_left": len(held)}
@@ -202,9 +202,10 @@ class OutliveFault(Fault[Outlive]):
     _outage: Fault[Cut] | Fault[Kill] | None = None
 
     async def inject(self) -> None:
-        (node,) = self.targets = self.arena.choose(self.plan.target)
+        (node,) = self.targets = self.choose()
         had = {r.partition: r.log_end_offset for r in await self.arena.admin.cluster.list_replicas(node, (TOPIC,))}
         self._outage = _outage(self.plan, node, self.arena)
+        self._outage.proof.role = self.proof.role
         self.means = self._outage.means
         await self._outage.inject()
         deadline = asyncio.get_running_loop().time() + REMOVED_SECONDS

@@ -29,7 +29,7 @@ class _Death(Fault[Die]):
         return f"kill {self.where} {where}"
 
     def _choose(self) -> NodeId:
-        (node,) = self.arena.choose(self.plan.target)
+        (node,) = self.choose()
         if self.arena.processes.pid(node) is None:
             raise NotAsPlanned(f"node {node} does not run")
         if self._is_armed(node):
@@ -66,6 +66,7 @@ class DieFault(_Death, Shimmed[Die]):
         before = cells[shim.DIED]
         cells[self._cell] = self.plan.count
         is_gone = await self.has_ended(node)
+        self.confirm_role_at_stop()
         self.proof.evidence |= {"reached": cells[shim.DIED] - before, "process_gone": is_gone}
         self.proof.fired = is_gone and cells[shim.DIED] > before
 
@@ -77,7 +78,11 @@ class DieFault(_Death, Shimmed[Die]):
 
 
 class DieAtWriteFault(_Death, Layered[Die]):
-    """Kills a node at a given kind of write. The fault stays armed if the node restarts meanwhile."""
+    """Kills a node at a given kind of write. The fault stays armed if the node restarts meanwhile.
+
+    The role of the target is the one that it has when the fault is armed, because some writes happen only after the
+    role is lost: a leader truncates its log when it has been replaced.
+    """
 
     means = "storage layer in the nodes"
 

@@ -36,7 +36,7 @@ class DiskFullFault(Mounted[DiskFull]):
         return f"disk {nearly}full on node {self.plan.target}"
 
     async def inject(self) -> None:
-        (node,) = self.targets = self.arena.choose(self.plan.target)
+        (node,) = self.targets = self.choose()
         if self.plan.leave_bytes:
             self.proof.fired = await asyncio.to_thread(_fill_up_to, self._ballast, self.plan.leave_bytes)
         else:
@@ -91,9 +91,10 @@ class PowerCutFault(Mounted[PowerCut]):
     words = "power cut of {where}"
 
     async def inject(self) -> None:
-        self.targets = self.arena.choose(self.plan.target)
+        self.targets = self.choose()
         directories = [self.arena.data_directory(node) for node in self.targets]
         await asyncio.to_thread(_leave_traces, directories)
+        self.confirm_role()
         for directory in directories:
             disks.cut_power(directory)
         await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
@@ -145,9 +146,9 @@ class DamageFault(Fault[Damage]):
         return f"{self.plan.what} {where} of {self.where}"
 
     async def inject(self) -> None:
-        (node,) = self.targets = self.arena.choose(self.plan.target)
+        (node,) = self.targets = self.choose()
         directory = self.arena.data_directory(node)
-        await self.arena.processes.kill(node)
+        await self.kill_targets()
         self.proof.evidence["node"] = node
         if self.plan.what == "wipe":
             files = sum(1 for path in directory.rglob("*") if path.is_file())
@@ -238,10 +239,10 @@ class UnsyncedLossFault(Shimmed[PowerCut]):
     words = "power cut of {where}"
 
     async def inject(self) -> None:
-        for node in self.choose_running(self.plan.target):
+        for node in self.choose_running():
             self.arena.shims[node][shim.SLOW_LOG_SYNC_US] = HOLD_SECONDS * 1_000_000
         await until(lambda: any(map(self._is_behind, self.targets)), WRITES_SECONDS, every_s=0.01)
-        await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
+        await self.kill_targets()
 
     def _is_behind(self, node: NodeId) -> bool:
         unsynced = self._table(node).unsynced(self.arena.data_directory(node))

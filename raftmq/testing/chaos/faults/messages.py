@@ -104,7 +104,7 @@ class LateFault(_Counted[Disturb]):
         return f"messages {self.plan.attributes.get('latency', 0)} ms late on {named(slow) or self.plan.links}"
 
     async def inject(self) -> None:
-        (target,) = self.arena.choose(self.plan.target)
+        (target,) = self.choose()
         self._before = self._count(Count.DELAYED)
         self._pairs = tuple(network.disturbed(self.plan, target, self.arena.nodes))
         for speaker, listener in self._pairs:

@@ -155,7 +155,7 @@ async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> t
 
 def choose(fault: Fault[Cut]) -> tuple[NodeId, list[NodeId]]:
     """Choose the target of a cut, and return it with its peers in random order."""
-    (target,) = fault.targets = fault.arena.choose(fault.plan.target)
+    (target,) = fault.targets = fault.choose()
     peers = [node for node in fault.arena.nodes if node != target]
     fault.arena.rng.shuffle(peers)
     return target, peers
@@ -182,6 +182,7 @@ class CutFault(Proxied[Cut]):
         else:
             self._toxics = owned(cutting(self.plan, target, peers))
             await proxies.add(self._toxics)
+        self.confirm_role()
         during = await probe.look(port, LOOK_SECONDS, tls=tls)
         met = during.ended == "refused" if self._disabled else during.connected and during.answered_ms is None
         if self.plan.manner == "hold":
@@ -209,13 +210,14 @@ class DisturbFault(Proxied[Disturb]):
 
     async def inject(self) -> None:
         proxies, tls = proxies_of(self.arena), self.arena.topology.tls
-        (target,) = self.targets = self.arena.choose(self.plan.target)
+        (target,) = self.targets = self.choose()
         self._toxics = owned(disturbing(self.plan, target, self.arena.nodes))
         if self.plan.toxic == "slow_close":
             await self._slow_to_close(proxies)
             return
         port, before = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=PINGS)
         await proxies.add(self._toxics)
+        self.confirm_role()
         during = await probe.look(port, LOOK_SECONDS, pings=PINGS, tls=tls)
         present = await proxies.present(self._toxics[0].proxy)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during), "server": present}
@@ -227,6 +229,7 @@ class DisturbFault(Proxied[Disturb]):
         port, _ = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
         before = await probe.closing_ms(port, LOOK_SECONDS, tls=tls)
         await proxies.add(self._toxics)
+        self.confirm_role()
         delay_ms = self.plan.attributes.get("delay", 0)
         during = await probe.closing_ms(port, LOOK_SECONDS + delay_ms / 1000, tls=tls)
         self.proof.evidence |= {"closed_before_ms": before, "closed_during_ms": during}

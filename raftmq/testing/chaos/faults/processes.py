@@ -30,8 +30,8 @@ class KillFault(Fault[Kill]):
     words = "kill {where}"
 
     async def inject(self) -> None:
-        before = self.choose_running(self.plan.target)
-        await asyncio.gather(*(self.arena.processes.kill(node) for node in before))
+        before = self.choose_running()
+        await self.kill_targets()
         self.proof.evidence["killed"] = {str(node): pid for node, pid in before.items()}
         self.proof.fired = are_gone(before.values())
 
@@ -46,10 +46,11 @@ class PauseFault(Fault[Pause]):
     words = "pause {where}"
 
     async def inject(self) -> None:
-        chosen = self.choose_running(self.plan.target)
+        chosen = self.choose_running()
         for node in chosen:
             self.arena.processes.pause(node)
         states = self.proof.evidence["states"] = await stopped({str(node): pid for node, pid in chosen.items()})
+        self.confirm_role_at_stop()
         self.proof.fired = set(states.values()) == {"T"}
 
     async def heal(self) -> None:
@@ -178,7 +179,7 @@ class StarveFault(Fault[Starve]):
         return ""
 
     async def inject(self) -> None:
-        self._pids = self.choose_running(self.plan.target)
+        self._pids = self.choose_running()
         self._began = time.monotonic()
         if self.plan.manner == "throttle":
             self._tasks = [asyncio.create_task(self._throttle(node, pid)) for node, pid in self._pids.items()]

@@ -27,7 +27,7 @@ class SyncErrorFault(Shimmed[SyncError]):
     words = "fsync EIO on {where}"
 
     async def inject(self) -> None:
-        (node,) = self.arena.choose(self.plan.target)
+        (node,) = self.choose()
         cells = self.arena.shims[node]
         if self.arena.processes.pid(node) is None:
             raise NotAsPlanned(f"node {node} does not run")
@@ -63,7 +63,7 @@ class _Adjustment(Shimmed[AdjustmentT]):
     def value(self) -> int: ...
 
     async def inject(self) -> None:
-        self.targets = self.arena.choose(self.plan.target)
+        self.targets = self.choose()
         self._before = {node: self.arena.shims[node][self.counter] for node in self.targets}
         for node in self.targets:
             self.arena.shims[node][self.cell] = self.value
@@ -114,7 +114,7 @@ class NoSpaceFault(Shimmed[DiskFull]):
         return means.why_no_disks if plan.leave_bytes else super().available(plan, means)
 
     async def inject(self) -> None:
-        (node,) = self.targets = self.arena.choose(self.plan.target)
+        (node,) = self.targets = self.choose()
         cells = self.arena.shims[node]
         before = cells[shim.REFUSED]
         cells[shim.NO_SPACE] = 1
@@ -143,7 +143,7 @@ class _ReadFault(Shimmed[PlanT]):
     async def _restart_process(self, node: NodeId) -> None:
         """Restart the node with empty caches, and make it the leader of as many partitions as possible."""
         processes = self.arena.processes
-        await processes.kill(node)
+        await self.kill_targets()
         await processes.start(node)
         await processes.wait_ready([node], timeout=READY_SECONDS)
         self.proof.evidence["partitions_led"] = await _lead(self.arena, node)
@@ -159,11 +159,11 @@ class ReadErrorFault(_ReadFault[ReadError]):
     words = "read EIO on {where}"
 
     async def inject(self) -> None:
-        (node,) = self.targets = self.arena.choose(self.plan.target)
+        (node,) = self.targets = self.choose()
         cells, processes = self.arena.shims[node], self.arena.processes
         before = cells[shim.READS_FAILED]
         if self.plan.when == "start":
-            await processes.kill(node)
+            await self.kill_targets()
             cells[shim.FAIL_READS] = self.plan.count
             await processes.start(node)
             # Wait until the node has hit its errors and still responds, or has exited.
@@ -187,7 +187,7 @@ class SlowReadFault(_ReadFault[SlowRead]):
     words = "reads take {plan.delay_ms} ms on {where}"
 
     async def inject(self) -> None:
-        (node,) = self.targets = self.arena.choose(self.plan.target)
+        (node,) = self.targets = self.choose()
         cells = self.arena.shims[node]
         await self._restart_process(node)
         before = cells[shim.READS_SLOWED]

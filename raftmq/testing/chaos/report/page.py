@@ -182,10 +182,11 @@ def _faults(verdict: Verdict) -> str:
 
 def _evidence(fault: dict[str, Any]) -> str:
     said = "".join(f"<p class='word violated'>{escape(fault[k])}</p>" for k in ("violation", "error") if fault.get(k))
-    if not fault["evidence"]:
+    evidence = fault["evidence"] | ({"role": fault["role_proof"]} if "role_proof" in fault else {})
+    if not evidence:
         return said
-    text = json.dumps(fault["evidence"], indent=1, ensure_ascii=False)
-    first = ", ".join(fault["evidence"])
+    text = json.dumps(evidence, indent=1, ensure_ascii=False)
+    first = ", ".join(evidence)
     return f"{said}<details><summary>{escape(first)}</summary><pre>{escape(text)}</pre></details>"
 
 

@@ -6,12 +6,15 @@ import random
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
+from raftmq.core.metadata.topics import GROUPS_TOPIC, INTERNAL_PARTITIONS, TRANSACTIONS_TOPIC
+from raftmq.core.records.batch import partition_for_key
 from raftmq.testing.chaos.experiment import (
     AmqpClients,
     AskLatest,
     Churn,
     Consume,
     ConsumerGroup,
+    Experiment,
     KafkaClients,
     NewestOfEachKey,
     Produce,
@@ -56,7 +59,7 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
         case Transactions():
             for i in range(plan.users):
                 rng = random.Random(f"{seed}/{number}/{i}")
-                user = transactions.TransactionLoop(plan, load, f"user-{number + 1}.{i + 1}", rng)
+                user = transactions.TransactionLoop(plan, load, transactions.producer_name(number, i), rng)
                 load.start(f"transactions-{number}-{i}", user.run())
         case NewestOfEachKey():
             load.start(f"newest-{number}", newest.Keys(plan, load, number, seed).run())
@@ -65,6 +68,25 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
 def amqp_settings(plans: Sequence[WorkloadPlan], topic: str) -> str:
     """Return the AMQP settings of the workload topic, or an empty string if no workload uses AMQP."""
     return amqp.label(topic) if any(isinstance(plan, AmqpClients) for plan in plans) else ""
+
+
+def coordinator_partition(experiment: Experiment) -> str:
+    """Return the internal partition that coordinates the first consumer group or transactional producer, or ""."""
+    for number, plan in enumerate(experiment.workloads):
+        match plan:
+            case ConsumerGroup():
+                return _internal_partition(GROUPS_TOPIC, group.group_name(number))
+            case KafkaClients() if plan.members:
+                return _internal_partition(GROUPS_TOPIC, kafka.group_name(number))
+            case Transactions():
+                return _internal_partition(TRANSACTIONS_TOPIC, transactions.producer_name(number, 0))
+            case _:
+                pass
+    return ""
+
+
+def _internal_partition(topic: str, name: str) -> str:
+    return f"{topic}/{partition_for_key(name.encode(), INTERNAL_PARTITIONS)}"
 
 
 def why_unavailable(plan: WorkloadPlan, *, tls: bool) -> str:

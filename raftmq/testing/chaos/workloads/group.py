@@ -37,13 +37,13 @@ def start(plan: ConsumerGroup, load: Load, number: int, seed: int) -> None:
         else:
             work = member(plan, load, number, seed, position)
         load.start_working(f"group-{number}-{position}", work)
-    CommittedOffsets(load, _group_name(number)).watch(f"group-{number}-ask")
+    CommittedOffsets(load, group_name(number)).watch(f"group-{number}-ask")
 
 
 def member(plan: ConsumerGroup, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
     """Return the endless coroutine of the member at `position` in the workload."""
     rng = random.Random(f"{seed}/{number}/{position}")
-    return _Member(plan, load, _group_name(number), names(plan, number)[position], position >= plan.members, rng).run()
+    return _Member(plan, load, group_name(number), names(plan, number)[position], position >= plan.members, rng).run()
 
 
 def names(plan: ConsumerGroup, number: int) -> list[str]:
@@ -51,7 +51,7 @@ def names(plan: ConsumerGroup, number: int) -> list[str]:
     return [f"member-{number + 1}.{position + 1}" for position in range(plan.members + plan.zombies)]
 
 
-def _group_name(number: int) -> str:
+def group_name(number: int) -> str:
     return f"readers-{number + 1}"
 
 

@@ -31,10 +31,14 @@ def why_unavailable(*, tls: bool) -> str:
     return "" if find_spec("confluent_kafka") else "it needs the package confluent-kafka: pip install 'raftmq[chaos]'"
 
 
+def group_name(number: int) -> str:
+    return f"kafka-readers-{number + 1}"
+
+
 def start(plan: KafkaClients, load: Load, number: int, seed: int) -> None:
     for i in range(plan.producers):
         load.start(f"kafka-produce-{number}-{i}", _ProducerLoop(plan, load, f"kafka-{number + 1}.{i + 1}").run())
-    name = f"kafka-readers-{number + 1}"
+    name = group_name(number)
     for i in range(plan.members):
         member = _Member(plan, load, name, f"kafka-member-{number + 1}.{i + 1}", random.Random(f"{seed}/{number}/{i}"))
         load.start_working(f"kafka-member-{number}-{i}", member.run())

@@ -15,6 +15,10 @@ TIMEOUT_MS = 10_000
 """The transaction timeout, after which the cluster aborts an open transaction."""
 
 
+def producer_name(number: int, position: int) -> str:
+    return f"user-{number + 1}.{position + 1}"
+
+
 class GivenUp(Exception):
     """The producer aborts its transaction on purpose."""
 

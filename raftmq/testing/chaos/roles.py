@@ -1,0 +1,134 @@
+"""Determines the role of each node from its own records, to aim faults and to prove what they hit.
+
+A node logs the start and end of each of its leaderships. Reading these logs needs no response from the node, so the
+result is current even if the machine is too busy for requests. Raft allows one leader per term, so a node is the leader
+if its log shows an open leadership and no log shows a later term. Log timestamps are not used, because faults change
+the nodes' clocks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+
+from pydantic import BaseModel
+
+from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.observer import Observer
+from raftmq.testing.chaos.plans import Role
+from raftmq.testing.chaos.tail import LogTail
+from raftmq.testing.history.launcher import Processes
+
+CONTROLLER = "/0"
+"""The name of the controller's Raft group among the partitions."""
+
+_EVENT = re.compile(r"event='(starting|leadership began|leadership ended)'(?:.*? group=(\d+) term=(\d+))?")
+
+
+class Leadership(BaseModel):
+    """The nodes' records of one partition at one moment."""
+
+    partition: str
+    latest_term: int = 0
+    """The highest term that any node has led."""
+    leading: dict[int, int] = {}
+    """The term of each running node whose log shows an open leadership."""
+    replicas: list[int] = []
+    """The running nodes that have reported a replica of the partition since they started."""
+
+    @property
+    def leader(self) -> NodeId | None:
+        return next((NodeId(node) for node, term in self.leading.items() if term == self.latest_term), None)
+
+    @property
+    def followers(self) -> list[NodeId]:
+        """The replicas that do not claim to lead. A partition without a leader has no followers."""
+        return [NodeId(node) for node in self.replicas if node not in self.leading and self.leader is not None]
+
+
+class RoleProof(BaseModel):
+    """The nodes that a fault hit, and the records that show their role at that moment."""
+
+    role: Role
+    nodes: list[int]
+    seen: Leadership
+
+    def why_missed(self) -> str:
+        """Return why the records do not show the role, or an empty string if they do."""
+        seen, hit = self.seen, ", ".join(map(str, self.nodes))
+        group = "the controller" if seen.partition == CONTROLLER else seen.partition
+        if seen.leader is None:
+            return f"{group} had no leader when node {hit} was hit"
+        if self.role == "follower":
+            is_follower = bool(self.nodes) and set(self.nodes) <= set(seen.followers)
+            return "" if is_follower else f"node {hit} was not a follower of {group} when it was hit"
+        if seen.leader not in self.nodes:
+            return f"node {hit} was hit, but node {seen.leader} led {group} in term {seen.latest_term}"
+        return ""
+
+
+class Roles:
+    """Follows the logs of all nodes. No method yields to the event loop, so a fault can act on a result at once."""
+
+    def __init__(self, processes: Processes, observer: Observer) -> None:
+        self._processes = processes
+        self._observer = observer
+        self._logs = {node: LogTail(processes.log_file(node)) for node in processes.nodes}
+        self._leading: dict[NodeId, dict[int, int]] = {node: {} for node in processes.nodes}
+        """The term of each open leadership, by node and Raft group."""
+        self._pids: dict[NodeId, int] = {}
+        """The process that wrote the latest lines of each log."""
+        self._latest_terms: defaultdict[int, int] = defaultdict(int)
+
+    def now(self, partition: str) -> Leadership:
+        """Return the current leadership of a partition, which is named as in ``orders/0``."""
+        self._read(self._logs)
+        group = self._observer.groups.get(partition)
+        if group is None:
+            return Leadership(partition=partition)
+        running = {node: pid for node in self._logs if (pid := self._processes.pid(node)) is not None}
+        return Leadership(
+            partition=partition,
+            latest_term=self._latest_terms[group],
+            leading={
+                node: self._leading[node][group]
+                for node, pid in running.items()
+                if group in self._leading[node] and self._pids.get(node) == pid
+            },
+            replicas=[node for node, pid in running.items() if self._observer.holds(node, pid, partition)],
+        )
+
+    def at_stop(self, before: Leadership, nodes: Iterable[NodeId]) -> Leadership:
+        """Update `before` with the last lines of `nodes`, which were killed or paused right after it was taken.
+
+        Their logs end at the moment of the fault. Newer lines of other nodes are ignored, because they may already show
+        the election that the fault caused.
+        """
+        group, leading = self._observer.groups[before.partition], dict(before.leading)
+        for node in nodes:
+            self._read([node])
+            leading.pop(node, None)
+            if group in self._leading[node]:
+                leading[node] = self._leading[node][group]
+        latest_term = max([before.latest_term, *leading.values()])
+        return before.model_copy(update={"leading": leading, "latest_term": latest_term})
+
+    def _read(self, nodes: Iterable[NodeId]) -> None:
+        for node in nodes:
+            for line in self._logs[node].new_lines():
+                if found := _EVENT.search(line):
+                    self._apply(node, found)
+
+    def _apply(self, node: NodeId, found: re.Match[str]) -> None:
+        if found[1] == "starting":
+            self._leading[node].clear()
+            if pid := re.search(r" pid=(\d+)", found.string):
+                self._pids[node] = int(pid[1])
+        elif found[2] is not None:
+            group, term = int(found[2]), int(found[3])
+            if found[1] == "leadership ended":
+                self._leading[node].pop(group, None)
+            else:
+                self._leading[node][group] = term
+                self._latest_terms[group] = max(self._latest_terms[group], term)

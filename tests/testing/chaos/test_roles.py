@@ -1,0 +1,222 @@
+"""A fault counts only if the nodes' own records show that it hit the role that it targets."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from pydantic import TypeAdapter
+
+from raftmq.common.ids import NodeId
+from raftmq.testing.chaos import arena, faults, topology
+from raftmq.testing.chaos.arena import Capabilities, NotAsPlanned, RunContext
+from raftmq.testing.chaos.experiment import ClusterPlan, parse
+from raftmq.testing.chaos.faults import network, probe
+from raftmq.testing.chaos.plans import FaultPlan, Kill
+from raftmq.testing.chaos.roles import RoleProof, Roles
+from raftmq.testing.chaos.verdict import Level, Verdict, judge
+from raftmq.testing.history.recording import of
+from tests.support.chaos.verdict import FIRED, TEXT
+from tests.testing.chaos import fake_arena
+from tests.testing.history.events import good, history
+
+GROUPS = {"/0": 0, "records/0": 1, "__groups/5": 2}
+GROUP_OF_ROLE = {"leader": 1, "majority": 1, "controller": 0, "coordinator": 2}
+
+
+class Nodes:
+    """The logs and reports of four nodes. Node 2 leads records/0, of which node 4 has no replica."""
+
+    nodes = tuple(map(NodeId, (1, 2, 3, 4)))
+    groups = GROUPS
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.pids: dict[int, int | None] = {}
+        for node in self.nodes:
+            self.start(node)
+        for node, group in ((3, 0), (2, 1), (1, 2)):
+            self.log(node, "began", group, 1)
+        none: Any = None
+        self.arena = RunContext(
+            folder=folder,
+            topology=topology.build(ClusterPlan(nodes=4), folder, proxied=False),
+            processes=cast(Any, self),
+            observer=none,
+            roles=Roles(cast(Any, self), cast(Any, self)),
+            admin=none,
+            proxies=None,
+            shims={},
+            frames={},
+            means=Capabilities(),
+            rng=random.Random(1),
+            python="python",
+            worker_processes=none,
+            coordinator="__groups/5",
+        )
+
+    def start(self, node: int) -> None:
+        self.pids[node] = 100 + node
+        self._write(node, f"event='starting' version='0.1.0' pid={100 + node}")
+
+    def log(self, node: int, what: str, group: int, term: int) -> None:
+        self._write(node, f"event='leadership {what}' topic='?' partition='?' group={group} term={term}")
+
+    def _write(self, node: int, text: str) -> None:
+        with self.log_file(node).open("a") as file:
+            file.write(f"timestamp='2026-01-02T15:04:05Z' level='info' node={node} {text}\n")
+
+    def log_file(self, node: int) -> Path:
+        return self.folder / f"n{node}.log"
+
+    def pid(self, node: int) -> int | None:
+        return self.pids[node]
+
+    def holds(self, node: int, pid: int, partition: str) -> bool:
+        return node != 4
+
+    def choose(self, target: Any) -> tuple[NodeId, ...]:
+        return self.arena.choose(kill(target))[0]
+
+    def aim(self, role: str) -> RoleProof:
+        proof = self.arena.choose(kill(role))[1]
+        assert proof is not None
+        return proof
+
+
+def kill(target: Any) -> Kill:
+    return Kill(fault="kill", at=1, target=target)
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Nodes:
+    return Nodes(tmp_path)
+
+
+def verdict(proof: RoleProof) -> Verdict:
+    entry = FIRED | {"role": proof.role, "role_proof": proof.model_dump(mode="json")}
+    return judge(parse(TEXT, source="x"), of(history(*good())), [entry])
+
+
+@pytest.mark.parametrize(
+    ("target", "meant"),
+    [("leader", (2,)), ("controller", (3,)), ("coordinator", (1,)), ("all", (1, 2, 3, 4)), (1, (1,))],
+)
+def test_a_target_resolves_to_its_nodes(nodes: Nodes, target: Any, meant: tuple[int, ...]) -> None:
+    assert nodes.choose(target) == meant
+
+
+def test_a_follower_holds_a_replica_and_a_majority_includes_the_leader(nodes: Nodes) -> None:
+    assert {nodes.choose("follower") for _ in range(30)} == {(1,), (3,)}
+    assert {(len(chosen), 2 in chosen) for chosen in (nodes.choose("majority") for _ in range(30))} == {(3, True)}
+
+
+@pytest.mark.parametrize("role", [*GROUP_OF_ROLE, "follower"])
+def test_a_fault_that_hit_its_role_passes(nodes: Nodes, role: str) -> None:
+    assert verdict(nodes.aim(role)).level is Level.PASS
+
+
+@pytest.mark.parametrize("role", [*GROUP_OF_ROLE, "follower"])
+def test_no_other_node_stands_in_for_a_missing_role(nodes: Nodes, role: str) -> None:
+    for node, group in ((3, 0), (2, 1), (1, 2)):
+        nodes.log(node, "ended", group, 1)
+    with pytest.raises(NotAsPlanned, match=f"no node had the role '{role}'"):
+        nodes.choose(role)
+
+
+def test_a_leadership_ends_with_its_process(nodes: Nodes) -> None:
+    for pid in (None, 999):  # the node is down, and then its next process has not logged anything yet
+        nodes.pids[2] = pid
+        assert nodes.arena.roles.now("records/0").leader is None
+    nodes.start(2)
+    assert nodes.arena.roles.now("records/0").leader is None
+
+
+@pytest.mark.parametrize("role", GROUP_OF_ROLE)
+def test_hitting_a_replaced_leader_is_invalid(nodes: Nodes, role: str) -> None:
+    proof = nodes.aim(role)
+    (successor, *_) = set(nodes.nodes) - set(proof.nodes)
+    nodes.log(successor, "began", GROUP_OF_ROLE[role], 2)
+    proof.seen = nodes.arena.roles.now(proof.seen.partition)
+    found = verdict(proof)
+    assert found.level is Level.INVALID
+    assert f"was hit, but node {successor} led" in found.reasons[0]
+
+
+def test_hitting_a_follower_that_became_the_leader_is_invalid(nodes: Nodes) -> None:
+    proof = nodes.aim("follower")
+    (node,) = proof.nodes
+    nodes.log(node, "began", 1, 2)
+    proof.seen = nodes.arena.roles.at_stop(proof.seen, [NodeId(node)])
+    assert f"node {node} was not a follower of records/0" in verdict(proof).reasons[0]
+
+
+def test_a_killed_leader_is_judged_by_its_own_last_lines(nodes: Nodes) -> None:
+    proof = nodes.aim("leader")
+    nodes.pids[2] = None
+    nodes.log(1, "began", 1, 2)
+    assert nodes.arena.roles.at_stop(proof.seen, [NodeId(2)]).leader == 2
+    nodes.log(2, "ended", 1, 1)
+    proof.seen = nodes.arena.roles.at_stop(proof.seen, [NodeId(2)])
+    assert "records/0 had no leader when node 2 was hit" in verdict(proof).reasons[0]
+
+
+def test_a_role_without_a_proof_is_invalid() -> None:
+    found = judge(parse(TEXT, source="x"), of(history(*good())), [FIRED | {"role": "leader"}])
+    assert found.level is Level.INVALID
+    assert "no record shows that the target had the role 'leader'" in found.reasons[0]
+
+
+async def test_a_fault_waits_for_an_election(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(arena, "ROLE_SECONDS", 3600)
+    nodes.log(2, "ended", 1, 1)
+    waiting = asyncio.create_task(nodes.arena.wait_for_role(kill("leader")))
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    nodes.log(3, "began", 1, 2)
+    await waiting
+    assert nodes.choose("leader") == (3,)
+
+
+@pytest.mark.parametrize(
+    "plan", [{"fault": "cut"}, {"fault": "disturb", "toxic": "reset_peer", "links": "target"}], ids=["cut", "disturb"]
+)
+async def test_an_election_during_the_first_probe_is_noticed(
+    plan: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with fake_arena.arena(tmp_path) as (world, _):
+
+        async def elect(*_arguments: Any, **_named: Any) -> tuple[int, probe.Seen]:
+            world.processes.log_file(NodeId(2)).write_text("event='leadership began' group=1 term=2\n")
+            return world.proxies.listen["1-2"], probe.Seen()  # type: ignore[union-attr]
+
+        monkeypatch.setattr(network, "answering", elect)
+        checked = TypeAdapter(FaultPlan).validate_python(plan | {"at": 1})
+        fault = faults.kind(checked, world.means)(checked, world)
+        await fault.inject()
+        await fault.heal()
+    assert fault.proof.role is not None
+    assert verdict(fault.proof.role).level is Level.INVALID
+
+
+@pytest.mark.parametrize(
+    ("workload", "brought"),
+    [
+        ("work-queue", "queue-no-vanish"),
+        ("work-queue, ordered: true", "queue-key-order"),
+        ("group", "group-fencing"),
+        ("kafka", "group-offsets"),
+        ("amqp", "queue-no-redelivery"),
+        ("sqs", "queue-leases"),
+        ("transactions", "transaction-atomicity"),
+        ("churn", "topics"),
+    ],
+)
+def test_a_workload_brings_its_properties(workload: str, brought: str) -> None:
+    plan = parse(TEXT + f"cluster: {{partitions: 1}}\nworkloads: [{{workload: {workload}}}]", source="x")
+    found = judge(plan, of(history(*good())), [FIRED])
+    assert found.level is Level.INVALID
+    assert brought in found.reasons[0].removeprefix("there was nothing to examine for ").split(", ")
