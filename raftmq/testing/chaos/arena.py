@@ -10,6 +10,7 @@ from pathlib import Path
 
 from raftmq.client import Client
 from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.frames import Frames
 from raftmq.testing.chaos.observer import Observer
 from raftmq.testing.chaos.plans import Role, Targeted
@@ -68,6 +69,7 @@ class RunContext:
     """The topic to which the targets ``leader`` and ``follower`` refer by default."""
     coordinator: str = ""
     """The internal partition whose leader is the target ``coordinator``."""
+    application: Application | None = None
     given_up: set[NodeId] = field(default_factory=set)
     """Nodes that refuse to start because a fault damaged them. They are not expected to recover."""
 

@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import json
-import random
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from raftmq.common.ids import NodeId
-from raftmq.config import dump
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos import disks, faults, observer, proxies, readout, shim, topology, workloads
+from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.arena import TOPIC, Capabilities, RunContext
-from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, Occurrence, SqsClients, schedule
-from raftmq.testing.chaos.faults.base import Fault, Layered, Shimmed
-from raftmq.testing.chaos.frames import Frames
+from raftmq.testing.chaos.experiment import Experiment, Occurrence, SqsClients, schedule
+from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.live import View
-from raftmq.testing.chaos.observer import Observer, direct_client
 from raftmq.testing.chaos.plans import DiskFull, PowerCut, Targeted
-from raftmq.testing.chaos.proxies import Proxies
-from raftmq.testing.chaos.roles import Roles
-from raftmq.testing.chaos.shim import Shim
-from raftmq.testing.chaos.topology import Launch, Launcher, Topology
+from raftmq.testing.chaos.startup import Settings as Settings
+from raftmq.testing.chaos.startup import start_cluster
+from raftmq.testing.chaos.topology import Topology
 from raftmq.testing.chaos.verdict import (
     EXPERIMENT_FILE,
     FAULTS_FILE,
@@ -37,27 +32,14 @@ from raftmq.testing.chaos.verdict import (
     judge,
     with_role_checked,
 )
-from raftmq.testing.chaos.workers import WorkerProcesses
 from raftmq.testing.chaos.workloads.base import Load
 from raftmq.testing.history.history import History
-from raftmq.testing.history.launcher import Processes
 from raftmq.testing.history.recording import Recorder, load
 
 DRAIN_SECONDS = 90.0
 """The time to wait for outstanding sends. It is longer than any delivery timeout."""
-START_SECONDS = 60.0
-ATTEMPTS, RESTART_SECONDS = 3, 10.0
-"""The number of attempts, and the time limit, for starting a cluster whose nodes exit immediately."""
 MEASURED_AT_S = 1.9
 TOPIC_TIMEOUT_MS = 30_000
-
-
-@dataclass(frozen=True)
-class Settings:
-    folder: Path
-    seed: int
-    python: str
-    launch: Launch
 
 
 async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[Verdict, History]:
@@ -76,7 +58,7 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
                 return _end(folder, Verdict(experiment.name, Level.UNAVAILABLE, tuple(reasons)), History())
             view.recorder = stack.enter_context(history)
             try:
-                arena = await _come_up(experiment, settings, means, view, stack)
+                arena = await start_cluster(experiment, settings, means, view, stack)
                 begun = True
                 await _Run(experiment, settings.seed, arena, history, view, fault_log).run()
             except Exception as error:  # noqa: BLE001  whatever it is, nothing was shown: a slow machine, a bug
@@ -126,7 +108,11 @@ def _means(experiment: Experiment, folder: Path, stack: AsyncExitStack) -> Capab
 def _missing(experiment: Experiment, means: Capabilities) -> list[str]:
     reasons = [(fault.fault, faults.kind(fault, means).available(fault, means)) for fault in experiment.faults]
     tls = experiment.cluster.tls
-    loads = [(plan.workload, workloads.why_unavailable(plan, tls=tls)) for plan in experiment.workloads]
+    loads: list[tuple[str, str]] = [
+        (plan.workload, workloads.why_unavailable(plan, tls=tls)) for plan in experiment.workloads
+    ]
+    if experiment.application is not None and tls:
+        loads.append(("application", "it cannot be given certificates, so it needs a cluster without TLS"))
     found = dict.fromkeys([*reasons, *loads])
     return [f"{name}: {reason}" for name, reason in found if reason]
 
@@ -141,106 +127,6 @@ def _mount_disks(experiment: Experiment, built: Topology, stack: AsyncExitStack)
             return reason
         stack.callback(disks.unmount, directory)
     return ""
-
-
-async def _come_up(
-    experiment: Experiment, settings: Settings, means: Capabilities, view: View, stack: AsyncExitStack
-) -> RunContext:
-    """Start the cluster. If a node exits immediately, retry on other ports, because another process may have taken
-    one."""
-    gives_up = asyncio.get_running_loop().time() + RESTART_SECONDS
-    apart, proxied = workloads.process_names(experiment.workloads), not means.why_no_proxies
-    kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
-    amqp = any(isinstance(plan, AmqpClients) for plan in experiment.workloads)
-    sqs = any(isinstance(plan, SqsClients) for plan in experiment.workloads)
-    for left in range(ATTEMPTS, 0, -1):
-        built = topology.build(
-            experiment.cluster, settings.folder, proxied=proxied, workers=apart, kafka=kafka, amqp=amqp, sqs=sqs
-        )
-        try:
-            return await stack.enter_async_context(_arena(experiment, settings, built, means, view))
-        except Exception as error:
-            if left == 1 or asyncio.get_running_loop().time() > gives_up:
-                raise
-            view.note(f"once more, on other ports: {error}")
-    raise AssertionError("the last attempt returns or raises")
-
-
-async def _ready(processes: Processes) -> None:
-    """Wait until all nodes are up, and raise an error as soon as one exits."""
-    ready = asyncio.create_task(processes.wait_ready(timeout=START_SECONDS))
-    while not ready.done():
-        await asyncio.wait({ready}, timeout=0.1)
-        ended = [node for node in processes.nodes if processes.pid(node) is None]
-        if ended and not ready.done():
-            ready.cancel()
-            said = processes.log_file(ended[0]).read_text(errors="replace").rstrip().rpartition("\n")[2]
-            raise OSError(f"node {ended[0]} ended at its start: {said[:300]}")
-    ready.result()
-
-
-@asynccontextmanager
-async def _arena(
-    experiment: Experiment, settings: Settings, built: Topology, means: Capabilities, view: View
-) -> AsyncIterator[RunContext]:
-    """Yield a started and stable cluster with its proxies and tools, and always shut it down afterwards."""
-    folder = settings.folder
-    launcher = Launcher(folder / "launch", settings.python)
-    shims, layers = _attach(experiment, built.nodes, folder / "launch", launcher, means)
-    config_file = folder / "cluster.yml"
-    config_file.write_text(dump(built.config))
-    processes = settings.launch(built.config, config_file=config_file, python=str(launcher.path))
-    ports = {NodeId(node.id): node.client_port for node in built.config.nodes}
-    async with AsyncExitStack() as stack:
-        server: Proxies | None = None
-        if built.routes:
-            server = await Proxies.start(built.routes, folder / "toxiproxy.log")
-            stack.push_async_callback(server.stop)
-        view.note(f"toxiproxy-server {server.version}" if server else f"no proxies: {means.why_no_proxies}")
-        for node in built.nodes:
-            stack.push_async_callback(processes.kill, node)
-        for node in built.nodes:
-            await processes.start(node)
-        await _ready(processes)
-        admin = await stack.enter_async_context(direct_client(ports, dict(built.routes.values()), built.tls))
-        assert view.recorder is not None
-        view.observer = Observer(ports, admin, view.recorder, processes.pid, built.tls)
-        stack.push_async_callback(view.observer.stop)
-        yield RunContext(
-            folder=folder,
-            topology=built,
-            processes=processes,
-            observer=view.observer,
-            roles=Roles(processes, view.observer),
-            admin=admin,
-            proxies=server,
-            shims=shims,
-            frames=layers,
-            means=means,
-            rng=random.Random(settings.seed),
-            python=settings.python,
-            worker_processes=WorkerProcesses(built, folder / HISTORY_FILE, settings.python),
-            coordinator=workloads.coordinator_partition(experiment),
-        )
-
-
-def _attach(
-    experiment: Experiment, nodes: tuple[NodeId, ...], directory: Path, launcher: Launcher, means: Capabilities
-) -> tuple[dict[NodeId, Shim], dict[NodeId, Frames]]:
-    """Configure the nodes to start with the preloaded library and the message layer, if a fault needs them."""
-    shims: dict[NodeId, Shim] = {}
-    layers: dict[NodeId, Frames] = {}
-    here = directory.resolve()
-    kinds = [faults.kind(plan, means) for plan in experiment.faults]
-    if any(issubclass(kind, Shimmed) for kind in kinds):
-        library = shim.build(here)
-        keeps = any(kind.keeps_synced for kind in kinds)
-        shims = {node: Shim(library, here / f"{node}.cells", keeps_synced=keeps) for node in nodes}
-    if any(issubclass(kind, Layered) for kind in kinds):
-        layers = {node: Frames(here / f"{node}.frames", create=True) for node in nodes}
-    for node in nodes:
-        launcher.set(node, [line for it in (shims.get(node), layers.get(node)) if it for line in it.environment])
-    return shims, layers
 
 
 @dataclass
@@ -264,7 +150,8 @@ class _Run:
             amqp_settings=workloads.amqp_settings(experiment.workloads, TOPIC),
             timeout_ms=TOPIC_TIMEOUT_MS,
         )
-        await asyncio.to_thread(workloads.sqs.prepare, arena.topology.sqs_endpoints)
+        if any(isinstance(plan, SqsClients) for plan in experiment.workloads):
+            await asyncio.to_thread(workloads.sqs.prepare, arena.topology.sqs_endpoints)
         self.recorder.begin()
         arena.observer.start()
         watching = asyncio.create_task(observer.watch_machine(arena.processes, self.recorder), name="strain")
@@ -280,6 +167,10 @@ class _Run:
             amqp_addresses=arena.topology.amqp_addresses,
             sqs_endpoints=arena.topology.sqs_endpoints,
         )
+        if experiment.application is not None:
+            arena.application = Application(
+                experiment.application, arena.topology, arena.folder, arena.admin, self.recorder
+            )
         try:
             await self._under_load(load)
             watching.cancel()
@@ -290,10 +181,16 @@ class _Run:
             tasks = *load.tasks, *load.working, *load.endless
             for task in tasks:
                 task.cancel()
+            if arena.application is not None:
+                await arena.application.close()
             await asyncio.gather(watching, *tasks, return_exceptions=True)
 
     async def _under_load(self, load: Load) -> None:
         experiment, arena, view = self.experiment, self.arena, self.view
+        if arena.application is not None:
+            view.phase = "starting the application"
+            view.note("start the application, and wait for its first progress")
+            await arena.application.start()
         # Start worker processes first. They take seconds on a busy machine, and would start with a long backlog.
         for is_apart in (True, False):
             for number, plan in enumerate(experiment.workloads):
@@ -317,6 +214,9 @@ class _Run:
             load.stopping.set()
         view.phase = "waiting for operations in flight"
         await self._drain(load)
+        if arena.application is not None:
+            view.note("wait until the application has no backlog, and run its check")
+            await arena.application.finish()
         await arena.observer.stop()
 
     async def _last_reading(self, load: Load) -> None:
@@ -364,10 +264,9 @@ class _Run:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(began + occurrence.begin - loop.time())
         plan, due = occurrence.plan, loop.time()
-        if isinstance(plan, Targeted):
-            await self.arena.wait_for_role(plan)
-        began += loop.time() - due  # a fault that had to wait still lasts its full time
         fault = faults.kind(plan, self.arena.means)(plan, self.arena)
+        await fault.wait_until_due()
+        began += loop.time() - due  # a fault that had to wait still lasts its full time
         now_s = self.recorder.now_us / 1e6
         entry: dict[str, Any] = {
             "fault": number,

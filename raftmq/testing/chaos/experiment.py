@@ -14,7 +14,8 @@ import yaml
 from pydantic import Field, ValidationError, model_validator
 
 from raftmq.config import ClusterConfig, Limits
-from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeWorkers, Targeted, Timed
+from raftmq.testing.chaos.application.plan import ApplicationPlan
+from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeApplication, StrikeWorkers, Targeted, Timed
 from raftmq.testing.history import properties
 
 FOLDERS = (Path("chaos"), Path(__file__).parent / "experiments")
@@ -321,6 +322,8 @@ class BoundsPlan(Model):
     """
     unavailable_s_min: Annotated[float, Field(gt=0)] | None = None
     """The minimum time without an acknowledgement, for faults during which no node may acknowledge a record."""
+    resume_s: Annotated[float, Field(gt=0)] = 30
+    """The maximum time after each fault until the ``application`` processes messages again."""
     elections_max: Annotated[int, Field(ge=0)] | None = None
     """The maximum number of elections from the first fault until the last is healed, also for the controller."""
 
@@ -330,6 +333,8 @@ DEFAULT_CHECKS = (
     "poll-order", "no-dirty-read", "latest-offset", "epoch-order", "log-start", "replicas-equal", "metadata-versions",
     "assignments", "incarnations", "resources", "liveness",
 )  # fmt: skip
+CLUSTER_CHECKS = ("epoch-order", "replicas-equal", "metadata-versions", "assignments", "incarnations")
+"""The default checks of an application without built-in workloads. They need no record of client operations."""
 DEFAULT_LOAD: tuple[WorkloadPlan, ...] = (
     Produce(workload="produce"),
     Consume(workload="consume"),
@@ -342,7 +347,10 @@ class Experiment(Model):
     shows: str
     """One sentence that says what a PASS shows."""
     cluster: ClusterPlan = ClusterPlan()
-    workloads: Annotated[tuple[WorkloadPlan, ...], Field(strict=False, min_length=1)] = DEFAULT_LOAD
+    workloads: Annotated[tuple[WorkloadPlan, ...], Field(strict=False)] = DEFAULT_LOAD
+    """The built-in clients. The default is ``produce``, ``consume`` and ``latest``, or none with an ``application``."""
+    application: ApplicationPlan | None = None
+    """Your own application, which runs as the workload."""
     faults: Annotated[tuple[FaultPlan, ...], Field(strict=False)] = ()
     duration: Annotated[float, Field(gt=0, le=24 * 3600)] = 30
     """The duration of the load with faults, in seconds. Faults that are still active at its end are healed."""
@@ -358,11 +366,23 @@ class Experiment(Model):
     def properties(self) -> tuple[str, ...]:
         """The properties that a PASS needs: those that the file names, and those of its workloads."""
         brought = [name for plan in self.workloads for name in properties_of(plan, self.workloads)]
+        brought += self.application.properties if self.application else []
         return tuple(dict.fromkeys([*self.checks, *self.also, *brought]))
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_for_application(cls, data: object) -> object:
+        """Drop the defaults that need the built-in workloads, if the application is the only workload."""
+        if not isinstance(data, dict) or not data.get("application") or data.get("workloads"):
+            return data
+        minimum = data.get("minimum", {})
+        if isinstance(minimum, dict):
+            minimum = {"acknowledged": 0, "polled": 0, "in_faults": 0} | minimum
+        return {"workloads": (), "checks": CLUSTER_CHECKS} | data | {"minimum": minimum}
 
     @property
     def _has_coordinator(self) -> bool:
-        return any(
+        return bool(self.application and self.application.groups) or any(
             isinstance(plan, ConsumerGroup | Transactions) or (isinstance(plan, KafkaClients) and plan.members)
             for plan in self.workloads
         )
@@ -375,6 +395,8 @@ class Experiment(Model):
             for i, name in enumerate(names)
             if name not in properties.NAMES
         ]
+        if not self.workloads and self.application is None:
+            problems.append("workloads: an experiment needs at least one workload or an 'application'")
         door = next((plan.workload for plan in self.workloads if isinstance(plan, AmqpClients | SqsClients)), "")
         if door and self.cluster.partitions != 1:
             problems.append(f"cluster.partitions: has to be 1 for the workload {door}, whose queue the topic is")
@@ -384,6 +406,8 @@ class Experiment(Model):
                 problems.append(f"faults[{i}].target: there is no node {target}")
             if isinstance(plan, Targeted) and plan.role == "coordinator" and not self._has_coordinator:
                 problems.append(f"faults[{i}].target: no workload has a consumer group or transactions to coordinate")
+            if isinstance(plan, Targeted) and self._lacks_topic(plan):
+                problems.append(f"faults[{i}]: set 'topic' to the application's topic whose {plan.role} is meant")
             fewest = plan.fewest_nodes(self.cluster.replicas)
             if fewest > self.cluster.nodes:
                 problems.append(
@@ -394,12 +418,29 @@ class Experiment(Model):
                 getattr(workload, "processes", False) for workload in self.workloads
             ):
                 problems.append(f"faults[{i}]: no workload here has 'processes: true', so there is no worker to strike")
+            if isinstance(plan, StrikeApplication):
+                problems += [f"faults[{i}]{problem}" for problem in self._problems_of(plan)]
             begin = plan.at if plan.repeat is None else plan.repeat.begin
             if begin is not None and begin >= self.duration:
                 problems.append(f"faults[{i}]: begins at {begin} s, after the end of the load at {self.duration} s")
         if problems:
             raise ValueError("\n".join(problems))
         return self
+
+    def _lacks_topic(self, plan: Targeted) -> bool:
+        """Return whether a role would refer to the built-in topic, although nothing uses it."""
+        has_default = self.workloads or (self.application and self.application.queues)
+        return plan.role in ("leader", "follower", "majority") and not plan.topic and not has_default
+
+    def _problems_of(self, plan: StrikeApplication) -> Iterable[str]:
+        if self.application is None:
+            yield ": this experiment has no 'application'"
+            return
+        instances = {process.name: process.instances for process in self.application.processes}
+        if plan.process is not None and plan.process not in instances:
+            yield f".process: there is no process '{plan.process}'; there are: {', '.join(instances)}"
+        elif plan.count > (most := instances[plan.process] if plan.process else sum(instances.values())):
+            yield f".count: must be at most {most}, the number of instances"
 
 
 class Occurrence(NamedTuple):
@@ -457,7 +498,11 @@ def load(path: Path) -> Experiment:
         raise ExperimentError(str(path), [error.strerror or str(error)]) from error
     except UnicodeDecodeError as error:
         raise ExperimentError(str(path), [f"it is not text: {error}"]) from error
-    return parse(text, source=str(path))
+    found = parse(text, source=str(path))
+    if found.application is None:
+        return found
+    directory = str((path.parent / found.application.directory).resolve())
+    return found.model_copy(update={"application": found.application.model_copy(update={"directory": directory})})
 
 
 def parse(text: str, *, source: str) -> Experiment:

@@ -364,6 +364,31 @@ class StrikeWorkers(Timed):
     """The number of workers, which are chosen at random for each occurrence."""
 
 
+class StrikeApplication(Timed):
+    """Kills or pauses processes of the ``application``, or cuts it off from the cluster."""
+
+    fault: Literal["application"]
+    manner: Literal["kill", "pause", "cut"] = "kill"
+    """What happens to the application.
+
+    - kill: a process and its children get SIGKILL, and the command is started again when healed.
+    - pause: a process and its children get SIGSTOP, and SIGCONT when healed.
+    - cut: no client reaches any node, over any protocol.
+    """
+    process: str | None = None
+    """The name of the process to kill or pause. The default is any process."""
+    count: Annotated[int, Field(ge=1, le=64)] = 1
+    """The number of instances to kill or pause, which are chosen at random."""
+    after_output: Annotated[str, Field(min_length=1)] | None = None
+    """Delays the fault until the process prints a line that contains this text, and then hits that instance."""
+
+    @model_validator(mode="after")
+    def _cuts_everything(self) -> Self:
+        if self.manner == "cut" and (self.count > 1 or (self.process and not self.after_output)):
+            raise ValueError("a cut affects the whole application, so it takes no 'process' or 'count'")
+        return self
+
+
 class Damage(Targeted):
     """Kills a node, damages its files, and restarts it when healed. The node may refuse to start."""
 
@@ -391,6 +416,6 @@ class LeaderStorm(Timed):
 FaultPlan = Annotated[
     Kill | Pause | RollingRestart | Starve | Cut | Disturb | Messages | SyncError | SlowSync | ReadError | SlowRead
     | Die | DiskFull | PowerCut | ClockJump | ClockRate | Damage | Twin | LeaderStorm | SlowConsumers | Outlive
-    | MoveReplicas | DrainNode | StrikeWorkers,
+    | MoveReplicas | DrainNode | StrikeWorkers | StrikeApplication,
     Field(discriminator="fault"),
 ]  # fmt: skip

@@ -16,6 +16,8 @@ from raftmq.core.raft.membership import majority
 from raftmq.testing.chaos.experiment import TIMEOUTS, ClusterPlan
 from raftmq.testing.history.launcher import HOST, Processes, entry, free_ports
 
+PROTOCOLS = ("kafka", "amqp", "sqs")
+
 
 def link(source: int | str, node: int) -> str:
     """Return the name of the proxy through which a node, ``clients`` or a worker process dials `node`."""
@@ -37,6 +39,38 @@ class Topology:
         advertised = {node.id: self.config.node(NodeId(node.id)).client_address.port for node in self.config.nodes}
         return {port: self.routes.get(link(worker, node), (port, 0))[0] for node, port in advertised.items()}
 
+    def with_protocols(self, proxies: Iterable[str]) -> list[str]:
+        """Return the given proxies, and for each ``clients`` proxy also those of its node's other listeners."""
+        found = list(proxies)
+        nodes = [node for node in self.nodes if link("clients", node) in found]
+        return found + [link(name, node) for node in nodes for name in PROTOCOLS if link(name, node) in self.routes]
+
+    @property
+    def client_environment(self) -> dict[str, str]:
+        """The variables that give an application the addresses of all listeners, through their proxies if any."""
+
+        def addresses(protocol: str) -> list[str]:
+            direct = {node.id: getattr(node, f"{protocol}_port") for node in self.config.nodes}
+            return [f"{HOST}:{self.routes.get(link(protocol, node), (port, 0))[0]}" for node, port in direct.items()]
+
+        amqp = [f"amqp://guest:guest@{address}/%2F" for address in addresses("amqp")]
+        sqs = [f"http://{address}" for address in addresses("sqs")]
+        return {
+            "RAFTMQ_BOOTSTRAP": ",".join(str(self.config.node(node).client_address) for node in self.nodes),
+            "RAFTMQ_KAFKA_BOOTSTRAP": ",".join(addresses("kafka")),
+            "RAFTMQ_AMQP_URL": amqp[0],
+            "RAFTMQ_AMQP_URLS": ";".join(amqp),
+            "RAFTMQ_SQS_ENDPOINT": sqs[0],
+            "RAFTMQ_SQS_ENDPOINTS": ",".join(sqs),
+            # These keep an AWS SDK away from the real service and from the user's real credentials.
+            "AWS_ENDPOINT_URL_SQS": sqs[0],
+            "AWS_ENDPOINT_URL_SNS": sqs[0],
+            "AWS_ACCESS_KEY_ID": "chaos",
+            "AWS_SECRET_ACCESS_KEY": "chaos",
+            "AWS_REGION": "us-east-1",
+            "AWS_DEFAULT_REGION": "us-east-1",
+        }
+
     @property
     def tls(self) -> Path | None:
         """The administrator's certificate, or None if the nodes use plaintext."""
@@ -57,14 +91,22 @@ class Topology:
 
 
 def build(
-    plan: ClusterPlan, directory: Path, *, proxied: bool, workers: Sequence[str] = (), kafka: bool = False,
-    amqp: bool = False, sqs: bool = False,
-) -> Topology:  # fmt: skip
+    plan: ClusterPlan,
+    directory: Path,
+    *,
+    proxied: bool,
+    workers: Sequence[str] = (),
+    kafka: bool = False,
+    amqp: bool = False,
+    sqs: bool = False,
+    for_applications: bool = False,
+) -> Topology:
     """Configure nodes 1 to n on free ports, with their data in `directory`.
 
     Each of `workers` gets its own links. `kafka`, `amqp` and `sqs` add a listener for that protocol, which is not
-    proxied.
+    proxied. `for_applications` adds all three, each with a proxy.
     """
+    kafka, amqp, sqs = (wanted or for_applications for wanted in (kafka, amqp, sqs))
     numbers = range(1, plan.nodes + 1)
     links: list[tuple[int | str, int]] = []
     if proxied:
@@ -86,6 +128,13 @@ def build(
         )
         for i in numbers
     )
+    if proxied and for_applications:
+        listeners = list(product(PROTOCOLS, nodes))
+        for (name, node), port in zip(listeners, free_ports(len(listeners)), strict=True):
+            routes[link(name, node.id)] = port, getattr(node, f"{name}_port")
+        nodes = tuple(
+            node.model_copy(update={"advertised_kafka_port": routes[link("kafka", node.id)][0]}) for node in nodes
+        )
     replicas = min(plan.replicas, plan.nodes)
     in_sync = plan.min_in_sync or majority(replicas)
     defaults = Defaults(partitions=plan.partitions, replication_factor=replicas, min_in_sync_replicas=in_sync)

@@ -24,7 +24,7 @@ from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.roles import RoleProof
 from raftmq.testing.history import properties, recording
 from raftmq.testing.history.history import History, Outcome
-from raftmq.testing.history.properties import availability, elections, latency, liveness
+from raftmq.testing.history.properties import application, availability, elections, latency, liveness
 from raftmq.testing.history.properties.bounds import Bounds
 
 HISTORY_FILE = "history.jsonl"
@@ -193,7 +193,9 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
         **latencies(events),
         **service(events),
     }
-    if healed is not None and faults:
+    if events.progress:
+        figures["application"] = application_figures(events)
+    if healed is not None and faults and len(events.sends):
         parts = sorted(set(events.sends.partition))
         leader = [liveness.first_leader(events, events.name(p), healed) for p in parts]
         acked = [liveness.first_acknowledged(events, p, healed) for p in parts]
@@ -240,6 +242,17 @@ def service(events: History) -> dict[str, Any]:
         "unavailable_in_faults_s": round(max(unavailable), 1) if unavailable else None,
         "elections_in_faults": max(held, default=None),
     }
+
+
+def application_figures(events: History) -> dict[str, Any]:
+    """Return the final counts of each queue and group, and the seconds from the end of each fault until it resumed."""
+    found = {}
+    for source, samples in events.progress.items():
+        resumed = [(healed, application.resumed_at(samples, healed)) for _, healed in events.fault_spans]
+        delays = [None if time is None else round((time - healed) / 1e6, 1) for healed, time in resumed]
+        counts = {name: value for name, value in samples[-1]._asdict().items() if name != "time"}
+        found[source] = counts | {"resumed_after_s": delays}
+    return found
 
 
 def resources(events: History) -> dict[str, Any]:

@@ -475,6 +475,40 @@ class Transaction:
     """The values of its other records, which may or may not be stored."""
 
 
+# -- the user's own application ---------------------------------------------------------------------------------------
+
+
+class Progress(NamedTuple):
+    """The broker's counts of a queue or a consumer group at one time. A group has only ``done`` and ``backlog``."""
+
+    time: int
+    done: int
+    """The number of messages that are finished in any way, or the sum of the committed offsets."""
+    backlog: int
+    acknowledged: int = 0
+    discarded: int = 0
+    retries: int = 0
+    expired_leases: int = 0
+
+
+class OutputLine(NamedTuple):
+    time: int
+    process: str
+    text: str
+
+
+class ProcessEvent(NamedTuple):
+    """The start of a process, or an exit that no fault caused."""
+
+    time: int
+    process: str
+    event: str
+    """One of "started", "finished", "crashed", "restarted" and, for the check command, "checked"."""
+    status: int = 0
+    output: Sequence[str] = ()
+    """The last lines that the process printed."""
+
+
 # -- the whole history -------------------------------------------------------------------------------------------------
 
 
@@ -512,6 +546,12 @@ class History:
     transactions: list[Transaction] = field(default_factory=list)
     sparse: set[int] = field(default_factory=set)
     """Partitions in which some offsets have no readable record, because of transaction markers and aborted records."""
+    progress: dict[str, list[Progress]] = field(default_factory=dict)
+    """The counts of the application's queues and groups, by names such as "queue orders/billing" and "group audit"."""
+    is_drained: bool | None = None
+    """Whether the final counts showed that the application had no backlog. None if there is no application."""
+    output: list[OutputLine] = field(default_factory=list)
+    process_events: list[ProcessEvent] = field(default_factory=list)
     amiss: list[str] = field(default_factory=list)
     """Errors that no operation shows: a node whose process ended unexpectedly, or a log that cannot be read."""
     late: list[str] = field(default_factory=list)

@@ -56,6 +56,13 @@ A ``queue`` line may say ``"expiry_fails": false``, and ``"by_value": true``: it
 a message's value for its ``offset``. ``attempts_max`` 0 is no limit. ``late_acks``, ``key_runs``: see
 ``history.Queue``. An ``extend`` with ``alone`` requests that many microseconds for this message only.
 
+The user's own application::
+
+    {"f": "progress", "source": "queue orders/billing", "done": 40, "backlog": 2, ...}      see ``history.Progress``
+    {"f": "output", "process": "worker.1", "text": "billed order 7"}
+    {"f": "process", "process": "worker.1", "event": "crashed", "status": 1, "output": [...]}
+    {"f": "drained", "complete": true}                         the end of the wait for the backlog
+
 A value is a number that is used only once in the whole run; -1 stands for a record that no workload wrote. ``ok`` means
 certainly done, ``fail`` certainly not done, ``info`` that the outcome is unknown. ``due``, for scheduled records: the
 time from which queues may deliver them.
@@ -86,7 +93,10 @@ from raftmq.testing.history.history import (
     Metadata,
     Observation,
     Outcome,
+    OutputLine,
     Ownership,
+    ProcessEvent,
+    Progress,
     Queue,
     Read,
     Replica,
@@ -245,6 +255,10 @@ class Reader:
             "broken": self._broken,
             "read": self._read_from,
             "transaction": self._transaction,
+            "progress": self._progress,
+            "output": self._output,
+            "process": self._process,
+            "drained": self._drained,
             "queue": queues.queue,
             "deliver": queues.deliver,
             "verdict": queues.settlement,
@@ -377,6 +391,20 @@ class Reader:
         found = Transaction(event["name"], outcome, event["stored"], event["in_doubt"])
         self.history.transactions.append(found)
         self.history.sparse.update(map(self.history.partitions.of, event["partitions"]))
+
+    def _progress(self, event: Mapping[str, Any]) -> None:
+        counts = [event.get(name, 0) for name in Progress._fields[1:]]
+        self.history.progress.setdefault(event["source"], []).append(Progress(event["t"], *counts))
+
+    def _output(self, event: Mapping[str, Any]) -> None:
+        self.history.output.append(OutputLine(event["t"], event["process"], event["text"]))
+
+    def _process(self, event: Mapping[str, Any]) -> None:
+        result = event.get("status", 0), event.get("output", ())
+        self.history.process_events.append(ProcessEvent(event["t"], event["process"], event["event"], *result))
+
+    def _drained(self, event: Mapping[str, Any]) -> None:
+        self.history.is_drained = event["complete"]
 
     def _broken(self, event: Mapping[str, Any]) -> None:
         self.history.broken.append(event["message"])

@@ -51,7 +51,7 @@ def broken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
             arena.admin = NoTopics()  # type: ignore[assignment]
             yield arena
 
-    monkeypatch.setattr(engine, "_come_up", come_up)
+    monkeypatch.setattr(engine, "start_cluster", come_up)
 
 
 async def run(folder: Path) -> Verdict:

@@ -51,7 +51,7 @@ def test_every_shipped_experiment_can_be_used(path: Path) -> None:
             "workloads: [{workload: work-queue}]\nfaults: [{fault: workers, at: 1}]",
             "faults[0]: no workload here has 'processes: true'",
         ),
-        ("workloads: []", "workloads: Tuple should have at least 1 item"),
+        ("workloads: []", "workloads: an experiment needs at least one workload"),
         ("cluster: {nodes: 0}", "cluster.nodes: Input should be greater than or equal to 1"),
         ("duration: soon", "duration: Input should be a valid number"),
         ("nam: x", "nam: Extra inputs are not permitted"),

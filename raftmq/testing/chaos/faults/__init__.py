@@ -9,7 +9,17 @@ from __future__ import annotations
 from typing import Any
 
 from raftmq.testing.chaos.arena import Capabilities
-from raftmq.testing.chaos.faults import clients, cluster, deaths, disk, messages, network, processes, shimmed
+from raftmq.testing.chaos.faults import (
+    application,
+    clients,
+    cluster,
+    deaths,
+    disk,
+    messages,
+    network,
+    processes,
+    shimmed,
+)
 from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.plans import Die, FaultPlan
 
@@ -38,6 +48,7 @@ _CLASSES: dict[str, type[Fault[Any]]] = {
     "move-replicas": cluster.MoveReplicasFault,
     "drain-node": cluster.DrainNodeFault,
     "workers": clients.StrikeWorkersFault,
+    "application": application.StrikeApplicationFault,
 }
 _WITHOUT_PROXIES: dict[str, type[Fault[Any]]] = {
     "cut": messages.SilenceFault,

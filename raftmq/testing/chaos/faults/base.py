@@ -64,6 +64,11 @@ class Fault(ABC, Generic[PlanT]):
         """The affected nodes, or the experiment's target before they are chosen."""
         return named(self.targets) or str(getattr(self.plan, "target", ""))
 
+    async def wait_until_due(self) -> None:
+        """Wait, for a limited time, until the fault can hit what it targets. `inject` reports it if it cannot."""
+        if isinstance(self.plan, Targeted):
+            await self.arena.wait_for_role(self.plan)
+
     @abstractmethod
     async def inject(self) -> None:
         """Inject the fault. Raises NotAsPlanned if that fails."""

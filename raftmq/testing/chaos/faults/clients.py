@@ -6,7 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Sequence
 from dataclasses import asdict
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, TypeVar
 
 import grpc
 import grpc.aio
@@ -14,12 +14,11 @@ import grpc.aio
 from raftmq.common.tls.client import open_channel
 from raftmq.testing.chaos.arena import TOPIC, Capabilities
 from raftmq.testing.chaos.faults import network, probe
-from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
+from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
 from raftmq.testing.chaos.faults.network import LOOK_SECONDS, answering, owned, proxies_of
 from raftmq.testing.chaos.faults.processes import are_gone, stopped
-from raftmq.testing.chaos.plans import SlowConsumers, StrikeWorkers
+from raftmq.testing.chaos.plans import SlowConsumers, StrikeApplication, StrikeWorkers
 from raftmq.testing.chaos.proxies import Toxic
-from raftmq.testing.chaos.workers import Worker
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 
 ALL = 2**40
@@ -87,42 +86,55 @@ async def _take_one(channel: grpc.aio.Channel, partition: int) -> _Subscribed:
 # -- workers of queues and groups --------------------------------------------------------------------------------------
 
 
-class StrikeWorkersFault(Fault[StrikeWorkers]):
-    """Kills, pauses or cuts off worker processes. The proof is their process state, or a probe through a cut link."""
+class ClientProcess(Protocol):
+    """A client in a process that the run has started."""
 
-    _struck: tuple[Worker, ...] = ()
+    name: str
+
+    @property
+    def pid(self) -> int | None: ...
+    async def kill(self) -> None: ...
+    def revive(self) -> None: ...
+    def pause(self) -> None: ...
+    def resume(self) -> None: ...
+
+
+StrikeT = TypeVar("StrikeT", StrikeWorkers, StrikeApplication)
+
+
+class ClientProcessFault(Fault[StrikeT]):
+    """Kills, pauses or cuts off client processes. The proof is their process state, or a probe through a cut link."""
+
+    _struck: Sequence[ClientProcess] = ()
     _toxics: tuple[Toxic, ...] = ()
 
     @classmethod
-    def available(cls, plan: StrikeWorkers, means: Capabilities) -> str:
+    def available(cls, plan: StrikeT, means: Capabilities) -> str:
         return means.why_no_proxies if plan.manner == "cut" else ""
 
     @property
-    def title(self) -> str:
-        verb = {"kill": "kill", "pause": "pause", "cut": "cut off"}[self.plan.manner]
-        return f"{verb} {', '.join(worker.name for worker in self._struck) or f'{self.plan.count} workers'}"
+    def subject(self) -> str:
+        return ", ".join(process.name for process in self._struck) or f"{self.plan.count} workers"
 
-    async def inject(self) -> None:
-        running = [worker for worker in self.arena.worker_processes.workers.values() if worker.pid is not None]
-        if len(running) < self.plan.count:
-            raise NotAsPlanned(f"only {len(running)} workers run")
-        self._struck = tuple(self.arena.rng.sample(running, self.plan.count))
-        pids = {worker.name: worker.pid for worker in self._struck}
-        self.proof.evidence["processes"] = pids
-        if self.plan.manner == "cut":
-            await self._cut()
-        elif self.plan.manner == "kill":
-            await asyncio.gather(*(worker.kill() for worker in self._struck))
+    @property
+    def title(self) -> str:
+        return f"{'cut off' if self.plan.manner == 'cut' else self.plan.manner} {self.subject}"
+
+    async def _strike(self, processes: Sequence[ClientProcess]) -> None:
+        """Kill or pause the processes, as the plan says. For a cut, this only records them."""
+        self._struck = processes
+        pids = self.proof.evidence["processes"] = {process.name: process.pid for process in processes}
+        if self.plan.manner == "kill":
+            await asyncio.gather(*(process.kill() for process in processes))
             self.proof.fired = are_gone(pids.values())
-        else:
-            for struck in self._struck:
-                struck.pause()
+        elif self.plan.manner == "pause":
+            for process in processes:
+                process.pause()
             states = self.proof.evidence["states"] = await stopped(pids)
             self.proof.fired = set(states.values()) == {"T"}
 
-    async def _cut(self) -> None:
-        proxies = proxies_of(self.arena)
-        names = [link for worker in self._struck for link in self.arena.worker_processes.links(worker.name)]
+    async def _cut(self, names: Sequence[str]) -> None:
+        proxies, self.means = proxies_of(self.arena), Proxied.means
         port, before = await answering(self.arena, names, pings=1)
         self._toxics = owned(network.black_hole((name, way) for name in names for way in (network.UP, network.DOWN)))
         await proxies.add(self._toxics)
@@ -138,3 +150,14 @@ class StrikeWorkersFault(Fault[StrikeWorkers]):
                 worker.revive()
             elif self.plan.manner == "pause":
                 worker.resume()
+
+
+class StrikeWorkersFault(ClientProcessFault[StrikeWorkers]):
+    async def inject(self) -> None:
+        workers = self.arena.worker_processes
+        running = [worker for worker in workers.workers.values() if worker.pid is not None]
+        if len(running) < self.plan.count:
+            raise NotAsPlanned(f"only {len(running)} workers run")
+        await self._strike(self.arena.rng.sample(running, self.plan.count))
+        if self.plan.manner == "cut":
+            await self._cut([link for worker in self._struck for link in workers.links(worker.name)])

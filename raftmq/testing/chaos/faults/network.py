@@ -136,6 +136,11 @@ def owned(toxics: Iterable[Toxic]) -> tuple[Toxic, ...]:
     return tuple(toxic._replace(owner=owner) for toxic in toxics)
 
 
+def _on_all_protocols(arena: RunContext, toxics: Iterable[Toxic]) -> list[Toxic]:
+    """Extend the toxics on links of gRPC clients to the proxied links of Kafka, AMQP and SQS clients."""
+    return [toxic._replace(proxy=name) for toxic in toxics for name in arena.topology.with_protocols([toxic.proxy])]
+
+
 def proxies_of(arena: RunContext) -> Proxies:
     if arena.proxies is None:
         raise NotAsPlanned("there are no proxies")
@@ -173,14 +178,18 @@ class CutFault(Proxied[Cut]):
     async def inject(self) -> None:
         proxies, tls = proxies_of(self.arena), self.arena.topology.tls
         target, peers = choose(self)
-        ways = directions(self.plan, target, peers)
+        ways = [
+            (proxy, stream)
+            for name, stream in directions(self.plan, target, peers)
+            for proxy in self.arena.topology.with_protocols([name])
+        ]
         self.proof.evidence["links"] = [f"{proxy} {stream}" for proxy, stream in ways]
         port, before = await answering(self.arena, [proxy for proxy, _ in ways], pings=1)
         if self.plan.manner == "refuse":
             self._disabled = tuple(sorted({proxy for proxy, _ in ways}))
             await proxies.enable(self._disabled, False)
         else:
-            self._toxics = owned(cutting(self.plan, target, peers))
+            self._toxics = owned(_on_all_protocols(self.arena, cutting(self.plan, target, peers)))
             await proxies.add(self._toxics)
         self.confirm_role()
         during = await probe.look(port, LOOK_SECONDS, tls=tls)
@@ -211,7 +220,7 @@ class DisturbFault(Proxied[Disturb]):
     async def inject(self) -> None:
         proxies, tls = proxies_of(self.arena), self.arena.topology.tls
         (target,) = self.targets = self.choose()
-        self._toxics = owned(disturbing(self.plan, target, self.arena.nodes))
+        self._toxics = owned(_on_all_protocols(self.arena, disturbing(self.plan, target, self.arena.nodes)))
         if self.plan.toxic == "slow_close":
             await self._slow_to_close(proxies)
             return

@@ -98,6 +98,7 @@ WIDTH = 1080
 LEFT, RIGHT = 92, 12
 PLOT = WIDTH - LEFT - RIGHT
 LANE = 24
+AXIS_HEIGHT = 22
 HEAD, NAME_ROW = 32, 12
 """The height of the area for fault names, and of one row in it."""
 NODE_CLASSES = 7
@@ -121,11 +122,20 @@ class Axis:
         return list(range(0, int(seconds) + 1, step))
 
 
-def _svg(height: int, label: str, body: Sequence[str]) -> str:
+def svg(height: int, label: str, body: Sequence[str]) -> str:
     return (
         f'<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{escape(label)}" '
         f'xmlns="http://www.w3.org/2000/svg">{"".join(body)}</svg>'
     )
+
+
+def background(axis: Axis, windows: Sequence[Window], plot: int) -> list[str]:
+    """Draw the fault periods and the time axis of a chart whose plot is `plot` pixels high."""
+    return [*_shades(axis, windows, plot), *_time_axis(axis, plot, plot + AXIS_HEIGHT)]
+
+
+def lane_label(name: str, top: int) -> str:
+    return f'<text class="tick" x="{LEFT - 8}" y="{top + 15}" text-anchor="end">{escape(name)}</text>'
 
 
 def _shades(axis: Axis, windows: Sequence[Window], height: int) -> list[str]:
@@ -188,7 +198,7 @@ def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Seq
     per_second = 1e6 / step_us
     top = max((b.acknowledged + b.failed + b.unknown for b in buckets), default=1) * per_second or 1
     top = ceiling(top)
-    parts = [*_shades(axis, windows, plot), *_time_axis(axis, plot, height)]
+    parts = background(axis, windows, plot)
     for share in (0.0, 0.5, 1.0):
         y = plot - share * (plot - HEAD)
         parts.append(f'<line class="grid" x1="{LEFT}" y1="{y:.1f}" x2="{LEFT + PLOT}" y2="{y:.1f}"/>')
@@ -203,7 +213,7 @@ def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Seq
                 y -= tall
                 x = axis.x(position * step_us)
                 parts.append(f'<rect class="{css}" x="{x}" y="{y:.1f}" width="{width:.1f}" height="{tall:.1f}"/>')
-    return _svg(height, "records per second over time", parts)
+    return svg(height, "records per second over time", parts)
 
 
 def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequence[Window]) -> str:
@@ -216,7 +226,7 @@ def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequen
         part = (math.log10(max(value, 1.0)) - low) / (high - low)
         return plot - part * (plot - 8)
 
-    parts = [*_shades(axis, windows, plot), *_time_axis(axis, plot, height)]
+    parts = background(axis, windows, plot)
     for power in range(low, high + 1):
         text = f"{10**power:,} ms" if power < 3 else f"{10 ** (power - 3):,} s"
         at = y(10**power)
@@ -228,19 +238,19 @@ def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequen
             value = bucket.percentile(share)
             points.append(None if value is None else (axis.x((position + 0.5) * step_us), y(value)))
         parts.append(_path(points, css))
-    return _svg(height, "latency over time", parts)
+    return svg(height, "latency over time", parts)
 
 
 def lanes(axis: Axis, leaders: dict[str, list[Span]], gaps: dict[str, list[Span]], windows: Sequence[Window]) -> str:
     """Draw one lane per partition, with its leader in the node's colour and its unavailable periods in red below."""
     names = sorted(set(leaders) | set(gaps), key=lambda name: (name != "/0", name))
     plot = LANE * len(names)
-    height = plot + 22
-    parts = [*_shades(axis, windows, plot), *_time_axis(axis, plot, height)]
+    height = plot + AXIS_HEIGHT
+    parts = background(axis, windows, plot)
     for position, name in enumerate(names):
         top = position * LANE
         shown = "controller" if name == "/0" else name
-        parts.append(f'<text class="tick" x="{LEFT - 8}" y="{top + 15}" text-anchor="end">{escape(shown)}</text>')
+        parts.append(lane_label(shown, top))
         spans = leaders.get(name, ())
         parts += [_unheard(axis, before, after, top) for before, after in silences(spans)]
         parts += [_lead(axis, span, top) for span in spans]
@@ -250,7 +260,7 @@ def lanes(axis: Axis, leaders: dict[str, list[Span]], gaps: dict[str, list[Span]
             f"<title>nothing acknowledged for {(gap.end - gap.begin) / 1e6:.1f} s</title></rect>"
             for gap in gaps.get(name, ())
         ]
-    return _svg(height, "leaders over time", parts)
+    return svg(height, "leaders over time", parts)
 
 
 def _lead(axis: Axis, span: Span, top: int) -> str:

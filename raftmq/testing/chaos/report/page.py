@@ -9,13 +9,15 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.testing.chaos.experiment import Experiment
-from raftmq.testing.chaos.report import charts
+from raftmq.testing.chaos.report import application, charts
+from raftmq.testing.chaos.report.summary import sentences
 from raftmq.testing.chaos.verdict import PropertyResult, Verdict
 from raftmq.testing.history.history import History
 
 STEPS = 160
 """The approximate number of bars across the page."""
 SHORTEST_STEP_US = 200_000
+PROGRESS_STEP_US = 1_000_000
 EVIDENCE_SHOWN = 5
 
 
@@ -44,8 +46,8 @@ def write(path: Path, experiment: Experiment, verdict: Verdict, events: History,
 def _head(experiment: Experiment, verdict: Verdict, seed: int) -> str:
     cluster = experiment.cluster
     facts = (
-        f"{cluster.nodes} nodes, {cluster.partitions} partitions with {min(cluster.replicas, cluster.nodes)} replicas; "
-        f"{experiment.duration:g} s of load with faults, {experiment.settle:g} s without; seed {seed}"
+        f"Nodes: {cluster.nodes}. Replicas per partition: {min(cluster.replicas, cluster.nodes)}. "
+        f"The load ran for {experiment.duration:g} s with faults and {experiment.settle:g} s without. Seed: {seed}."
     )
     reasons = "".join(f"<p>{escape(reason)}</p>" for reason in verdict.reasons)
     return (
@@ -58,46 +60,20 @@ def _head(experiment: Experiment, verdict: Verdict, seed: int) -> str:
 
 def _numbers(verdict: Verdict) -> str:
     figures = verdict.figures
-    shown: list[tuple[str, Any]] = [
-        ("records sent", figures["sent"]),
-        ("acknowledged", figures["acknowledged"]),
-        ("surely not stored", figures["failed"]),
-        ("unknown", figures["unknown"]),
-        ("polled", figures["polled"]),
-        ("faults fired", figures["faults_fired"]),
-    ]
-    cells = [f"<div><b>{value:,}</b><span>{name}</span></div>" for name, value in shown]
-    if "leader_after_heal_s" in figures:
-        for name in ("leader", "acknowledged"):
-            value = figures[f"{name}_after_heal_s"]
-            shown_as = "never" if value is None else f"{value:g} s"
-            cells.append(f"<div><b>{shown_as}</b><span>{name} after heal, slowest</span></div>")
-    return f'<div class="numbers">{"".join(cells)}</div><p class="soft">{escape(_sentences(figures))}</p>'
-
-
-def _sentences(figures: dict[str, Any]) -> str:
-    """Describe the figures that are not properties. A run of an earlier version may lack some of them."""
-    said = []
-    if figures.get("unavailable_in_faults_s") is not None:
-        elections = figures["elections_in_faults"]
-        said.append(
-            f"While faults lasted, the partition that fared worst had no acknowledgement for "
-            f"{figures['unavailable_in_faults_s']:g} s"
-            + ("." if elections is None else f", and none had more than {elections} elections.")
-        )
-    if figures.get("p99_before_ms") is not None:
-        back = figures["p99_back_after_s"]
-        when = "not within the run" if back is None else f"{back:g} s after it"
-        said.append(
-            f"99 of 100 acknowledgements took at most {figures['p99_before_ms']:g} ms before the first fault; at most "
-            f"twice that again after the last one: {when}."
-        )
-    if figures.get("stalled_s"):
-        said.append(
-            f"Nodes or the experiment itself waited for a processor for {figures['stalled_s']:g} s of "
-            f"{figures['seconds']:g} s."
-        )
-    return " ".join(said)
+    shown: list[tuple[str, str]] = []
+    if figures["sent"]:
+        names = {
+            "sent": "records sent",
+            "acknowledged": "acknowledged",
+            "failed": "failed",
+            "unknown": "unknown outcome",
+            "polled": "consumed",
+        }
+        shown += [(label, f"{figures[name]:,}") for name, label in names.items()]
+    shown += [(f"finished in {name}", f"{counts['done']:,}") for name, counts in figures.get("application", {}).items()]
+    shown.append(("faults fired", f"{figures['faults_fired']:,}"))
+    cells = "".join(f"<div><b>{value}</b><span>{escape(label)}</span></div>" for label, value in shown)
+    return f'<div class="numbers">{cells}</div><p class="soft">{escape(" ".join(sentences(figures)))}</p>'
 
 
 def _resources(figures: dict[str, Any]) -> str:
@@ -108,8 +84,8 @@ def _resources(figures: dict[str, Any]) -> str:
         for node, (before, after) in figures.get("resources", {}).items()
     )
     heads = "".join(f'<th style="text-align:right">{name}</th>' for name in ("threads", "open files", "MiB"))
-    head = f"<tr><th>Before the faults, and at the end</th>{heads}<th></th></tr>"
-    return f'<h2>What the nodes hold of the machine</h2><table class="narrow">{head}{rows}</table>' if rows else ""
+    head = f"<tr><th>Before the faults → at the end</th>{heads}<th></th></tr>"
+    return f'<h2>Resource usage</h2><table class="narrow">{head}{rows}</table>' if rows else ""
 
 
 def _charts(events: History) -> str:
@@ -120,20 +96,32 @@ def _charts(events: History) -> str:
     nodes = sorted({observation.node for observation in events.observations})
     node_key = "".join(f'<i style="background:var(--n{node % charts.NODE_CLASSES})"></i>node {node}' for node in nodes)
     if any(map(charts.silences, leaders.values())):
-        node_key += '<i class="unheard" style="background:var(--ink)"></i>pale: it led, and did not answer'
+        node_key += '<i class="unheard" style="background:var(--ink)"></i>pale: the leader did not respond'
     longest = max((gap.end - gap.begin for spans in gaps.values() for gap in spans), default=0)
-    said = f"longest {longest / 1e6:.1f} s" if longest else "there was none"
-    return (
-        "<h2>Throughput</h2>"
-        + _key(("--ok", "acknowledged"), ("--warn", "unknown"), ("--bad", "surely not stored"), ("--fault", "a fault"))
-        + _card(charts.throughput(axis, slices, step, windows))
-        + "<h2>Latency of what was acknowledged</h2>"
-        + _key(("--n1", "median"), ("--n2", "99th percentile"), ("--fault", "a fault"))
-        + _card(charts.latency(axis, slices, step, windows))
-        + "<h2>Leaders, and when nothing was acknowledged</h2>"
-        + f'<p class="key">{node_key}<i style="background:var(--bad)"></i>no acknowledgement for 1 s or more '
-        f"although one was waited for: {said}</p>" + _card(charts.lanes(axis, leaders, gaps, windows))
-    )
+    said = f"longest: {longest / 1e6:.1f} s" if longest else "did not occur"
+    sections = []
+    if len(events.sends):
+        sections += [
+            "<h2>Throughput</h2>",
+            _key(("--ok", "acknowledged"), ("--warn", "unknown outcome"), ("--bad", "failed"), ("--fault", "fault")),
+            _card(charts.throughput(axis, slices, step, windows)),
+            "<h2>Acknowledgement latency</h2>",
+            _key(("--n1", "median"), ("--n2", "99th percentile"), ("--fault", "fault")),
+            _card(charts.latency(axis, slices, step, windows)),
+        ]
+        node_key += f'<i style="background:var(--bad)"></i>no acknowledgement for 1 s or more ({said})'
+    if events.progress:
+        wide = max(step, PROGRESS_STEP_US)
+        sections += [
+            "<h2>Application throughput</h2>",
+            _key(("--ok", "messages finished, as counted by the broker"), ("--fault", "fault")),
+            _card(charts.throughput(axis, application.progress(events, wide), wide, windows)),
+        ]
+    if events.process_events:
+        sections += ["<h2>Application output</h2>", _card(application.output_lanes(axis, events))]
+        sections.append(application.timeline(events))
+    sections += [f'<h2>Leaders</h2><p class="key">{node_key}</p>', _card(charts.lanes(axis, leaders, gaps, windows))]
+    return "".join(sections)
 
 
 def _key(*entries: tuple[str, str]) -> str:
@@ -148,7 +136,7 @@ def _properties(verdict: Verdict) -> str:
     rows = "".join(_property(judged) for judged in verdict.judged)
     return (
         "<h2>Properties</h2><table><tr><th>Property</th><th></th>"
-        f'<th style="text-align:right">Examined</th><th>What it says</th></tr>{rows}</table>'
+        f'<th style="text-align:right">Examined</th><th>Statement</th></tr>{rows}</table>'
     )
 
 
@@ -176,8 +164,8 @@ def _faults(verdict: Verdict) -> str:
         f"<td>{_evidence(fault)}</td></tr>"
         for fault in verdict.faults
     )
-    head = "<tr><th>Fault</th><th></th><th></th><th>By means of</th><th>Evidence</th></tr>"
-    return f"<h2>Faults, and what proves them</h2><table>{head}{rows}</table>"
+    head = "<tr><th>Fault</th><th></th><th></th><th>Mechanism</th><th>Evidence</th></tr>"
+    return f"<h2>Faults and their proofs</h2><table>{head}{rows}</table>"
 
 
 def _evidence(fault: dict[str, Any]) -> str:
@@ -192,7 +180,7 @@ def _evidence(fault: dict[str, Any]) -> str:
 
 def _again(experiment: Experiment, seed: int, path: Path) -> str:
     return (
-        "<h2>Again</h2><p>The same schedule: <code>"
-        f"raftmq chaos run {escape(experiment.name)} --seed {seed}</code>. The same history, judged by the checks "
-        f"of another day: <code>raftmq chaos check {escape(str(path.parent))}</code>.</p>"
+        f"<h2>Reproducing this run</h2><p>To repeat the same fault schedule, run {escape(experiment.name)} with "
+        f"<code>--seed {seed}</code>. To check this history again, run "
+        f"<code>raftmq chaos check {escape(str(path.parent))}</code>.</p>"
     )

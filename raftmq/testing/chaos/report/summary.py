@@ -13,13 +13,14 @@ from raftmq.testing.chaos.verdict import REPORT_FILE, Level, Verdict
 
 STYLES = {Level.PASS: "bold green", Level.FAIL: "bold red", Level.INVALID: "bold yellow", Level.UNAVAILABLE: "bold"}
 EVIDENCE_SHOWN = 3
+DELAYS_SHOWN = 6
 
 
 def render(verdict: Verdict, folder: Path) -> RenderableType:
     parts: list[RenderableType] = [table for table in (_faults(verdict), _properties(verdict)) if table.row_count]
     figures = verdict.figures
     if figures:
-        parts.append(Text(sentence(figures)))
+        parts += map(Text, sentences(figures))
     parts.append(Text(f"{verdict.experiment}: {verdict.level.value}", style=STYLES[verdict.level]))
     parts += [Text(f"  {reason}") for reason in verdict.reasons]
     if figures:
@@ -27,25 +28,59 @@ def render(verdict: Verdict, folder: Path) -> RenderableType:
     return Group(*parts)
 
 
-def sentence(figures: dict[str, Any]) -> str:
-    """The run's figures, in words."""
-    words = (
-        f"{figures['sent']:,} records sent: {figures['acknowledged']:,} acknowledged, {figures['failed']:,} failed, "
-        f"{figures['unknown']:,} unknown; {figures['polled']:,} polled"
-    )
-    if figures.get("unavailable_in_faults_s") is not None:
-        words += f"; during the faults at most {figures['unavailable_in_faults_s']:g} s without an acknowledgement"
-    if "leader_after_heal_s" in figures:
-        words += (
-            f"; after the last fault a leader everywhere within {_seconds(figures['leader_after_heal_s'])}, "
-            f"an acknowledgement everywhere within {_seconds(figures['acknowledged_after_heal_s'])}"
+def sentences(figures: dict[str, Any]) -> list[str]:
+    """Describe the figures of a run. A run of an earlier version may lack some of them."""
+    said = []
+    if figures["sent"]:
+        said.append(
+            f"Clients sent {figures['sent']:,} records: {figures['acknowledged']:,} were acknowledged, "
+            f"{figures['failed']:,} failed, and {figures['unknown']:,} had an unknown outcome. "
+            f"Consumers received {figures['polled']:,}."
         )
-    if figures.get("p99_before_ms") is not None:
+    if (outage := figures.get("unavailable_in_faults_s")) is not None:
+        said.append(f"During the faults, the longest wait for an acknowledgement was {outage:g} s.")
+    if (elections := figures.get("elections_in_faults")) is not None:
+        most = f"more than {_counted(elections, 'election')}" if elections else "an election"
+        said.append(f"No partition had {most} during the faults.")
+    for name, what in (("leader_after_heal_s", "a leader"), ("acknowledged_after_heal_s", "acknowledged a record")):
+        if name in figures and figures[name] is None:
+            said.append(f"After the last fault, not every partition had {what} by the end of the run.")
+        elif name in figures:
+            said.append(f"After the last fault, every partition had {what} within {figures[name]:.1f} s.")
+    if (before := figures.get("p99_before_ms")) is not None:
         back = figures["p99_back_after_s"]
-        words += f"; p99 {figures['p99_before_ms']:g} ms before the faults, twice that at most again " + (
-            "not within the run" if back is None else f"{back:g} s after them"
+        said.append(
+            f"The p99 latency was {before:,g} ms before the first fault, and "
+            + ("stayed above twice that." if back is None else f"was below twice that {back:g} s after the last one.")
         )
-    return words
+    for source, counts in figures.get("application", {}).items():
+        said += _application(source, counts)
+    if stalled := figures.get("stalled_s"):
+        said.append(f"The nodes or the experiment waited for a CPU for {stalled:g} s of {figures['seconds']:g} s.")
+    return said
+
+
+def _application(source: str, counts: dict[str, Any]) -> list[str]:
+    said = []
+    if source.startswith("queue "):
+        said.append(
+            f"In {source}, the application acknowledged {_counted(counts['acknowledged'], 'message')}. Redeliveries "
+            f"followed {_counted(counts['expired_leases'], 'expired lease')} and "
+            f"{_counted(counts['retries'], 'reported failure')}."
+        )
+    delays = counts["resumed_after_s"]
+    if None in delays:
+        said.append(f"Processing of {source} did not resume after a fault.")
+    elif 0 < len(delays) <= DELAYS_SHOWN:
+        listed = ", ".join(f"{delay:g} s" for delay in delays)
+        said.append(f"After the end of each fault, processing of {source} resumed within {listed}.")
+    elif delays:
+        said.append(f"After the end of each fault, processing of {source} resumed within at most {max(delays):g} s.")
+    return said
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _faults(verdict: Verdict) -> Table:
@@ -67,7 +102,3 @@ def _properties(verdict: Verdict) -> Table:
         word = Text(judged.word, style={"violated": "red", "holds": "green"}.get(judged.word, "yellow"))
         table.add_row(judged.name, word, f"{judged.examined:,}", "\n".join(judged.evidence[:EVIDENCE_SHOWN]))
     return table
-
-
-def _seconds(value: float | None) -> str:
-    return "never" if value is None else f"{value:.1f} s"

@@ -72,6 +72,8 @@ def amqp_settings(plans: Sequence[WorkloadPlan], topic: str) -> str:
 
 def coordinator_partition(experiment: Experiment) -> str:
     """Return the internal partition that coordinates the first consumer group or transactional producer, or ""."""
+    if experiment.application is not None and experiment.application.groups:
+        return _internal_partition(GROUPS_TOPIC, experiment.application.groups[0])
     for number, plan in enumerate(experiment.workloads):
         match plan:
             case ConsumerGroup():

@@ -12,6 +12,7 @@ from functools import partial
 from raftmq.common.frozen import frozen
 from raftmq.testing.history.history import History
 from raftmq.testing.history.properties import (
+    application,
     availability,
     elections,
     groups,
@@ -45,11 +46,13 @@ _PROPERTIES: tuple[Callable[..., Findings], ...] = (
     queues.queue_schedule,
     groups.group_offsets, groups.group_progress, groups.group_fencing, groups.group_owners, groups.group_delivered,
     transactions.transaction_atomicity,
+    application.application_runs, application.application_queues, application.application_groups,
+    application.application_resumes, application.application_check,
     availability.availability, elections.elections, liveness.liveness,
 )  # fmt: skip
 _BOUNDED = (
     records.no_lost_write, records.no_dirty_read, order.log_start, availability.availability, elections.elections,
-    liveness.liveness,
+    liveness.liveness, application.application_resumes,
 )  # fmt: skip
 """Properties that also depend on the experiment's bounds."""
 

@@ -25,6 +25,7 @@ class Bounds:
     elections_max: int | None = None
     retention_bytes: int = 0
     """The retention of each partition of the load's topic. 0: no records are removed."""
+    resume_s: float = 30.0
 
 
 def judge_time(history: History, found: Findings, said: str, begin: int, end: int, bound: float) -> None:

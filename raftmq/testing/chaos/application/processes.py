@@ -1,0 +1,163 @@
+"""Runs the commands of an application, and records their output and exits in the history.
+
+Each command runs in a new session. Signals go to that session's process group, so they reach the command's children
+and no other process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from string import Template
+
+from raftmq.testing.chaos.tail import LogTail
+from raftmq.testing.history.recording import Recorder
+
+POLL_S = 0.02
+RESTART_DELAY_S = 1.0
+STOP_SECONDS = 10.0
+"""The time between SIGTERM and SIGKILL."""
+LINES_MAX, LINE_LENGTH_MAX = 20_000, 500
+"""The limits on the output of one process in the history. Its log file has all output."""
+
+
+@dataclass(frozen=True)
+class Environment:
+    """What all commands of an application share."""
+
+    directory: Path
+    variables: Mapping[str, str]
+    logs: Path
+    recorder: Recorder
+
+
+class ApplicationProcess:
+    """One instance of a command. Its process is replaced when a fault that killed it is healed."""
+
+    def __init__(self, name: str, arguments: Sequence[str], environment: Environment) -> None:
+        self.name = name
+        self._environment = environment
+        self._variables = {**environment.variables, "RAFTMQ_CHAOS_PROCESS": name}
+        self._arguments = [Template(argument).safe_substitute(self._variables) for argument in arguments]
+        self._output = LogTail(environment.logs / f"{name}.log")
+        self._process: subprocess.Popen[bytes] | None = None
+        self._is_exit_expected = False
+        self._may_run = asyncio.Event()
+        self._lines = 0
+        self._awaited: list[tuple[str, asyncio.Event]] = []
+        self.last_lines: list[str] = []
+        self.has_crashed = False
+
+    @property
+    def pid(self) -> int | None:
+        """The id of the current process, whether it is running or paused."""
+        return None if self._process is None or self._process.returncode is not None else self._process.pid
+
+    def start(self) -> None:
+        """Start the process. Raises OSError if the command cannot be run."""
+        with self._output.path.open("ab") as log:
+            self._process = subprocess.Popen(  # noqa: S603  running the user's command is the purpose
+                self._arguments,
+                cwd=self._environment.directory,
+                env=self._variables,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self._is_exit_expected = False
+        self._may_run.set()
+        self._environment.recorder.write("process", process=self.name, event="started")
+
+    async def wait(self) -> int:
+        """Record the output until the process exits, and return its exit status."""
+        process = self._process
+        assert process is not None
+        # WNOWAIT leaves the process a zombie, so its group id cannot be reused before its children are killed.
+        while process.returncode is None and not os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            self._record_output()
+            await asyncio.sleep(POLL_S)
+        if process.returncode is None:
+            self._signal(signal.SIGKILL)
+        status = process.wait()
+        self._record_output(to_end=True)
+        return status
+
+    async def supervise(self, *, restart: bool) -> None:
+        """Watch the started process until it exits for good. Raises OSError if it cannot be started again."""
+        while True:
+            status = await self.wait()
+            if not self._is_exit_expected:
+                event = "finished" if status == 0 else "restarted" if restart else "crashed"
+                self._environment.recorder.write(
+                    "process", process=self.name, event=event, status=status, output=self.last_lines
+                )
+                if event != "restarted":
+                    self.has_crashed = event == "crashed"
+                    return
+                await asyncio.sleep(RESTART_DELAY_S)
+            await self._may_run.wait()
+            self.start()
+
+    async def printed(self, text: str) -> None:
+        """Wait for the next line of output that contains `text`."""
+        entry = text, asyncio.Event()
+        self._awaited.append(entry)
+        try:
+            await entry[1].wait()
+        finally:
+            self._awaited.remove(entry)
+
+    async def kill(self) -> None:
+        """Kill the process with SIGKILL. It stays down until `revive` is called."""
+        if self._process is not None:
+            self._expect_exit(signal.SIGKILL)
+            await self.wait()
+
+    async def stop(self) -> None:
+        """Stop the process with SIGTERM, or with SIGKILL if it is still running after STOP_SECONDS."""
+        if self._process is not None:
+            self._expect_exit(signal.SIGTERM)
+            self.resume()
+            try:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self.wait(), STOP_SECONDS)
+            finally:
+                await self.kill()
+
+    def revive(self) -> None:
+        self._may_run.set()
+
+    def pause(self) -> None:
+        self._signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        self._signal(signal.SIGCONT)
+
+    def _expect_exit(self, number: signal.Signals) -> None:
+        self._is_exit_expected = True
+        self._may_run.clear()
+        self._signal(number)
+
+    def _signal(self, number: signal.Signals) -> None:
+        if (pid := self.pid) is not None:
+            with suppress(ProcessLookupError):
+                os.killpg(pid, number)
+
+    def _record_output(self, *, to_end: bool = False) -> None:
+        for line in self._output.new_lines(to_end=to_end):
+            self._lines += 1
+            text = line[:LINE_LENGTH_MAX]
+            self.last_lines = [*self.last_lines[-4:], text]
+            if self._lines <= LINES_MAX:
+                shown = text if self._lines < LINES_MAX else f"(further output is in {self._output.path.name})"
+                self._environment.recorder.write("output", process=self.name, text=shown)
+            for awaited, event in self._awaited:
+                if awaited in line:
+                    event.set()

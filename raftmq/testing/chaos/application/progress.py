@@ -1,0 +1,84 @@
+"""Records the progress of an application's queues and consumer groups, as the broker counts it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
+from raftmq.client import Client
+from raftmq.errors import RaftmqError
+from raftmq.testing.chaos.application.plan import ApplicationPlan, QueuePlan
+from raftmq.testing.history.recording import Recorder
+
+POLL_S = 0.25
+TIMEOUT_MS = 2_000
+Counts = dict[str, int]
+
+
+class ProgressWatcher:
+    """Polls each queue and group in a separate task, so that one without a leader does not delay the others."""
+
+    def __init__(self, plan: ApplicationPlan, client: Client, recorder: Recorder) -> None:
+        self._client = client
+        self._recorder = recorder
+        self._readers: dict[str, Callable[[], Awaitable[Counts | None]]] = {
+            **{queue.title: partial(self._read_queue, queue) for queue in plan.queues},
+            **{f"group {group}": partial(self._read_group, group) for group in plan.groups},
+        }
+        self._latest: dict[str, Counts] = {}
+
+    @property
+    def idle(self) -> list[str]:
+        """The queues and groups that do not exist yet, or of which the application has processed nothing."""
+        return [source for source in self._readers if not self._latest.get(source, {}).get("done")]
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        await asyncio.gather(*map(self._poll, self._readers))
+
+    async def is_drained(self) -> bool:
+        """Read all counts now, and return whether there is no backlog."""
+        found = await asyncio.gather(*map(self._record, self._readers))
+        return all(counts is not None and not counts["backlog"] for counts in found)
+
+    async def _poll(self, source: str) -> None:
+        while True:
+            await self._record(source)
+            await asyncio.sleep(POLL_S)
+
+    async def _record(self, source: str) -> Counts | None:
+        with suppress(RaftmqError):  # it does not exist yet, or has no leader
+            if (counts := await self._readers[source]()) is not None:
+                self._latest[source] = counts
+                self._recorder.write("progress", source=source, **counts)
+                return counts
+        return None
+
+    async def _read_queue(self, queue: QueuePlan) -> Counts:
+        group, partitions = await self._client.queues.describe_group(*queue.address, timeout_ms=TIMEOUT_MS)
+
+        def total(*names: str) -> int:
+            return sum(getattr(counts, name) for counts in partitions for name in names)
+
+        discarded = ["dropped", "skipped", "purged"]
+        discarded += ["expired"] if group.settings.at_expiry == "drop" else []
+        discarded += ["overflowed"] if group.settings.at_overflow == "drop" else []
+        return {
+            "done": total("done", "parked"),
+            "backlog": total("backlog") - total("parked"),
+            "acknowledged": total("acked"),
+            "discarded": total(*discarded),
+            "retries": total("retried"),
+            "expired_leases": total("expired_leases"),
+        }
+
+    async def _read_group(self, group: str) -> Counts | None:
+        partitions = (await self._client.groups.describe(group, timeout_ms=TIMEOUT_MS)).partitions
+        if not partitions or any(partition.lag is None for partition in partitions):
+            return None
+        return {
+            "done": sum(partition.committed or 0 for partition in partitions),
+            "backlog": sum(partition.lag or 0 for partition in partitions),
+        }

@@ -1,0 +1,127 @@
+"""Takes an application through a run: setup, start, draining, and its own check."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Coroutine
+from pathlib import Path
+from string import Template
+from typing import Any
+
+from raftmq.client import Client
+from raftmq.testing.chaos.application.plan import ApplicationPlan, arguments_of
+from raftmq.testing.chaos.application.processes import ApplicationProcess, Environment
+from raftmq.testing.chaos.application.progress import POLL_S, ProgressWatcher
+from raftmq.testing.chaos.topology import Topology
+from raftmq.testing.history.recording import Recorder
+
+
+class ApplicationError(Exception):
+    """The application could not be run, so the experiment shows nothing about it."""
+
+
+class Application:
+    """The application of one run. `close` must be called, and ends all of its processes."""
+
+    def __init__(
+        self, plan: ApplicationPlan, topology: Topology, folder: Path, client: Client, recorder: Recorder
+    ) -> None:
+        self._plan = plan
+        self._recorder = recorder
+        self._progress = ProgressWatcher(plan, client, recorder)
+        self._tasks: list[asyncio.Task[None]] = []
+        own = folder.resolve() / "application"
+        (own / "state").mkdir(parents=True)
+        variables = {
+            **os.environ,
+            # This makes `python` and `raftmq` those of the running installation, even if it is not activated.
+            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]),
+            "PYTHONUNBUFFERED": "1",
+            "RAFTMQ_CHAOS_DIR": str(own / "state"),
+            **topology.client_environment,
+        }
+        variables |= {name: Template(value).safe_substitute(variables) for name, value in plan.env.items()}
+        self._environment = Environment(Path(plan.directory), variables, own, recorder)
+        self.instances = {
+            process.name: [
+                ApplicationProcess(f"{process.name}.{number + 1}", arguments_of(process.command), self._environment)
+                for number in range(process.instances)
+            ]
+            for process in plan.processes
+        }
+        """The instances of each command, by its name."""
+
+    async def start(self) -> None:
+        """Run the setup, start the processes, and wait until every queue and group shows progress.
+
+        Raises ApplicationError if one of these steps fails, and OSError if a command cannot be run.
+        """
+        if self._plan.setup is not None:
+            status, output = await self._run_once("setup", self._plan.setup)
+            if status:
+                raise ApplicationError(f"setup exited with status {status}: {' | '.join(output)}")
+        for plan in self._plan.processes:
+            for process in self.instances[plan.name]:
+                process.start()
+                self._spawn(process.supervise(restart=plan.restart))
+        self._spawn(self._progress.run())
+        deadline = asyncio.get_running_loop().time() + self._plan.timeout
+        while idle := self._progress.idle:
+            for process in self._processes():
+                if process.has_crashed:
+                    raise ApplicationError(f"{process.name} crashed at startup: {' | '.join(process.last_lines)}")
+            if asyncio.get_running_loop().time() > deadline:
+                raise ApplicationError(f"nothing was processed from {', '.join(idle)} in {self._plan.timeout:g} s")
+            await asyncio.sleep(POLL_S / 5)
+
+    async def finish(self) -> None:
+        """Stop the producers, let the consumers work off the backlog, stop them, and run the check.
+
+        Raises ApplicationError if the check does not finish in time.
+        """
+        await self._stop("producer")
+        deadline = asyncio.get_running_loop().time() + self._plan.timeout
+        while not (is_drained := await self._progress.is_drained()) and asyncio.get_running_loop().time() < deadline:
+            await asyncio.sleep(POLL_S)
+        self._recorder.write("drained", complete=is_drained)
+        await self._stop("consumer")
+        await self._end_tasks()
+        if self._plan.check is not None:
+            status, output = await self._run_once("check", self._plan.check)
+            self._recorder.write("process", process="check", event="checked", status=status, output=output)
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*(process.kill() for process in self._processes()))
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _processes(self) -> list[ApplicationProcess]:
+        return [process for instances in self.instances.values() for process in instances]
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.append(asyncio.create_task(work))
+
+    async def _end_tasks(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        for result in await asyncio.gather(*self._tasks, return_exceptions=True):
+            if isinstance(result, Exception):
+                raise result
+
+    async def _stop(self, role: str) -> None:
+        names = [plan.name for plan in self._plan.processes if plan.role == role]
+        await asyncio.gather(*(process.stop() for name in names for process in self.instances[name]))
+
+    async def _run_once(self, name: str, command: str | list[str]) -> tuple[int, list[str]]:
+        """Run a command to its end, and return its exit status and last lines of output."""
+        process = ApplicationProcess(name, arguments_of(command), self._environment)
+        process.start()
+        try:
+            return await asyncio.wait_for(process.wait(), self._plan.timeout), process.last_lines
+        except TimeoutError:
+            raise ApplicationError(f"{name} did not finish in {self._plan.timeout:g} s") from None
+        finally:
+            await process.kill()

@@ -1,0 +1,99 @@
+"""Checks a user's own application, by the broker's counts, its processes' exits, and its own check command."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+
+from raftmq.testing.history.history import NEVER, History, ProcessEvent, Progress
+from raftmq.testing.history.properties.bounds import Bounds, judge_time
+from raftmq.testing.history.properties.findings import Findings, seconds
+
+
+def application_runs(history: History) -> Findings:
+    """No process of the application crashes, unless the experiment allows it to be restarted."""
+    found = Findings()
+    for event in history.process_events:
+        found.examined += event.event == "started"
+        if event.event == "crashed":
+            found.add(f"{event.process} exited with status {event.status} at {seconds(event.time)}{_output(event)}")
+    return found
+
+
+def application_queues(history: History) -> Findings:
+    """Every message in the application's queues is acknowledged or dead-lettered by the end."""
+    found = Findings()
+    for source, last in _final(history, found, "queue "):
+        if last.backlog:
+            found.add(f"{source}: {last.backlog:,} messages were neither acknowledged nor dead-lettered")
+        if last.discarded:
+            found.add(f"{source}: {last.discarded:,} messages were discarded without an acknowledgement")
+    return found
+
+
+def application_groups(history: History) -> Findings:
+    """The application's consumer groups have committed all records by the end."""
+    found = Findings()
+    for source, last in _final(history, found, "group "):
+        if last.backlog:
+            found.add(f"{source} has a lag of {last.backlog:,} records")
+    return found
+
+
+def _final(history: History, found: Findings, kind: str) -> list[tuple[str, Progress]]:
+    """Return the last counts of each queue or each group, and count their messages as examined."""
+    final = [(source, samples[-1]) for source, samples in history.progress.items() if source.startswith(kind)]
+    for source, last in final:
+        found.examined += last.done + last.backlog
+        if history.is_drained is False and not any(samples[-1].backlog for samples in history.progress.values()):
+            found.unclear.append(f"the final counts could not be read; those of {source} may be out of date")
+    return final
+
+
+def application_resumes(history: History, bounds: Bounds) -> Findings:
+    """After each fault, the application processes messages again, or has no backlog, within the stated time."""
+    found = Findings()
+    for _, healed in history.fault_spans:
+        for source, samples in history.progress.items() if healed != NEVER else ():
+            found.examined += 1
+            resumed = resumed_at(samples, healed)
+            if resumed is None:
+                violation = f"{source} made no progress after the fault that ended at {seconds(healed)}"
+                judge_time(history, found, violation, healed, history.end, 0)
+            elif _without_faults_s(history, healed, resumed) > bounds.resume_s:
+                violation = (
+                    f"{source} made progress {(resumed - healed) / 1e6:.1f} s after the fault that ended at "
+                    f"{seconds(healed)}; the limit is {bounds.resume_s:g} s"
+                )
+                judge_time(history, found, violation, healed, resumed, bounds.resume_s)
+    return found
+
+
+def _without_faults_s(history: History, begin: int, end: int) -> float:
+    """Return the seconds between two times during which no fault was active."""
+    faulty = sum(max(0, min(end, healed) - max(begin, injected)) for injected, healed in history.fault_spans)
+    return (end - begin - faulty) / 1e6
+
+
+def resumed_at(samples: Sequence[Progress], since: int) -> int | None:
+    """Return when a queue or group first had no backlog, or advanced, after `since`. None means never.
+
+    Progress counts from the first sample after `since`, because anything earlier may have preceded the fault.
+    """
+    first = bisect_left(samples, since, key=lambda sample: sample.time)
+    return next((one.time for one in samples[first:] if not one.backlog or one.done > samples[first].done), None)
+
+
+def application_check(history: History) -> Findings:
+    """The application's own check command exits with status 0."""
+    found = Findings()
+    for event in history.process_events:
+        if event.event == "checked":
+            found.examined += 1
+            if event.status:
+                found.add(f"the check exited with status {event.status}{_output(event)}")
+    return found
+
+
+def _output(event: ProcessEvent) -> str:
+    return f": {' | '.join(event.output)}" if event.output else ""

@@ -1,0 +1,200 @@
+"""Tests the user's own application as a workload: its schema, its processes, its properties and its report."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftmq.testing.chaos import topology
+from raftmq.testing.chaos.application import processes
+from raftmq.testing.chaos.application.processes import ApplicationProcess, Environment
+from raftmq.testing.chaos.experiment import ClusterPlan, Experiment, ExperimentError, load, parse
+from raftmq.testing.chaos.faults.base import until
+from raftmq.testing.chaos.faults.processes import stopped
+from raftmq.testing.chaos.report import page
+from raftmq.testing.chaos.verdict import Level, Verdict, judge
+from raftmq.testing.history.history import History
+from raftmq.testing.history.recording import Recorder, of
+from tests.support.chaos.verdict import FIRED
+from tests.testing.chaos import short_runs
+
+EXAMPLES = Path(__file__).parents[3] / "examples" / "chaos"
+TEXT = """
+name: x
+shows: y
+checks: [application-runs]
+application:
+  processes: [{name: worker, command: work}]
+  queues: [{amqp: tasks}]
+  groups: [audit]
+  check: verify
+"""
+SECOND = 1_000_000
+Event = dict[str, Any]
+
+
+def progress(second: float, done: int, backlog: int, source: str = "queue tasks", **more: int) -> Event:
+    return {"t": int(second * SECOND), "f": "progress", "source": source, "done": done, "backlog": backlog, **more}
+
+
+def process(second: int, event: str, name: str = "worker.1", **more: object) -> Event:
+    return {"t": second * SECOND, "f": "process", "process": name, "event": event, **more}
+
+
+def recorded(*more: Event, resumes_at: int = 5) -> History:
+    events = [
+        process(0, "started"),
+        {"t": SECOND, "f": "output", "process": "worker.1", "text": "billed <order> 1"},
+        {"t": 2 * SECOND, "f": "fault", "type": "inject", "fault": 0, "name": "kill worker.1"},
+        {"t": 3 * SECOND, "f": "fault", "type": "heal", "fault": 0},
+        progress(1, 1, 2),
+        progress(3.5, 2, 4),
+        progress(resumes_at, 6, 0),
+        progress(4, 6, 0, "group audit"),
+        process(60, "checked", "check", status=0),
+        *more,
+    ]
+    return of(sorted(events, key=lambda event: event["t"]))
+
+
+def verdict(events: History) -> Verdict:
+    return judge(parse(TEXT, source="x"), events, [FIRED])
+
+
+def test_an_application_that_recovers_passes() -> None:
+    found = verdict(recorded())
+    assert (found.level, found.reasons) == (Level.PASS, ())
+    assert found.figures["application"]["queue tasks"]["resumed_after_s"] == [2.0]
+
+
+@pytest.mark.parametrize(
+    ("event", "reason"),
+    [
+        (process(9, "crashed", status=3, output=["boom"]), "application-runs: worker.1 exited with status 3 at 9.000"),
+        (progress(50, 6, 2), "application-queues: queue tasks: 2 messages were neither acknowledged nor"),
+        (progress(50, 8, 0, discarded=2), "application-queues: queue tasks: 2 messages were discarded"),
+        (progress(50, 6, 7, "group audit"), "application-groups: group audit has a lag of 7 records"),
+        (
+            process(61, "checked", status=1, output=["twice"]),
+            "application-check: the check exited with status 1: twice",
+        ),
+    ],
+)
+def test_each_violation_fails_the_run(event: Event, reason: str) -> None:
+    found = verdict(recorded(event))
+    assert found.level is Level.FAIL
+    assert [one[: len(reason)] for one in found.reasons] == [reason]
+
+
+def test_resuming_too_late_fails_the_run() -> None:
+    (reason,) = verdict(recorded(resumes_at=40)).reasons
+    assert reason.startswith("application-resumes: queue tasks made progress 37.0 s after the fault")
+
+
+def test_final_counts_that_could_not_be_read_make_it_invalid() -> None:
+    assert verdict(recorded({"t": 59 * SECOND, "f": "drained", "complete": False})).level is Level.INVALID
+
+
+def test_the_report_shows_the_output_among_the_faults(tmp_path: Path) -> None:
+    events = recorded()
+    page.write(tmp_path / "report.html", parse(TEXT, source="x"), verdict(events), events, seed=1)
+    table = (tmp_path / "report.html").read_text().partition('class="card log"')[2]
+    assert 0 < table.index("billed &lt;order&gt; 1") < table.index("kill worker.1")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "problem"),
+    [
+        ("command: work", "command: work | tee out", "commands do not run in a shell"),
+        ("command: work", "command: []", "the command is empty"),
+        ("amqp: tasks", "topic: tasks", "set either 'topic' and 'group'"),
+        (
+            "shows: y",
+            "shows: y\nfaults: [{fault: application, at: 1, process: wroker}]",
+            "there is no process 'wroker'",
+        ),
+        ("shows: y", "shows: y\nfaults: [{fault: application, at: 1, count: 2}]", "must be at most 1"),
+        ("  queues: [{amqp: tasks}]\n  groups: [audit]\n  check: verify", "", "nothing can be verified"),
+    ],
+)
+def test_a_mistake_is_rejected(old: str, new: str, problem: str) -> None:
+    with pytest.raises(ExperimentError, match=problem):
+        parse(TEXT.replace(old, new), source="x")
+
+
+def test_an_application_replaces_the_built_in_workloads_and_runs_beside_its_file() -> None:
+    plan = load(EXAMPLES / "orders-naive.yml")
+    assert plan.workloads == ()
+    assert plan.application is not None
+    assert plan.application.directory == str(EXAMPLES.resolve())
+    assert Experiment.model_validate_json(plan.model_dump_json()) == plan
+
+
+def test_every_address_of_an_application_is_a_proxy(tmp_path: Path) -> None:
+    built = topology.build(ClusterPlan(), tmp_path, proxied=True, for_applications=True)
+    variables = built.client_environment
+    names = {"clients": "BOOTSTRAP", "kafka": "KAFKA_BOOTSTRAP", "amqp": "AMQP_URLS", "sqs": "SQS_ENDPOINTS"}
+    assert built.with_protocols(["clients-2"]) == [f"{protocol}-2" for protocol in names]
+    for protocol, name in names.items():
+        assert f":{built.routes[f'{protocol}-2'][0]}" in variables[f"RAFTMQ_{name}"]
+    assert built.config.nodes[1].advertised_kafka_port == built.routes["kafka-2"][0]
+
+
+@pytest.fixture
+def environment(tmp_path: Path) -> Iterator[Environment]:
+    with Recorder(tmp_path / "history.jsonl") as recorder:
+        yield Environment(tmp_path, {"PATH": os.defpath, "WORD": "ready"}, tmp_path, recorder)
+
+
+def is_alive(pid: int) -> bool:
+    try:
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return False
+
+
+async def test_signals_reach_the_children_and_a_killed_process_is_revived(environment: Environment) -> None:
+    worker = ApplicationProcess("worker.1", ["sh", "-c", "sleep 600 & echo ${WORD} $!; wait"], environment)
+    worker.start()
+    printed = asyncio.create_task(worker.printed("ready"))
+    supervising = asyncio.create_task(worker.supervise(restart=False))
+    try:
+        await printed
+        child = int(worker.last_lines[-1].split()[1])
+        worker.pause()
+        assert await stopped({"child": child}) == {"child": "T"}
+        await worker.kill()
+        assert await until(lambda: not is_alive(child), 60)
+        worker.revive()
+        await worker.printed("ready")
+        assert not worker.has_crashed
+    finally:
+        await worker.stop()
+        supervising.cancel()
+    assert worker.pid is None
+
+
+async def test_a_crash_is_final_unless_restarts_are_allowed(
+    environment: Environment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes, "RESTART_DELAY_S", 0)
+    for restart in (False, True):
+        script = f"test -e {restart} || {{ touch {restart}; printf boom; exit 3; }}"
+        worker = ApplicationProcess(f"worker.{restart}", ["sh", "-c", script], environment)
+        worker.start()
+        await worker.supervise(restart=restart)
+        assert (worker.has_crashed, worker.last_lines) == (not restart, ["boom"])
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize(("version", "level"), [("naive", Level.FAIL), ("idempotent", Level.PASS)])
+async def test_the_order_example(tmp_path: Path, version: str, level: Level) -> None:
+    _, found, _ = await short_runs.run(load(EXAMPLES / f"orders-{version}.yml"), tmp_path)
+    assert found.level is level, found.reasons
+    assert ("was billed 2 times" in " ".join(found.reasons)) is (level is Level.FAIL)
