@@ -20,6 +20,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.amqp_queues import envelope_field, envelope_in, topic_of
 from raftmq.cli.commands.consume import bytes_field, json_line
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.input.line_splitter import bytes_of
 from raftmq.cli.runtime import (
@@ -55,7 +56,7 @@ async def receive(
     name: TopicArgument,
     group: GroupArgument,
     maximum: Annotated[int, typer.Option("--max", min=1, metavar="N", help="Stop after this many messages.")] = 1,
-    wait_ms: Annotated[int, typer.Option(min=0, help="How long to wait for each message, in milliseconds.")] = 1_000,
+    wait_ms: Annotated[int, duration_option("--wait", "How long to wait for each message.")] = 1_000,
     then: Annotated[
         Then,
         typer.Option(
@@ -66,8 +67,11 @@ async def receive(
     ] = "ack",
     lease_ms: Annotated[
         int | None,
-        typer.Option(
-            min=LEASE_MS_MIN, max=LEASE_MS_MAX, help="Lease duration in milliseconds. Default: the group's setting."
+        duration_option(
+            "--lease",
+            "How long each message is hidden from other consumers. Default: the group's setting.",
+            low=LEASE_MS_MIN,
+            high=LEASE_MS_MAX,
         ),
     ] = None,
     partition: Annotated[
@@ -122,15 +126,15 @@ async def why_nothing_comes(client: Client, topic: str, group: str) -> str:
     """Say why no message was delivered, so that a user does not search for messages that exist but cannot come."""
     described, counts = await client.queues.describe_group(topic, group)
     if described.settings.paused:
-        return f"the group is paused: 'raftmq queue set {topic} {group} paused=false'"
+        return f"the group is paused; resume it with 'raftmq queue resume {topic} {group}'"
     if any(partition.breaker_open_until_ms is not None for partition in counts):
-        return f"the circuit breaker is open: 'raftmq queue describe {topic} {group}'"
+        return f"the circuit breaker is open; see 'raftmq queue describe {topic} {group}'"
     held = [
         (sum(getattr(partition, state) for partition in counts), state)
         for state in ("leased", "delayed", "waiting", "parked")
     ]
     states = ", ".join(f"{count:,} are {state}" for count, state in held if count)
-    return f"no messages there{f' ({states})' if states else ''}; --wait-ms waits longer"
+    return f"no messages available{f' ({states})' if states else ''}; use --wait to wait longer"
 
 
 # -- by token ----------------------------------------------------------------------------------------------------------
@@ -178,10 +182,10 @@ class LeasedMessages:
                 processed_keys=processed,
             )
         if settled.at_end:
-            output.notice(f"{len(settled.at_end)} had failed too often, and are parked or dropped")
+            output.notice(f"{len(settled.at_end)} reached the delivery limit, and are parked or dropped")
         if settled.already_processed:
             before = ", ".join(keys[position] for position in settled.already_processed)
-            output.notice(f"processed before, under other messages: {before}")
+            output.notice(f"already processed as duplicates: {before}")
         self.check(settled)
 
     def check(self, settled: SettledTokens) -> None:
@@ -189,7 +193,7 @@ class LeasedMessages:
         for position, error in sorted(settled.refused.items()):
             output.complain(f"{self.tokens[position]}: {error.reason}: {error}")
         if settled.refused:
-            raise CommandError(f"{len(settled.refused)} of {len(self.tokens)} were refused", code=ExitCode.FAILED)
+            raise CommandError(f"{len(settled.refused)} of {len(self.tokens)} were rejected", code=ExitCode.FAILED)
 
 
 @client_command
@@ -223,7 +227,7 @@ async def retry(
     target: Target,
     held: LeasedMessages,
     delay_ms: Annotated[
-        int | None, typer.Option(min=0, help="Delay before redelivery, in milliseconds. Default: the group's back-off.")
+        int | None, duration_option("--delay", "Delay before redelivery. Default: the group's back-off.")
     ] = None,
     error: ErrorOption = "",
 ) -> None:
@@ -251,10 +255,8 @@ async def extend(
     held: LeasedMessages,
     lease_ms: Annotated[
         int | None,
-        typer.Option(
-            min=0,
-            max=LEASE_MS_MAX,
-            help="New lease duration in milliseconds, counted from now. Default: the group's setting.",
+        duration_option(
+            "--lease", "New lease duration, counted from now. Default: the group's setting.", high=LEASE_MS_MAX
         ),
     ] = None,
     alone: Annotated[
@@ -268,7 +270,7 @@ async def extend(
 ) -> None:
     """Extend the leases of messages."""
     if lease_ms is not None and lease_ms < LEASE_MS_MIN and not alone:
-        raise typer.BadParameter(f"is at least {LEASE_MS_MIN}, unless --alone", param_hint="--lease-ms")
+        raise typer.BadParameter(f"must be at least {LEASE_MS_MIN}ms without --alone", param_hint="--lease")
     known = held.decoded()
     async with target.client() as client:
         held.check(await client.queues.extend(held.name, held.group, known, lease_ms, alone=alone))
@@ -396,9 +398,7 @@ async def pipe(
     maximum: Annotated[
         int, typer.Option("--max", min=0, metavar="N", help="Stop after this many messages. 0 means no limit.")
     ] = 0,
-    wait_ms: Annotated[
-        int, typer.Option(min=0, help="Stop when no message has arrived for this many milliseconds.")
-    ] = 1_000,
+    wait_ms: Annotated[int, duration_option("--wait", "Stop when no message has arrived for this long.")] = 1_000,
     reply: Annotated[
         bool,
         typer.Option(
@@ -425,7 +425,7 @@ async def pipe(
     if shutil.which(words[0]) is None:
         raise typer.BadParameter(f"there is no command '{words[0]}'")
     if not re.fullmatch("|key|header:.+", processed_key, re.DOTALL):
-        raise typer.BadParameter("is neither key nor header:NAME", param_hint="--processed-key")
+        raise typer.BadParameter("must be 'key' or 'header:NAME'", param_hint="--processed-key")
     ended: Counter[PipeResult] = Counter()
     async with (
         target.client(RetryNotifier(name, reads=True)) as client,
@@ -438,7 +438,7 @@ async def pipe(
             else:
                 ended[await command_pipe.to_its_end(message)] += 1
     before = ended["processed before"]
-    repeated = f"; {before} of them had been processed before, under other messages" if before else ""
+    repeated = f"; {before} of them were duplicates of messages that were already processed" if before else ""
     output.notice(f"{ended['done'] + before} messages done{repeated}")
     if failed := ended["failed"]:
         raise CommandError(
@@ -476,7 +476,7 @@ class CommandPipe:
         except asyncio.CancelledError:
             is_ending.set()
             # The event loop prints this, not this task: the next Ctrl-C would be raised into the task.
-            waits = f"waiting for {self.words[0]} to end; once more gives up"
+            waits = f"waiting for {self.words[0]} to exit; interrupt again to stop waiting"
             asyncio.get_running_loop().call_soon(output.notice, waits)
             await step
             raise
@@ -490,7 +490,7 @@ class CommandPipe:
             if is_ending.is_set():
                 await message.release()  # Ctrl-C has ended the command, too: the message has not failed
             else:
-                await message.retry(error=f"{self.words[0]} ended with status {ended.returncode}")
+                await message.retry(error=f"{self.words[0]} exited with status {ended.returncode}")
             return "failed"
         printed = ended.stdout.removesuffix(b"\n")
         if self.replies is not None and header(message, REPLY_TO):

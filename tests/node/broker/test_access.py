@@ -216,12 +216,12 @@ async def test_a_program_without_our_client(node: Node) -> None:
     basic = "Basic " + base64.b64encode(b"billing:" + PASSWORD.encode()).decode()
     answer = await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=(("authorization", basic),))
     assert answer.user == ""
-    with pytest.raises(aio.AioRpcError, match="has not yet learnt"):
+    with pytest.raises(aio.AioRpcError, match="has not yet received"):
         await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=(("authorization", "Bearer rmq1.AAAA"),))
 
 
 async def test_a_login_with_nothing_but_grpc(node: Node) -> None:
-    """What docs/clients.md describes: SCRAM-SHA-256 by hand."""
+    """What docs/grpc.md describes: SCRAM-SHA-256 by hand."""
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
 

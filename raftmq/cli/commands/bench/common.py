@@ -19,6 +19,7 @@ from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster
 from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.result import Result
 from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, BootstrapOption, ConfigOption, JsonOption, Target, run
 from raftmq.config import load
@@ -41,7 +42,9 @@ ChartOption = Annotated[
     Path | None,
     typer.Option("--chart", metavar="FILE.svg", help="Write a chart of throughput and latency over time to this file."),
 ]
-SecondsOption = Annotated[float, typer.Option("--seconds", min=0.1, help="Duration of the measurement, in seconds.")]
+SecondsOption = Annotated[
+    float, duration_option("--duration", "Duration of the measurement.", unit="s", low=0.1, whole=False)
+]
 RecordsOption = Annotated[
     int | None,
     typer.Option("--records", min=1, metavar="N", help="Stop after N records instead of after a fixed time."),
@@ -95,7 +98,7 @@ def run_benchmark(setup: Setup, benchmark: Benchmark) -> None:
     """Measure the floor, then run `benchmark`, print its result. Exit code 1 if a check failed."""
 
     async def command() -> None:
-        with output.notices.status("measuring the bare machine"):
+        with output.notices.status("measuring the baseline (raw gRPC and disk)"):
             floors = await measure_floor(setup.disk, FLOOR_SECONDS)
         result = await perform(setup, benchmark, floors)
         if setup.as_json:
@@ -124,7 +127,7 @@ def benchmark_command(
     def command(**options: Any) -> None:
         setup = Setup(**{name: value for name, value in options.items() if name not in own})
         if kills_nodes and not setup.cluster:
-            complaint = "nodes are killed, which is done only to a cluster of its own"
+            complaint = "this benchmark kills nodes, so it only runs on a cluster that it starts itself"
             raise typer.BadParameter(complaint, param_hint="--cluster")
         run_benchmark(setup, function(**{name: options[name] for name in own}))
 
@@ -153,5 +156,7 @@ async def perform(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:
 def where_the_load_is(*, own: bool) -> str:
     """Return a note that says which processes share this machine's cores."""
     cores = len(os.sched_getaffinity(0))
-    nodes = "the three nodes, the load and the measuring itself" if own else "the load and the measuring itself"
+    nodes = (
+        "the three nodes, the load generator and the measurement" if own else "the load generator and the measurement"
+    )
     return f"{nodes} share {cores} core{'' if cores == 1 else 's'} of this machine"
