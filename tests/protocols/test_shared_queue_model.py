@@ -1,0 +1,33 @@
+"""One queue loses no message while four protocols use it and nodes fail. See ``support.protocols.shared_queue``."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.support.protocols.shared_queue import run_seed
+
+QUICK_SEEDS = range(4)
+EXPECTED_EVENTS = {
+    *(f"sent by {protocol}" for protocol in ("grpc", "kafka", "amqp", "sqs")),
+    *(f"{outcome} by amqp" for outcome in ("ack", "requeue", "reject", "disconnect")),
+    *(f"{outcome} by sqs" for outcome in ("ack", "requeue", "time out")),
+    "retry by workers",
+    "dead letter of amqp",
+    "dead letter of sqs",
+}
+
+
+def events_of(seeds: range) -> set[str]:
+    return set(sum((run_seed(seed).events for seed in seeds), Counter()))
+
+
+def test_every_acknowledged_message_is_accounted_for() -> None:
+    assert events_of(QUICK_SEEDS) >= EXPECTED_EVENTS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(100, 300, 20))
+def test_more_seeds(first: int) -> None:
+    assert events_of(range(first, first + 20)) >= EXPECTED_EVENTS
