@@ -216,6 +216,7 @@ def test_every_module_is_imported_by_another(found: dict[Any, dict[str, Any]]) -
         "raftmq",
         "raftmq.__main__",
         "raftmq.blocking",
+        "raftmq.pytest_plugin",
         "raftmq.sim",
         "raftmq.testing.chaos.wrapped",
         "raftmq.testing.chaos.workloads.alone",

@@ -83,7 +83,9 @@ class Application:
         """
         await self._stop("producer")
         deadline = asyncio.get_running_loop().time() + self._plan.timeout
-        while not (is_drained := await self._progress.is_drained()) and asyncio.get_running_loop().time() < deadline:
+        while not (is_drained := await self._progress.is_drained()):
+            if asyncio.get_running_loop().time() > deadline:
+                break
             await asyncio.sleep(POLL_S)
         self._recorder.write("drained", complete=is_drained)
         await self._stop("consumer")

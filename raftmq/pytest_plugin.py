@@ -1,0 +1,25 @@
+"""The pytest plugin that is installed with raftmq. It provides the fixture ``raftmq_cluster``.
+
+pytest loads this module in every test run of the environment, so everything else is imported only when a test uses the
+fixture.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from raftmq.testing.chaos.scripted import ScriptedCluster
+
+
+@pytest.fixture
+def raftmq_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedCluster]:
+    """A new three-node raftmq cluster with gRPC, Kafka, AMQP and SQS ports, and with kill, pause, partition and heal."""
+    from raftmq.cli.supervisor import LocalCluster
+    from raftmq.testing.chaos.scripted import ScriptedCluster
+
+    with ScriptedCluster(tmp_path_factory.mktemp("raftmq"), LocalCluster) as cluster:
+        yield cluster

@@ -1,0 +1,135 @@
+"""A cluster of real nodes whose faults a test injects one by one. The pytest fixture ``raftmq_cluster`` yields it."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any, Self
+
+from rich.console import Console
+
+from raftmq.client._net.event_loop import LoopThread
+from raftmq.testing.chaos import faults, proxies
+from raftmq.testing.chaos.arena import Capabilities, NotAsPlanned, RunContext
+from raftmq.testing.chaos.experiment import Experiment
+from raftmq.testing.chaos.faults.base import Fault, Layered
+from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.plans import Cut, FaultPlan, Kill, Pause
+from raftmq.testing.chaos.startup import START_SECONDS, Settings, start_cluster
+from raftmq.testing.chaos.topology import Launch
+from raftmq.testing.chaos.verdict import HISTORY_FILE
+from raftmq.testing.history.recording import Recorder
+
+_EXPERIMENT = Experiment(name="pytest", shows="", faults=(Cut(fault="cut", at=0),))
+"""Its cut makes the nodes start with the message layer if there is no toxiproxy-server."""
+
+
+class ScriptedCluster:
+    """Three nodes that serve all protocols, as a context manager.
+
+    All methods block, and work in both synchronous and asynchronous tests. A fault that cannot be shown to have taken
+    effect raises NotAsPlanned. The nodes' logs are in `folder`.
+    """
+
+    _arena: RunContext
+
+    def __init__(self, folder: Path, launch: Launch) -> None:
+        self.folder = folder
+        self._settings = Settings(folder, 0, sys.executable, launch, for_applications=True)
+        self._stack = AsyncExitStack()
+        self._active: list[Fault[Any]] = []
+
+    def __enter__(self) -> Self:
+        self._thread = LoopThread()
+        try:
+            self._thread.run(self._start())
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            self._thread.run(self._stack.aclose())
+        finally:
+            self._thread.stop()
+
+    @property
+    def nodes(self) -> tuple[int, ...]:
+        return self._arena.nodes
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """All addresses as the environment variables that an application gets in an experiment."""
+        return self._arena.topology.client_environment
+
+    @property
+    def bootstrap(self) -> str:
+        """The gRPC addresses, for ``raftmq.connect``."""
+        return self.environment["RAFTMQ_BOOTSTRAP"]
+
+    @property
+    def kafka_bootstrap(self) -> str:
+        """The value for a Kafka client's ``bootstrap.servers``."""
+        return self.environment["RAFTMQ_KAFKA_BOOTSTRAP"]
+
+    @property
+    def amqp_urls(self) -> list[str]:
+        """The AMQP URL of each node, in the order of `nodes`."""
+        return self.environment["RAFTMQ_AMQP_URLS"].split(";")
+
+    @property
+    def sqs_endpoints(self) -> list[str]:
+        """The SQS and SNS endpoint of each node, in the order of `nodes`."""
+        return self.environment["RAFTMQ_SQS_ENDPOINTS"].split(",")
+
+    def leader(self, topic: str, partition: int = 0) -> int:
+        """Return the node that leads a partition. If an election is in progress, wait for it."""
+        return self._thread.run(self._resolve(Kill(fault="kill", at=0, topic=topic, partition=partition)))
+
+    def controller(self) -> int:
+        """Return the node that leads the controller. If an election is in progress, wait for it."""
+        return self._thread.run(self._resolve(Kill(fault="kill", at=0, target="controller")))
+
+    def kill(self, node: int) -> None:
+        """Kill a node with SIGKILL."""
+        self._inject(node, Kill(fault="kill", at=0, target=node))
+
+    def pause(self, node: int) -> None:
+        """Pause a node with SIGSTOP. Its connections stay open."""
+        self._inject(node, Pause(fault="pause", at=0, target=node))
+
+    def partition(self, node: int) -> None:
+        """Drop all traffic between a node and the other nodes. Clients can still reach it."""
+        self._inject(node, Cut(fault="cut", at=0, target=node))
+
+    def heal(self) -> None:
+        """Undo all faults, and wait until all nodes have rejoined the cluster."""
+        self._thread.run(self._heal())
+
+    async def _start(self) -> None:
+        view = View(Console(quiet=True), "", self._stack.enter_context(Recorder(self.folder / HISTORY_FILE)))
+        means = Capabilities(why_no_proxies=proxies.why_missing() or "")
+        self._arena = await start_cluster(_EXPERIMENT, self._settings, means, view, self._stack)
+        self._arena.observer.start()
+
+    async def _resolve(self, plan: Kill) -> int:
+        await self._arena.wait_for_role(plan)
+        (node,), _ = self._arena.choose(plan)
+        return node
+
+    def _inject(self, node: int, plan: FaultPlan) -> None:
+        if node not in self.nodes:
+            raise ValueError(f"there is no node {node}; the nodes are {', '.join(map(str, self.nodes))}")
+        fault = faults.kind(plan, self._arena.means)(plan, self._arena)
+        self._active.append(fault)
+        self._thread.run(fault.inject())
+        # The message layer has its proof only after the fault, when it has counted the messages that it dropped.
+        if not isinstance(fault, Layered) and not fault.proof.fired:
+            raise NotAsPlanned(f"'{fault.title}' had no measurable effect: {fault.proof.evidence}")
+
+    async def _heal(self) -> None:
+        while self._active:
+            await self._active.pop().heal()
+        await self._arena.processes.wait_ready(timeout=START_SECONDS)
