@@ -37,7 +37,7 @@ PRELOADED = ["tests.mutants.gate", "hypothesis", "xdist.plugin", "pytest_asyncio
 """Each step runs in a new process, which is forked from one that has imported these modules."""
 REWRITE_WARNING = "ignore::pytest.PytestAssertRewriteWarning"
 """pytest warns about the plugins among them."""
-TEST_S = 60
+TEST_S = 120
 """A test that waits for longer has failed. Many mutants make their test wait for something that never happens."""
 SEED_CPU_S = 120
 """A seed that takes longer spins: that is a way to fail, too."""

@@ -19,7 +19,7 @@ Apply = Callable[[Patch], None]
 
 MODULES = (
     "consensus", "voting", "pump", "snapshots", "replicas", "machines", "queues", "groups", "transactions",
-    "compaction", "backups", "control", "clients", "rpc",
+    "compaction", "backups", "control", "clients", "rpc", "front_ends",
 )  # fmt: skip
 SEEDS = 500
 """How far the simulation is searched for a mutant."""

@@ -1,0 +1,90 @@
+"""Bugs of the Kafka, AMQP and SQS front ends. The model of a shared queue has to catch each of them."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from raftmq.core.metadata import shared_queues
+from raftmq.errors import RaftmqError
+from raftmq.protocols.amqp.consuming import ChannelSubscriber
+from raftmq.protocols.amqp.queue import Settlement
+from raftmq.protocols.amqp.topics import Topic
+from raftmq.protocols.kafka import records as kafka_records
+from raftmq.protocols.sqs import receiving, sending
+from tests.mutants.table import Patch, instead, mutant
+
+front_end_mutant = mutant(
+    "front ends", "tests/protocols/test_shared_queue_model.py", "test_every_acknowledged_message_is_accounted_for"
+)
+
+
+@front_end_mutant
+def kafka_error_is_success(patch: Patch) -> None:
+    """A Kafka producer is told that a rejected batch was stored."""
+    patch.setattr(kafka_records, "_failed", lambda index, code, message: {"index": index, "base_offset": 0})
+
+
+@front_end_mutant
+def amqp_confirm_without_retry(patch: Patch) -> None:
+    """An AMQP message is confirmed although its append has failed or timed out."""
+
+    @instead(patch, Topic, "_produce")
+    async def _(produce, topic, request):
+        with suppress(RaftmqError, TimeoutError):
+            await asyncio.wait_for(produce(topic, request), 0.5)
+
+
+@front_end_mutant
+def amqp_retry_as_a_new_producer(patch: Patch) -> None:
+    """An AMQP batch whose response was lost is retried under a new producer id, and stored twice."""
+
+    @instead(patch, Topic, "_produce")
+    async def _(produce, topic, request):
+        await produce(topic, request)
+        if request.batch.header.first_sequence == 2:
+            topic._producer = 0
+            await produce(topic, request)
+
+
+@front_end_mutant
+def amqp_requeue_acknowledges(patch: Patch) -> None:
+    """An AMQP message that its consumer requeues is acknowledged."""
+
+    @instead(patch, Topic, "settle")
+    def _(settle, topic, settlement, tokens):
+        return settle(topic, Settlement.ACK if settlement is Settlement.REQUEUE else settlement, tokens)
+
+
+@front_end_mutant
+def amqp_disconnect_acknowledges(patch: Patch) -> None:
+    """The unacknowledged messages of a closed AMQP channel are acknowledged."""
+    patch.setattr(ChannelSubscriber, "requeue_all", lambda self: self.settle(Settlement.ACK, 0, multiple=True))
+
+
+@front_end_mutant
+def amqp_reject_drops(patch: Patch) -> None:
+    """A rejected AMQP message is dropped, although its queue keeps dead letters."""
+    patch.setattr(Topic, "_keeps_dead_letters", lambda self: False)
+
+
+@front_end_mutant
+def sqs_send_without_waiting(patch: Patch) -> None:
+    """SendMessage succeeds although its append has failed or timed out."""
+
+    @instead(patch, sending, "append")
+    async def _(append, session, queue, messages):
+        with suppress(RaftmqError, TimeoutError):
+            await asyncio.wait_for(append(session, queue, messages), 0.5)
+
+
+@front_end_mutant
+def sqs_nack_deletes(patch: Patch) -> None:
+    """ChangeMessageVisibility deletes the message."""
+    patch.setattr(receiving, "_change", receiving._delete)
+
+
+@front_end_mutant
+def delete_takes_the_shared_topic(patch: Patch) -> None:
+    """One protocol's deletion of a queue removes the messages that other protocols have yet to consume."""
+    patch.setattr(shared_queues, "keeps_topic", lambda image, topic, protocol: False)
