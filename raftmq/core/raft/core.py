@@ -23,7 +23,7 @@ from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.log_terms import Durability, LogTerms
 from raftmq.core.raft.membership import MembershipLog
 from raftmq.core.raft.messages import AppendReply, Message, ReadGrant
-from raftmq.core.raft.types import Entry, HardState, InitialState, Membership, Role, SnapshotMeta
+from raftmq.core.raft.types import Entry, HardState, InitialState, Role, SnapshotMeta
 
 if TYPE_CHECKING:
     from raftmq.core.raft.node import Transitions
@@ -78,8 +78,12 @@ class Core:
         self.now = now
         self.rng = rng
         self.hard_state = restored.hard_state
+        self.term = restored.hard_state.term
+        """The term of ``hard_state``."""
         self.log = LogTerms(restored.start_index, restored.start_term, restored.last_index, restored.runs)
         self.memberships = MembershipLog(restored.memberships)
+        self.membership = self.memberships.current
+        """The configuration in force."""
         # Invariant: applied <= commit <= log.last, and neither ever falls.
         self.commit_index = restored.commit_index
         self.applied_index = restored.applied_index
@@ -113,14 +117,6 @@ class Core:
     # -- identity ------------------------------------------------------------------------------------------------
 
     @property
-    def term(self) -> Term:
-        return self.hard_state.term
-
-    @property
-    def membership(self) -> Membership:
-        return self.memberships.current
-
-    @property
     def may_campaign(self) -> bool:
         """Whether this replica may start an election: it is a voter, and is not suspect.
 
@@ -128,8 +124,11 @@ class Core:
         replica but it may hold that entry, and no other log may then be as up to date (dissertation, section 4.2.2). It
         does not count itself, because votes are counted by the newest configuration.
         """
-        in_doubt = self.memberships.since(self.commit_index)
-        return not self.suspect and any(self.me in membership.all_voters for membership in in_doubt)
+        if self.suspect:
+            return False
+        return self.me in self.membership.voters or any(
+            self.me in membership.all_voters for membership in self.memberships.since(self.commit_index)
+        )
 
     def others(self, members: frozenset[ReplicaId]) -> list[ReplicaId]:
         """`members` without this replica, in an order that is the same everywhere."""
@@ -141,7 +140,7 @@ class Core:
         """Enter a higher term. Unsent replies to appends of an older term are dropped, since they are of no use."""
         assert term > self.term, f"term would fall from {self.term} to {term}"
         self.merge_leader_contact()  # the timer runs from there, and who led is forgotten now
-        self.hard_state = HardState(term, vote)
+        self.hard_state, self.term = HardState(term, vote), term
         self.leader = None
         replies = self.outbox.send_after_persist
         replies[:] = [m for m in replies if not (isinstance(m, AppendReply) and m.term < term)]
@@ -157,7 +156,7 @@ class Core:
         self.outbox.entries.append(entry)
         if entry.membership is not None:
             self.memberships.append(entry.index, entry.membership)
-            self.role.membership_changed()
+            self._membership_changed()
 
     def truncate(self, index: LogIndex) -> None:
         """Remove what conflicts with the leader's log. Raises HistoryConflict where that is committed."""
@@ -170,7 +169,11 @@ class Core:
             self.outbox.truncate_from = index
             self._handed_out = LogIndex(index - 1)
         if self.memberships.truncate(index):
-            self.role.membership_changed()
+            self._membership_changed()
+
+    def _membership_changed(self) -> None:
+        self.membership = self.memberships.current
+        self.role.membership_changed()
 
     def take_entries(self) -> tuple[Entry, ...]:
         """What is to be appended to the host's log now."""
@@ -214,7 +217,7 @@ class Core:
         self._handed_out = meta.index
         self.memberships.reset(meta.index, meta.membership)
         self.commit_index = self.applied_index = meta.index
-        self.role.membership_changed()
+        self._membership_changed()
         return True
 
     def wants_snapshot(self, meta: SnapshotMeta) -> bool:
@@ -224,7 +227,8 @@ class Core:
     # -- time and leader -----------------------------------------------------------------------------------------
 
     def advance_clock(self, now: Tick) -> None:
-        self.now = max(self.now, now)
+        if now > self.now:
+            self.now = now
 
     def draw_timer(self) -> None:
         """Restart the election timer with a new random length (Raft, section 5.2)."""

@@ -23,7 +23,7 @@ from raftmq.common.ids import LogIndex, Term
 class LogTerms:
     """Term runs over ``start`` .. ``last``; empty when ``last == start - 1``."""
 
-    __slots__ = ("_firsts", "_terms", "last", "start", "start_term")
+    __slots__ = ("_firsts", "_terms", "last", "last_term", "start", "start_term")
 
     def __init__(
         self,
@@ -43,17 +43,15 @@ class LogTerms:
         assert not self._firsts or (self._firsts[0] == start and self._firsts[-1] <= last)
         assert all(a < b for a, b in zip(self._firsts, self._firsts[1:], strict=False))
         assert all(a < b for a, b in zip([start_term - 1, *self._terms], self._terms, strict=False))
-
-    @property
-    def last_term(self) -> Term:
-        return self._terms[-1] if self._terms else self.start_term
+        self.last_term = self._terms[-1] if self._terms else start_term
+        """The term of the entry at ``last``."""
 
     def term_at(self, index: LogIndex) -> Term | None:
         """The term of the entry at `index`, from ``start - 1`` to ``last``; None outside."""
-        if index == self.start - 1:
-            return self.start_term
-        if not self.start <= index <= self.last:
-            return None
+        if index >= self.last:
+            return self.last_term if index == self.last else None
+        if index < self.start:
+            return self.start_term if index == self.start - 1 else None
         return self._terms[bisect_right(self._firsts, index) - 1]
 
     def matches(self, index: LogIndex, term: Term) -> bool:
@@ -68,9 +66,10 @@ class LogTerms:
         """Add the entry at `index`, which must be the next one, and whose term must not be lower."""
         assert index == self.last + 1, f"append at {index} after {self.last}"
         assert term >= self.last_term, f"term {term} after {self.last_term}"
-        if not self._terms or term > self._terms[-1]:
+        if term > self.last_term or not self._terms:
             self._terms.append(term)
             self._firsts.append(index)
+            self.last_term = term
         self.last = index
 
     def truncate(self, index: LogIndex) -> None:
@@ -80,6 +79,7 @@ class LogTerms:
         while self._firsts and self._firsts[-1] > self.last:
             self._firsts.pop()
             self._terms.pop()
+        self.last_term = self._terms[-1] if self._terms else self.start_term
 
     def compact(self, start: LogIndex) -> None:
         """Forget every entry below `start`; at most ``last + 1``. Does nothing when they are gone already."""
@@ -98,6 +98,7 @@ class LogTerms:
     def reset(self, index: LogIndex, term: Term) -> None:
         """Start over, empty, after a snapshot that ends with (`index`, `term`)."""
         self.start, self.start_term, self.last = LogIndex(index + 1), term, index
+        self.last_term = term
         self._firsts, self._terms = [], []
 
     def runs_between(self, first: LogIndex, last: LogIndex) -> tuple[tuple[Term, LogIndex], ...]:
@@ -199,17 +200,21 @@ class Durability:
 
     def persisted(self, term: Term, index: LogIndex) -> bool:
         """Record that a mark came back, and return whether it was in flight. It matches the oldest equal mark."""
-        position = next((n for n, m in enumerate(self._in_flight) if (m.term, m.index) == (term, index)), None)
-        if position is None:
+        in_flight = self._in_flight
+        for mark in in_flight:
+            if mark.index == index and mark.term == term:
+                break
+        else:
             return False
-        for _ in range(position):
-            self._in_flight.popleft()
-        mark = self._in_flight[0]
+        while in_flight[0] is not mark:
+            in_flight.popleft()
         mark.count -= 1
-        if mark.count == 0:
-            self._in_flight.popleft()
-        self.term = max(self.term, mark.term)
-        self.index = max(self.index, mark.durable_to)
+        if not mark.count:
+            in_flight.popleft()
+        if term > self.term:
+            self.term = term
+        if mark.durable_to > self.index:
+            self.index = mark.durable_to
         return True
 
     def snapshot(self, index: LogIndex) -> None:

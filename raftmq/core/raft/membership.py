@@ -35,7 +35,7 @@ class VoteResult(Enum):
 
 def halves(membership: Membership) -> tuple[frozenset[ReplicaId], ...]:
     """The sets of voters each of which must agree."""
-    return (membership.voters, membership.outgoing) if membership.is_joint else (membership.voters,)
+    return (membership.voters, membership.outgoing) if membership.outgoing else (membership.voters,)
 
 
 def majority(voters: int) -> int:
@@ -105,7 +105,7 @@ def leave(joint: Membership) -> Membership:
 class MembershipLog:
     """The configurations of the log: the newest applied one, and every later one, by index."""
 
-    __slots__ = ("_indexes", "_memberships")
+    __slots__ = ("_indexes", "_memberships", "current_index")
 
     def __init__(self, memberships: Iterable[tuple[LogIndex, Membership]]) -> None:
         pairs = list(memberships)
@@ -114,14 +114,12 @@ class MembershipLog:
         self._indexes = [index for index, _ in pairs]
         self._memberships = [membership for _, membership in pairs]
         assert all(a < b for a, b in zip(self._indexes, self._indexes[1:], strict=False))
+        self.current_index = self._indexes[-1]
+        """The index of the entry that holds ``current``."""
 
     @property
     def current(self) -> Membership:
         return self._memberships[-1]
-
-    @property
-    def current_index(self) -> LogIndex:
-        return self._indexes[-1]
 
     @property
     def oldest(self) -> Membership:
@@ -141,6 +139,7 @@ class MembershipLog:
         assert index > self._indexes[-1]
         self._indexes.append(index)
         self._memberships.append(membership)
+        self.current_index = index
 
     def truncate(self, index: LogIndex) -> bool:
         """Roll back every configuration at or after `index`. Returns whether there was one."""
@@ -148,6 +147,7 @@ class MembershipLog:
         while len(self._indexes) > 1 and self._indexes[-1] >= index:
             self._indexes.pop()
             self._memberships.pop()
+        self.current_index = self._indexes[-1]
         return len(self._indexes) < before
 
     def drop_below(self, index: LogIndex) -> None:
@@ -159,3 +159,4 @@ class MembershipLog:
     def reset(self, index: LogIndex, membership: Membership) -> None:
         """Start over from a snapshot."""
         self._indexes, self._memberships = [index], [membership]
+        self.current_index = index

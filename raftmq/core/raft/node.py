@@ -477,7 +477,7 @@ class RaftNode(ForcedReconfiguration):
     def leads(self, term: Term) -> bool:
         """This replica is the leader of `term`, and that is the present one."""
         core = self._core
-        return core.role.role is Role.LEADER and core.hard_state.term == term
+        return core.role.role is Role.LEADER and core.term == term
 
     @property
     def leader(self) -> ReplicaId | None:
