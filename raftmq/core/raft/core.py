@@ -7,13 +7,14 @@ Roles decide, and change this state through the methods below, each of which kee
     truncate       never at or below the commit index; configurations are rolled back
     commit_to      the commit index never falls, never passes the end of the log
 
-The outbox is what the next ``Ready`` is made of.
+The outbox is what the next ``Ready`` is made of. Every method that adds to it, or that changes something else that a
+Ready reports, also sets ``has_output``, so the host learns in one step whether there is a Ready to take.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -31,28 +32,18 @@ if TYPE_CHECKING:
 LONG_AGO = Tick(-(2**62))
 
 
-@dataclass(slots=True)
 class PendingReady:
-    """The work that accumulates until the host takes the next Ready."""
+    """The work that accumulates until the host takes the next Ready. Most of it is rare, and has a default here."""
 
-    entries: list[Entry] = field(default_factory=list)
     truncate_from: LogIndex | None = None
     snapshot: SnapshotMeta | None = None
-    send_now: list[Message] = field(default_factory=list)
-    send_after_persist: list[Message] = field(default_factory=list)
-    reads: list[ReadGrant] = field(default_factory=list)
-    reads_failed: list[int] = field(default_factory=list)
+    send_now: tuple[Message, ...] = ()
+    send_after_persist: tuple[Message, ...] = ()
+    reads: tuple[ReadGrant, ...] = ()
+    reads_failed: tuple[int, ...] = ()
 
-    def __bool__(self) -> bool:
-        return bool(
-            self.entries
-            or self.truncate_from is not None
-            or self.snapshot is not None
-            or self.send_now
-            or self.send_after_persist
-            or self.reads
-            or self.reads_failed
-        )
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
 
 
 QUICK_ELECTIONS = 8
@@ -101,6 +92,8 @@ class Core:
         self.snapshot_ordered_in: tuple[Term, int] = (Term(0), 0)
         """The term of the last order to install a snapshot, and its admission."""
         self.outbox = PendingReady()
+        self.has_output = False
+        """Whether the outbox, hard state, commit index, role, leader or suspicion changed since the last Ready."""
         self._handed_out = restored.last_index  # the end of the log as the host knows it
         self._last_contact = last_contact
         self._campaign_allowed = campaign_allowed
@@ -142,18 +135,32 @@ class Core:
         self.merge_leader_contact()  # the timer runs from there, and who led is forgotten now
         self.hard_state, self.term = HardState(term, vote), term
         self.leader = None
-        replies = self.outbox.send_after_persist
-        replies[:] = [m for m in replies if not (isinstance(m, AppendReply) and m.term < term)]
+        self.outbox.send_after_persist = tuple(
+            m for m in self.outbox.send_after_persist if not (isinstance(m, AppendReply) and m.term < term)
+        )
+        self.has_output = True
 
     def vote_for(self, candidate: ReplicaId) -> None:
         assert self.hard_state.vote in (None, candidate), "one vote a term"
         self.hard_state = HardState(self.term, candidate)
+        self.has_output = True
+
+    def set_suspect(self, suspect: bool) -> None:
+        self.suspect = suspect
+        self.has_output = True
+
+    def set_role(self, role: RoleBehaviour) -> None:
+        self.role.retire()
+        if role.role is not self.role.role:
+            self.has_output = True
+        self.role = role
 
     # -- log -----------------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:
         self.log.append(entry.index, entry.term)
         self.outbox.entries.append(entry)
+        self.has_output = True
         if entry.membership is not None:
             self.memberships.append(entry.index, entry.membership)
             self._membership_changed()
@@ -168,6 +175,7 @@ class Core:
         if index <= self._handed_out:
             self.outbox.truncate_from = index
             self._handed_out = LogIndex(index - 1)
+            self.has_output = True
         if self.memberships.truncate(index):
             self._membership_changed()
 
@@ -175,15 +183,10 @@ class Core:
         self.membership = self.memberships.current
         self.role.membership_changed()
 
-    def take_entries(self) -> tuple[Entry, ...]:
-        """What is to be appended to the host's log now."""
-        entries, self.outbox.entries = tuple(self.outbox.entries), []
-        self._handed_out = self.log.last
-        return entries
-
     def commit_to(self, index: LogIndex) -> None:
         assert self.commit_index <= index <= self.log.last, f"commit {self.commit_index} -> {index}"
         self.commit_index = index
+        self.has_output = True
 
     def applied(self, index: LogIndex) -> None:
         assert self.applied_index <= index <= self.commit_index, f"applied {index} of {self.commit_index}"
@@ -217,6 +220,7 @@ class Core:
         self._handed_out = meta.index
         self.memberships.reset(meta.index, meta.membership)
         self.commit_index = self.applied_index = meta.index
+        self.has_output = True
         self._membership_changed()
         return True
 
@@ -285,7 +289,8 @@ class Core:
 
     def heard_leader(self, leader: ReplicaId) -> None:
         """A message of the present term's leader arrived: the election timer starts over."""
-        self.leader = leader
+        if leader != self.leader:
+            self.leader, self.has_output = leader, True
         self._quick_elections = 0
         self._leader_seen = self._timer_start = self.now
         self._note_led(self.now)
@@ -301,13 +306,13 @@ class Core:
 
     def elected(self) -> None:
         """This replica leads."""
-        self.leader = self.me
+        self.leader, self.has_output = self.me, True
         self._quick_elections = 0
 
     def forget_leader(self) -> None:
         if self.leader is not None:
             self._note_led(self.now if self.leader == self.me else self.host_contact(self.leader))
-        self.leader = None
+            self.leader, self.has_output = None, True
         self._leader_seen = LONG_AGO
 
     def merge_leader_contact(self) -> Tick:
@@ -320,8 +325,8 @@ class Core:
         return self._leader_seen
 
     def _note_led(self, at: Tick) -> None:
-        if self.log.last_term == self.term:
-            self.led_until = max(self.led_until, at)
+        if self.log.last_term == self.term and at > self.led_until:
+            self.led_until = at
 
     def campaign_allowed(self) -> bool:
         """Return whether the host allows an election now."""
@@ -335,14 +340,30 @@ class Core:
     # -- outbox --------------------------------------------------------------------------------------------------
 
     def take_outbox(self) -> PendingReady:
+        """Hand the outbox over to the host, which appends its entries to the log."""
         outbox, self.outbox = self.outbox, PendingReady()
+        self._handed_out = self.log.last
+        self.has_output = False
         return outbox
 
     def send_now(self, message: Message) -> None:
-        self.outbox.send_now.append(message)
+        self.outbox.send_now += (message,)
+        self.has_output = True
 
     def send_after_persist(self, message: Message) -> None:
-        self.outbox.send_after_persist.append(message)
+        self.outbox.send_after_persist += (message,)
+        self.has_output = True
+
+    def order_snapshot(self, meta: SnapshotMeta) -> None:
+        self.outbox.snapshot = meta
+        self.has_output = True
+
+    def end_reads(self, granted: Sequence[ReadGrant] = (), failed: Sequence[int] = ()) -> None:
+        """Report reads that a quorum has confirmed, and reads that never will be confirmed."""
+        if granted or failed:
+            self.outbox.reads += tuple(granted)
+            self.outbox.reads_failed += tuple(failed)
+            self.has_output = True
 
 
 Handlers = Mapping[type[Message], Callable[[Any, Any], None]]

@@ -76,7 +76,7 @@ class Follower(RoleBehaviour):
         """
         commit = message.commit_index
         if commit <= verified and self.core.log.matches(commit, message.term):
-            self.core.suspect = False
+            self.core.set_suspect(False)
 
     def _reply(
         self,
@@ -113,7 +113,7 @@ class Follower(RoleBehaviour):
         core.heard_leader(message.source)
         core.snapshot_ordered_in = (message.term, message.admission)
         if core.wants_snapshot(meta):
-            core.outbox.snapshot = core.completed(meta)
+            core.order_snapshot(core.completed(meta))
             # What is committed here is in the leader's log too. If that reaches back so far after all (a snapshot was
             # installed, and the message about it was lost), appends will do.
             self._reply(message, core.commit_index)

@@ -65,7 +65,7 @@ class ForcedReconfiguration:
         if term <= core.term:
             raise MembershipRefused(f"term {core.term} has begun here, {term} is to be a new one")
         core.roles.follow(term=term)
-        core.suspect = True
+        core.set_suspect(True)
 
     def lead_alone(self, term: Term, learners: frozenset[ReplicaId], now: Tick) -> None:
         """Step 2, once every replica that is left has stood back in `term` durably. Raises MembershipRefused."""
@@ -73,7 +73,7 @@ class ForcedReconfiguration:
         core.advance_clock(now)
         if core.term != term or not core.suspect or core.hard_state.vote is not None or core.leader is not None:
             raise MembershipRefused(f"this replica does not stand back in term {term}, or there is a leader in it")
-        core.suspect = False
+        core.set_suspect(False)
         core.vote_for(core.me)
         core.roles.lead()
         assert isinstance(core.role, Leader)

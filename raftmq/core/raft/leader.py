@@ -40,29 +40,25 @@ class ReadRounds:
     An instance serves one term. It holds the requests that wait for a round, and the rounds that wait for a quorum.
     """
 
-    __slots__ = ("_requests", "_rounds", "newest")
+    __slots__ = ("_rounds", "newest", "requests")
 
     def __init__(self) -> None:
         self.newest = 0
-        self._requests: list[int] = []
+        self.requests: list[int] = []
         self._rounds: deque[_Round] = deque()
-
-    @property
-    def has_requests(self) -> bool:
-        return bool(self._requests)
 
     @property
     def unconfirmed(self) -> bool:
         return bool(self._rounds)
 
     def request(self, request_id: int) -> None:
-        self._requests.append(request_id)
+        self.requests.append(request_id)
 
     def begin(self, commit_index: LogIndex) -> int:
         """Open a round for every request so far; they may be answered from `commit_index` on."""
         self.newest += 1
-        self._rounds.append(_Round(self.newest, commit_index, tuple(self._requests)))
-        self._requests.clear()
+        self._rounds.append(_Round(self.newest, commit_index, tuple(self.requests)))
+        self.requests.clear()
         return self.newest
 
     def confirm(self, number: int) -> list[ReadGrant]:
@@ -75,9 +71,9 @@ class ReadRounds:
 
     def abandon(self) -> list[int]:
         """Leadership is lost: every request that was not answered."""
-        waiting = [request for done in self._rounds for request in done.requests] + self._requests
+        waiting = [request for done in self._rounds for request in done.requests] + self.requests
         self._rounds.clear()
-        self._requests = []
+        self.requests = []
         return waiting
 
 
@@ -235,7 +231,7 @@ class Leader(RoleBehaviour):
 
     @property
     def read_round_due(self) -> bool:
-        return self.reads.has_requests and self.commits_own_term
+        return bool(self.reads.requests) and self.commits_own_term
 
     def begin_read_round(self) -> None:
         """One round for everything that was asked since the last one."""
@@ -246,7 +242,7 @@ class Leader(RoleBehaviour):
     def _confirm_reads(self) -> None:
         confirmed = quorum_value(self.core.membership, self._round_acked)
         if confirmed is not None:
-            self.core.outbox.reads.extend(self.reads.confirm(confirmed))
+            self.core.end_reads(granted=self.reads.confirm(confirmed))
 
     def _round_acked(self, member: ReplicaId) -> int:
         if member == self.core.me:
@@ -377,4 +373,4 @@ class Leader(RoleBehaviour):
         return sorted(heard) if has_quorum else []
 
     def retire(self) -> None:
-        self.core.outbox.reads_failed.extend(self.reads.abandon())
+        self.core.end_reads(failed=self.reads.abandon())

@@ -24,7 +24,7 @@ from random import Random
 from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
 from raftmq.core.raft import voting
 from raftmq.core.raft.config import RaftConfig
-from raftmq.core.raft.core import Core, RoleBehaviour
+from raftmq.core.raft.core import Core
 from raftmq.core.raft.errors import NotLeader
 from raftmq.core.raft.follower import Follower, snapshot_reply
 from raftmq.core.raft.forcing import ForcedReconfiguration
@@ -43,7 +43,7 @@ from raftmq.core.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from raftmq.core.raft.types import Entry, EntryKind, HardState, InitialState, Membership, RaftStatus, Role, SnapshotMeta
+from raftmq.core.raft.types import Entry, EntryKind, InitialState, Membership, RaftStatus, Role, SnapshotMeta
 from raftmq.core.raft.voting import Candidate, PreCandidate
 
 LIMIT = 2**62
@@ -136,7 +136,7 @@ class Transitions:
             core.set_term(term)
         if core.role.role is not Role.FOLLOWER:
             core.forget_leader()
-            self._enter(Follower(core))
+            core.set_role(Follower(core))
             core.draw_timer()
         if leader is not None:
             core.heard_leader(leader)
@@ -150,23 +150,19 @@ class Transitions:
             self._core.draw_full_timer()  # also after a death: it is the host that is waited for
             return
         standing = PreCandidate(self._core)
-        self._enter(standing)
+        self._core.set_role(standing)
         standing.start()
 
     def campaign(self, transfer: bool = False) -> None:
         """Enter a new term and ask for votes. `transfer`: on the order of the leader."""
         standing = Candidate(self._core)
-        self._enter(standing)
+        self._core.set_role(standing)
         standing.start(transfer)
 
     def lead(self) -> None:
         leader = Leader(self._core)
-        self._enter(leader)
+        self._core.set_role(leader)
         leader.start()
-
-    def _enter(self, role: RoleBehaviour) -> None:
-        self._core.role.retire()
-        self._core.role = role
 
 
 class RaftNode(ForcedReconfiguration):
@@ -203,7 +199,6 @@ class RaftNode(ForcedReconfiguration):
         core.roles = Transitions(core)
         core.role = Follower(core)
         self._core = core
-        self._last_view = self._view()
         self._last_hard_state = core.hard_state
 
     # -- inputs ------------------------------------------------------------------------------------------------
@@ -371,7 +366,7 @@ class RaftNode(ForcedReconfiguration):
     def has_ready(self) -> bool:
         """Whether the host has something to do: work in a Ready, or appends that became available."""
         core = self._core
-        if core.outbox or self._view() != self._last_view:
+        if core.has_output:
             return True
         role = core.role
         return isinstance(role, Leader) and (
@@ -381,35 +376,30 @@ class RaftNode(ForcedReconfiguration):
     def ready(self) -> Ready:
         """Hand over everything that waits."""
         core = self._core
-        if isinstance(core.role, Leader):
-            core.role.has_appends = False
-            if core.role.read_round_due:
-                core.role.begin_read_round()
-        changed = core.hard_state != self._last_hard_state
-        self._last_view, self._last_hard_state = self._view(), core.hard_state
-        entries = core.take_entries()
+        role = core.role
+        if isinstance(role, Leader):
+            role.has_appends = False
+            if role.read_round_due:
+                role.begin_read_round()
+        before, self._last_hard_state = self._last_hard_state, core.hard_state
         outbox = core.take_outbox()
         core.durability.issue(core.term, core.log.last)
         return Ready(
-            hard_state=core.hard_state if changed else None,
+            hard_state=None if core.hard_state is before or core.hard_state == before else core.hard_state,
             truncate_from=outbox.truncate_from,
-            entries=entries,
+            entries=tuple(outbox.entries),
             snapshot=outbox.snapshot,
-            send_now=tuple(outbox.send_now),
-            send_after_persist=tuple(outbox.send_after_persist),
+            send_now=outbox.send_now,
+            send_after_persist=outbox.send_after_persist,
             committed_to=core.commit_index,
-            reads=tuple(outbox.reads),
-            reads_failed=tuple(outbox.reads_failed),
-            role=core.role.role,
+            reads=outbox.reads,
+            reads_failed=outbox.reads_failed,
+            role=role.role,
             leader=core.leader,
             term=core.term,
             suspect=core.suspect,
             persist_mark=core.log.last,
         )
-
-    def _view(self) -> tuple[LogIndex, Role, ReplicaId | None, HardState, bool]:
-        core = self._core
-        return core.commit_index, core.role.role, core.leader, core.hard_state, core.suspect
 
     def append_targets(self) -> Iterable[ReplicaId]:
         """Members for whom ``next_append`` has something, in order. Empty unless leader."""

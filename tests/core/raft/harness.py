@@ -177,6 +177,17 @@ class Host:
             self.unsynced.append(Batch(ready, self.written.applied))
             self._append()
             self._apply(ready.committed_to)
+        self._check_all_reported()
+
+    def _check_all_reported(self) -> None:
+        """Check that a core without a Ready has no change that its last Ready did not report."""
+        core = self.node._core
+        assert not any(vars(core.outbox).values()), "the outbox is not empty"
+        assert core.hard_state == self.written.hard_state
+        if self.readies:
+            last = self.readies[-1]
+            reported = last.role, last.leader, last.committed_to, last.suspect
+            assert reported == (core.role.role, core.leader, core.commit_index, core.suspect)
 
     def _append(self) -> None:
         for target in self.node.append_targets():
