@@ -38,6 +38,12 @@ def leader_counts_itself_unsynced(patch: Patch) -> None:
     def match_index(matched: Any, self: Leader, member: Any) -> LogIndex:
         return self.core.log.last if member == self.core.me else matched(self, member)
 
+    @instead(patch, Leader, "_advance_commit")
+    def advancing(advance: Any, self: Leader) -> None:
+        if self.core.me in self.voter_matches:
+            self.voter_matches[self.core.me] = self.core.log.last
+        advance(self)
+
 
 @mutant(AREA)
 def commit_earlier_terms_by_counting(patch: Patch) -> None:
@@ -139,7 +145,7 @@ def rejection_counts_as_match(patch: Patch) -> None:
         progress = self.replication.get(reply.source)
         if reply.rejected and progress is not None and reply.match_index <= self.core.log.last:
             progress.accepted(reply.match_index, self.core.log.start, self.core.now)
-            self._advance_commit()
+            self._matched(reply.source, progress.match_index)
         else:
             take(self, reply)
 

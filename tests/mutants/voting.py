@@ -130,7 +130,11 @@ def suspect_keeps_its_term(patch: Patch) -> None:
 @mutant(AREA, "tests/node/replica/test_manager.py", "test_a_new_process_is_in_sync_only_once_it_has_answered")
 def suspect_counts_as_in_sync(patch: Patch) -> None:
     """A replica whose disk lost something is in sync like any other."""
-    patch.setattr(GroupFollowers, "is_suspect", lambda self, member: False)
+
+    @instead(patch, GroupFollowers, "__init__")
+    def init(begin: Any, self: Any, *sources: Any) -> None:
+        begin(self, *sources)
+        self.is_suspect = lambda member: False
 
 
 @mutant(AREA, RETURNING, "test_what_the_one_before_acknowledged_says_nothing_about_the_newcomer")

@@ -90,6 +90,8 @@ class Leader(RoleBehaviour):
         super().__init__(core)
         core.elected()
         self.replication = ProgressTracker(core)
+        self.voter_matches: dict[ReplicaId, LogIndex] = {}
+        """The ``match_index`` of each voter, sorted by voter. It changes with a sync, a reply or the configuration."""
         self.reads = ReadRounds()
         self.transfer_target: ReplicaId | None = None
         self.has_appends = False
@@ -145,14 +147,21 @@ class Leader(RoleBehaviour):
         return progress.match_index if progress is not None else LogIndex(0)
 
     def persisted(self) -> None:
-        self._advance_commit()
+        self._matched(self.core.me, self.core.durability.index)
+
+    def _matched(self, member: ReplicaId, index: LogIndex) -> None:
+        """Record that `member` durably holds the log up to `index`."""
+        if member in self.voter_matches:
+            self.voter_matches[member] = index
+        if self.core.commit_index < self.core.log.last:
+            self._advance_commit()
 
     def _advance_commit(self) -> None:
         """Commit what a quorum holds, if it ends with an entry of this term: an older one may still be
         overwritten, however many replicas hold it (section 5.4.2, figure 8)."""
         core = self.core
-        reached = quorum_value(core.membership, self.match_index)
-        if reached is None or reached <= core.commit_index or not core.log.matches(LogIndex(reached), core.term):
+        reached = quorum_value(core.membership, self.voter_matches.__getitem__)
+        if reached is None or reached <= core.commit_index or core.log.term_at(LogIndex(reached)) != core.term:
             return
         core.commit_to(LogIndex(reached))
         self.replication.committed()
@@ -177,6 +186,7 @@ class Leader(RoleBehaviour):
 
     def membership_changed(self) -> None:
         self.replication.membership_changed()
+        self.voter_matches = {voter: self.match_index(voter) for voter in self.core.membership.voters_in_order}
         self._confirm_reads()  # a quorum of the new configuration may have answered already
 
     def _configuration_committed(self) -> None:
@@ -272,7 +282,7 @@ class Leader(RoleBehaviour):
         if progress.accepted(reply.match_index, core.log.start, core.now):
             if reply.source == self.transfer_target:
                 self._hand_over()
-            self._advance_commit()
+            self._matched(reply.source, reply.match_index)
 
     def on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         progress = self.replication.get(reply.source)

@@ -18,7 +18,7 @@ Ready, and never go on after a failed write: it ends the process instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from random import Random
 
 from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
@@ -519,6 +519,10 @@ class RaftNode(ForcedReconfiguration):
     def match_index(self, member: ReplicaId) -> LogIndex:
         """Leader only: what `member` is known to hold durably (for itself: its own persisted index)."""
         return self._leader().match_index(member)
+
+    def voter_matches(self) -> Mapping[ReplicaId, LogIndex]:
+        """Leader only: the ``match_index`` of every voter, sorted by voter. It is valid until the next input."""
+        return self._leader().voter_matches
 
     def member_suspect(self, member: ReplicaId) -> bool:
         """Leader only: whether `member` called itself suspect, or has not answered since it restarted."""

@@ -177,13 +177,16 @@ class Host:
             self.unsynced.append(Batch(ready, self.written.applied))
             self._append()
             self._apply(ready.committed_to)
-        self._check_all_reported()
+        self._check_kept_state()
 
-    def _check_all_reported(self) -> None:
-        """Check that a core without a Ready has no change that its last Ready did not report."""
+    def _check_kept_state(self) -> None:
+        """Check that a core without a Ready has no unreported change, and that its match indexes are current."""
         core = self.node._core
         assert not any(vars(core.outbox).values()), "the outbox is not empty"
         assert core.hard_state == self.written.hard_state
+        if self.node.role is Role.LEADER:
+            matches = [(voter, self.node.match_index(voter)) for voter in core.membership.voters_in_order]
+            assert list(self.node.voter_matches().items()) == matches
         if self.readies:
             last = self.readies[-1]
             reported = last.role, last.leader, last.committed_to, last.suspect

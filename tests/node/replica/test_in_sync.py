@@ -1,6 +1,5 @@
 """Who is in sync, and for whom ALL waits."""
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from raftmq.common.ids import LogIndex, NodeId, ReplicaId, StoreId, Tick
@@ -17,8 +16,8 @@ class Voters:
     dead: set[ReplicaId] = field(default_factory=set)
     short: set[ReplicaId] = field(default_factory=set)
 
-    def voters(self) -> Iterable[ReplicaId]:
-        return sorted(self.match)
+    def matches(self) -> dict[ReplicaId, int]:
+        return dict(sorted(self.match.items()))
 
     def match_index(self, member: ReplicaId) -> LogIndex:
         return LogIndex(self.match[member])

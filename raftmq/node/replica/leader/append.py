@@ -16,12 +16,12 @@ from raftmq.common.histogram import SECONDS, Histogram
 from raftmq.common.ids import GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import Settle
+from raftmq.core.raft.node import RaftNode
 from raftmq.core.records.batch import CheckedBatch, PlainRecords, Sized
 from raftmq.errors import DeadlineExceeded, LeadershipLost, Outcome, RaftmqError
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.replica.leader.transactions import Enlistment
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
-from raftmq.node.replica.replica import Replica
 from raftmq.settings import NO_LIMIT, DepthLimit
 
 PERSISTED_NOTES = 4096
@@ -296,17 +296,14 @@ class InSyncSet:
 
     def members(self, now: Tick) -> list[ReplicaId]:
         """Return the voters that are in sync, including the leader."""
-        floor = self.floor(now)
-        followers = self._followers
+        floor, followers = self.floor(now), self._followers
         return [
             voter
-            for voter in followers.voters()
+            for voter, match in followers.matches().items()
             if voter == self._me
             or (
-                followers.match_index(voter) >= floor
-                and not followers.is_suspect(voter)
-                and not followers.is_dead(voter)
-                and not followers.is_short(voter)
+                match >= floor
+                and not (followers.is_suspect(voter) or followers.is_dead(voter) or followers.is_short(voter))
             )
         ]
 
@@ -318,18 +315,15 @@ class InSyncSet:
 
     def held_by_all(self, now: Tick) -> LogIndex:
         """Return the highest index that is durable on every replica that acks ALL must wait for."""
-        settled = now - self._began >= self._lag_max
-        floor = self.floor(now)
-        followers = self._followers
-        held: LogIndex | None = None
-        for voter in followers.voters():
-            match = followers.match_index(voter)
-            if voter != self._me:
-                if followers.is_dead(voter):
-                    continue
-                if settled and (match < floor or followers.is_suspect(voter) or followers.is_short(voter)):
-                    continue
-            held = match if held is None else min(held, match)
+        floor, followers = self.floor(now), self._followers
+        matches = followers.matches()
+        held = matches.get(self._me)
+        for voter, match in matches.items():
+            if (held is not None and match >= held) or followers.is_dead(voter):
+                continue
+            is_settled = now - self._began >= self._lag_max
+            if not (is_settled and (match < floor or followers.is_suspect(voter) or followers.is_short(voter))):
+                held = match
         return LogIndex(0) if held is None else held
 
 
@@ -341,25 +335,12 @@ def nodes_of(members: Iterable[ReplicaId]) -> tuple[NodeId, ...]:
 class GroupFollowers:
     """The leader's view of a group's voters, from their responses and from their nodes' heartbeats."""
 
-    def __init__(self, replica: Replica, nodes: NodeHeartbeats) -> None:
-        self._replica = replica
-        self._nodes = nodes
-
-    def voters(self) -> Iterable[ReplicaId]:
-        """Return the voters in sorted order."""
-        return self._replica.voters()
-
-    def match_index(self, member: ReplicaId) -> LogIndex:
-        return self._replica.node.match_index(member)
-
-    def is_suspect(self, member: ReplicaId) -> bool:
-        return self._replica.node.member_suspect(member)
-
-    def is_dead(self, member: ReplicaId) -> bool:
-        return self._nodes.is_dead(member)
-
-    def is_short(self, member: ReplicaId) -> bool:
-        return self._nodes.is_short(member)
+    def __init__(self, node: RaftNode, nodes: NodeHeartbeats) -> None:
+        self.matches = node.voter_matches
+        self.match_index = node.match_index
+        self.is_suspect = node.member_suspect
+        self.is_dead = nodes.is_dead
+        self.is_short = nodes.is_short
 
 
 @dataclass(slots=True)

@@ -176,7 +176,7 @@ class PartitionLeader:
     ) -> None:
         self.group = replica
         self.term: Term = replica.node.term
-        self.in_sync = InSyncSet(replica.me, GroupFollowers(replica, nodes), now, replica.node.last_index, lag_max)
+        self.in_sync = InSyncSet(replica.me, GroupFollowers(replica.node, nodes), now, replica.node.last_index, lag_max)
         self.pending_acks = PendingAcks()
         self.accumulator = BatchAccumulator()
         self.enlistments = Enlistments()
@@ -552,8 +552,8 @@ class PartitionLeader:
     def _ack(self, pending: PendingAck, now: Tick, beside: Ack | None = None) -> Ack:
         """Build an acknowledgement. `beside` is one just built for another request in the same entry."""
         if beside is None:
-            node = self.group.node
-            replicas = nodes_of([voter for voter in self.group.voters() if node.match_index(voter) >= pending.index])
+            matches = self.group.node.voter_matches()
+            replicas = tuple([voter.node for voter, match in matches.items() if match >= pending.index])
             persisted_at = max(pending.proposed_at, self.pending_acks.persisted_at(pending.index, now))
             sync_ms, replication_ms = persisted_at - pending.proposed_at, now - persisted_at
         else:
@@ -583,7 +583,7 @@ class PartitionLeader:
             self.current
             and not len(self.pending_acks)
             and not len(self.accumulator)
-            and (self.in_sync.is_at_rest or all(node.match_index(v) >= node.last_index for v in self.group.voters()))
+            and (self.in_sync.is_at_rest or min(node.voter_matches().values()) >= node.last_index)
         )
 
     def lost(self) -> None:

@@ -252,11 +252,12 @@ class NodeHeartbeats:
 
     def is_dead(self, member: ReplicaId) -> bool:
         """Return whether the process that held this replica is known to be dead, or its node now has another store."""
-        return member.node in self._dead or self.peer(member.node).store not in (0, member.store)
+        node, store = member
+        return node in self._dead or self._peers.get(node, _UNKNOWN_PEER).store not in (0, store)
 
     def is_short(self, member: ReplicaId) -> bool:
         """Return whether this replica's disk is nearly or completely full, or its node is about to stop."""
-        peer = self.peer(member.node)
+        peer = self._peers.get(member.node, _UNKNOWN_PEER)
         return peer.disk is not DiskLevel.AMPLE or peer.is_leaving
 
     def on_heartbeat(
