@@ -101,16 +101,6 @@ class LogTerms:
         self.last_term = term
         self._firsts, self._terms = [], []
 
-    def runs_between(self, first: LogIndex, last: LogIndex) -> tuple[tuple[Term, LogIndex], ...]:
-        """The runs that cover `first` .. `last`; the first of them is cut to begin at `first`."""
-        if last < first:
-            return ()
-        assert self.start <= first <= last <= self.last, f"{first}..{last} of {self.start}..{self.last}"
-        low = bisect_right(self._firsts, first) - 1
-        high = bisect_right(self._firsts, last)
-        firsts = [first, *self._firsts[low + 1 : high]]
-        return tuple(zip(self._terms[low:high], firsts, strict=True))
-
     def conflict_hint(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
         """The largest index at or below `index` where a log with `term` at `index` may still agree with this one.
 

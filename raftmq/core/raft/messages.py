@@ -121,8 +121,8 @@ class AppendOrder:
     """An instruction to the host to build an ``AppendEntries``. It is not itself a message.
 
     The host reads entries [``first``, ``last``] (or fewer: at least one where ``first <= last``, at most ``max_bytes``
-    of them unless a single one is larger), checks each against ``runs``, builds the message and calls
-    ``RaftNode.sent``. An empty range (``last == first - 1``) is a message without entries: a probe, or a new commit
+    of them unless a single one is larger), and passes them to ``RaftNode.sent``, which checks them against the log and
+    returns the message. An empty range (``last == first - 1``) is a message without entries: a probe, or a new commit
     index. An order is only good in the pass it was taken in, and while ``term`` is the node's term and ``first`` is not
     below the log start.
     """
@@ -133,8 +133,6 @@ class AppendOrder:
     prev_term: Term
     first: LogIndex
     last: LogIndex
-    runs: tuple[tuple[Term, LogIndex], ...]
-    """Term runs that cover first..last: (term, first index of the run)."""
     max_bytes: int
     commit_index: LogIndex
 

@@ -96,15 +96,13 @@ class Progress:
 
     def may_send(self, last: LogIndex, commit: LogIndex, now: Tick) -> bool:
         """Whether a message to this member is due now, given the end of the log and the commit index."""
-        if self.state is ProgressState.SNAPSHOT:
-            return False
-        if self.state is ProgressState.PROBE:
-            return self._waiting_since is None
+        if self.state is not ProgressState.REPLICATE:
+            return self.state is ProgressState.PROBE and self._waiting_since is None
         if self._is_loss_check_due:
             return True
         if self.next_index <= last:
-            return not self.window_full
-        return self._is_behind(commit) and (self._notify_due is None or now >= self._notify_due)
+            return not self._window or not self.window_full
+        return (self._notify_due is None or now >= self._notify_due) and self._is_behind(commit)
 
     def _is_behind(self, commit: LogIndex) -> bool:
         return self._commit_sent < min(commit, self.next_index - 1)
@@ -340,8 +338,11 @@ class ProgressTracker:
     # -- appends: ordered here, filled and sent by the host ------------------------------------------------------
 
     def targets(self) -> list[ReplicaId]:
-        log, commit, now = self._core.log, self._core.commit_index, self._core.now
-        return [member for member, p in self.items() if p.may_send(log.last, commit, now)]
+        core, targets = self._core, []
+        for member, progress in self._progress.items():
+            if progress.may_send(core.log.last, core.commit_index, core.now):
+                targets.append(member)
+        return targets
 
     def next_append(self, member: ReplicaId, bare: bool) -> AppendOrder | None:
         """The next message for `member`. A member that needs trimmed entries gets a snapshot order instead. ``bare``:
@@ -361,15 +362,7 @@ class ProgressTracker:
             return None
         last = end if progress.wants_entries else prev
         return AppendOrder(
-            target=member,
-            term=core.term,
-            prev_index=prev,
-            prev_term=prev_term,
-            first=first,
-            last=last,
-            runs=core.log.runs_between(first, last),
-            max_bytes=core.config.max_append_bytes,
-            commit_index=core.commit_index,
+            member, core.term, prev, prev_term, first, last, core.config.max_append_bytes, core.commit_index
         )
 
     def committed(self) -> None:
@@ -380,14 +373,15 @@ class ProgressTracker:
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
         """The host has filled `order` with `entries` (all of the range or its beginning)."""
         core, progress = self._core, self._progress[order.target]
-        last = LogIndex(order.prev_index + len(entries))
         assert (order.term, order.first) == (core.term, progress.next_index), "the order is out of date"
-        assert bool(entries) == (order.first <= order.last), "an order is filled with one entry at least"
+        assert entries or order.first > order.last, "an order is filled with one entry at least"
+        last, size = order.prev_index, 0
+        for entry in entries:
+            assert entry.index == last + 1, f"expected entry {last + 1}, got {entry.index}"
+            assert core.log.term_at(entry.index) == entry.term, f"entry {entry.index} is of another log"
+            last, size = entry.index, size + entry.size
         assert last <= order.last, "more entries than were ordered"
-        for index, entry in enumerate(entries, order.first):
-            assert entry.index == index, f"expected entry {index}, got {entry.index}"
-            assert core.log.matches(entry.index, entry.term), f"entry {index} is of another log"
-        progress.sent(last, sum(entry.size for entry in entries), order.commit_index, core.now)
+        progress.sent(last, size, order.commit_index, core.now)
         return AppendEntries(
             core.me,
             order.target,

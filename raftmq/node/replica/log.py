@@ -274,17 +274,17 @@ class EntryCache:
     def range(self, first: LogIndex, last: LogIndex, max_bytes: int) -> tuple[LogEntry, ...]:
         """Entries from `first` to `last`, fewer when over `max_bytes` (at least one); empty if `first` is not here."""
         start = first - self._first
-        if start < 0 or start >= len(self._entries):
+        if start < 0:
             return ()
-        taken = 0
-        end = start
-        stop = min(len(self._entries), last - self._first + 1)
-        while end < stop:
-            taken += self._entries[end].size
-            if taken > max_bytes and end > start:
-                break
-            end += 1
-        return tuple(self._entries[start:end])
+        entries = self._entries
+        end, taken = min(len(entries), last - self._first + 1), 0
+        if end - start > 1:
+            for position in range(start, end):
+                taken += entries[position].size
+                if taken > max_bytes:
+                    end = max(position, start + 1)
+                    break
+        return tuple(entries[start:end])
 
     def offset_at(self, wall_ms: int) -> Offset | None:
         """Return the first offset appended at `wall_ms` or later, or the end of the log if there is none. Return None

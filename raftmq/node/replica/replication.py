@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId, Term
-from raftmq.core.raft.messages import AppendEntries, AppendOrder
+from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId
+from raftmq.core.raft.messages import AppendOrder
 from raftmq.core.raft.node import RaftNode
-from raftmq.core.raft.types import Entry, EntryKind, Membership, Role
+from raftmq.core.raft.types import Entry, EntryKind, Role
 from raftmq.core.records.entry import CorruptEntry, LogEntry
 from raftmq.core.records.membership import decode_membership
 from raftmq.node.interfaces import Channel, GroupMessage
@@ -17,6 +17,10 @@ from raftmq.node.replica.rounds import ReadOrder, RoundOutput
 
 READ_BYTES = 256 * 1024
 """How much is read at a time, for each follower that is behind in each group."""
+
+Prepared = dict[tuple[LogIndex, LogIndex, int], tuple[tuple[Entry, ...], int]]
+"""The cached entries of one round's appends and their size, by first index, last index and size limit. Followers that
+keep up all get the same ones."""
 
 
 class ReadBack:
@@ -114,71 +118,84 @@ class Replication:
 
     def fill(self, group: GroupId, outbox: RoundOutput) -> None:
         """Send all entries that the core wants sent and that are in memory, and request reads for the rest."""
-        for target in list(self._node.append_targets()):
-            while (order := self._node.next_append(target)) is not None:
-                message = self._message(group, order, outbox)
-                if message is None:
-                    break
-                outbox.send(target.node, GroupMessage(group, message[0]), message[1])
+        node = self._node
+        prepared: Prepared = {}
+        for target in node.append_targets():
+            while (order := node.next_append(target)) is not None and self._send(group, order, prepared, outbox):
+                pass
         if self._read_back:
             self._drop_spent()
 
-    def _message(self, group: GroupId, order: AppendOrder, outbox: RoundOutput) -> tuple[AppendEntries, Channel] | None:
+    def _send(self, group: GroupId, order: AppendOrder, prepared: Prepared, outbox: RoundOutput) -> bool:
+        """Send the message for `order` if that is possible now, and return whether another one may follow it."""
         if order.first > order.last:
-            return self._bare(order)
-        node, channel = order.target.node, self._channel_of(order)
-        if not outbox.links.takes(group, node, channel):
-            return self._without_entries(order)
+            return self._send_empty(group, order, outbox)
+        target, links = order.target, outbox.links
+        node, is_cached = target.node, order.first >= self._tail.first_index
+        channel = Channel.RAFT if is_cached and not self._is_on_bulk(target) else Channel.BULK
+        if not links.takes(group, node, channel):
+            return self._send_empty(group, self._node.next_append(target, bare=True), outbox)
         has_room = self._takes_records(node)
         most = order.max_bytes if has_room else 1  # for a full disk, check only one entry per round
-        entries = self._tail.range(order.first, order.last, most)
-        from_disk = not entries
-        if from_disk:
-            entries = self._read_back.range(order.target, order.first, order.last, most)
+        if is_cached:
+            key = order.first, order.last, most
+            if key not in prepared:
+                prepared[key] = _for_core(self._tail.range(*key))
+            entries, size = prepared[key]
+        else:
+            entries, size = _for_core(self._from_disk(order, most, outbox))
         if not entries:
-            outbox.links.fill(node, channel, READ_BYTES)
-            # Read only what is certainly on disk. The rest is in the entry cache.
-            self._read_back.order(
-                order.target, order.first, min(order.last, LogIndex(self._tail.first_index - 1)), outbox
-            )
-            return None
+            links.fill(node, channel, READ_BYTES)
+            return False
         if not has_room and needs_room(entries):
-            return self._without_entries(order)
-        outbox.links.fill(node, channel, sum(entry.size for entry in entries))
-        return self._append(order, entries), self._channel(order.target, entries[-1].index, from_disk)
+            return self._send_empty(group, self._node.next_append(target, bare=True), outbox)
+        links.fill(node, channel, size)
+        last = entries[-1].index
+        if channel is Channel.BULK:
+            self._sent_on_bulk(target, last)
+        outbox.send(node, GroupMessage(group, self._node.sent(order, entries)), channel)
+        return last < order.last  # an append that reaches the end of the log also carries the commit index
 
-    def _without_entries(self, order: AppendOrder) -> tuple[AppendEntries, Channel] | None:
-        """Return an empty append, if one is due, for a member that cannot take entries now."""
-        bare = self._node.next_append(order.target, bare=True)
-        return None if bare is None else self._bare(bare)
+    def _send_empty(self, group: GroupId, order: AppendOrder | None, outbox: RoundOutput) -> bool:
+        """Send an append without entries, and return True. Without an order, return False."""
+        if order is None:
+            return False
+        channel = Channel.RAFT
+        if self._is_on_bulk(order.target):
+            channel = Channel.BULK
+            self._sent_on_bulk(order.target, order.prev_index)
+        outbox.send(order.target.node, GroupMessage(group, self._node.sent(order, ())), channel)
+        return True
 
-    def _bare(self, order: AppendOrder) -> tuple[AppendEntries, Channel]:
-        return self._append(order, ()), self._channel(order.target, order.prev_index, from_disk=False)
+    def _from_disk(self, order: AppendOrder, max_bytes: int, outbox: RoundOutput) -> tuple[LogEntry, ...]:
+        """Return the entries that were read back for `order`. If there are none, request a read.
 
-    def _append(self, order: AppendOrder, entries: tuple[LogEntry, ...]) -> AppendEntries:
-        _check_runs(order, entries)
-        return self._node.sent(
-            order, tuple(Entry(e.index, e.term, e.kind, e, e.size, _membership_of(e)) for e in entries)
-        )
+        Raises CorruptEntry if one has another term than the core expects. An index alone does not identify an entry.
+        """
+        entries = self._read_back.range(order.target, order.first, order.last, max_bytes)
+        if not entries:
+            # Read only what is certainly on disk. The rest is in the entry cache.
+            last = min(order.last, LogIndex(self._tail.first_index - 1))
+            self._read_back.order(order.target, order.first, last, outbox)
+        for entry in entries:
+            if entry.term != (term := self._node.term_at(entry.index)):
+                raise CorruptEntry(
+                    f"entry {entry.index} read back is of term {entry.term}, the log has term {term} there"
+                )
+        return entries
 
-    def _channel_of(self, order: AppendOrder) -> Channel:
-        """Return the channel that the entries of `order` would use."""
-        until = self._bulk_until.get(order.target, LogIndex(0))
-        is_near = order.first >= self._tail.first_index and self._node.match_index(order.target) >= until
-        return Channel.RAFT if is_near else Channel.BULK
+    def _is_on_bulk(self, target: ReplicaId) -> bool:
+        """Return whether entries are in flight to `target` on BULK. Appends to one follower must not overtake each
+        other, so it returns to RAFT only when there are none."""
+        if target not in self._bulk_until:
+            return False
+        if self._node.match_index(target) < self._bulk_until[target]:
+            return True
+        del self._bulk_until[target]
+        return False
 
-    def _channel(self, target: ReplicaId, last: LogIndex, from_disk: bool) -> Channel:
-        """Choose the channel. Appends to one follower must not overtake each other, so it returns to RAFT only when
-        nothing is in flight on BULK."""
-        until = self._bulk_until.get(target)
-        if not from_disk:
-            if until is None:
-                return Channel.RAFT
-            if self._node.match_index(target) >= until:
-                del self._bulk_until[target]
-                return Channel.RAFT
-        self._bulk_until[target] = last if until is None else max(until, last)
-        return Channel.BULK
+    def _sent_on_bulk(self, target: ReplicaId, last: LogIndex) -> None:
+        self._bulk_until[target] = max(last, self._bulk_until.get(target, last))
 
     def _drop_spent(self) -> None:
         """Drop the read buffers that their followers no longer need."""
@@ -192,18 +209,12 @@ class Replication:
                 self._read_back.forget(reader)
 
 
-def _check_runs(order: AppendOrder, entries: tuple[LogEntry, ...]) -> None:
-    """Check each entry's term against the one that the core expects. An index alone does not identify an entry."""
-    runs = [*order.runs, (Term(0), LogIndex(order.last + 1))]
-    position = 0
+def _for_core(entries: tuple[LogEntry, ...]) -> tuple[tuple[Entry, ...], int]:
+    """Return `entries` as the Raft core sees them, and their total size in bytes."""
+    wrapped, total = [], 0
     for entry in entries:
-        while entry.index >= runs[position + 1][1]:
-            position += 1
-        if entry.term != runs[position][0]:
-            raise CorruptEntry(
-                f"entry {entry.index} read back is of term {entry.term}, the log has term {runs[position][0]} there"
-            )
-
-
-def _membership_of(entry: LogEntry) -> Membership | None:
-    return decode_membership(entry.inline) if entry.kind is EntryKind.MEMBERSHIP else None
+        membership = decode_membership(entry.inline) if entry.kind is EntryKind.MEMBERSHIP else None
+        size = entry.size
+        wrapped.append(Entry(entry.index, entry.term, entry.kind, entry, size, membership))
+        total += size
+    return tuple(wrapped), total

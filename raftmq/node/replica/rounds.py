@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
@@ -33,7 +33,7 @@ class LinkFlowControl:
 
     def __init__(self, has_room: HasRoom = lambda *_: True) -> None:
         self._has_room = has_room
-        self._taken: Counter[tuple[NodeId, Channel]] = Counter()
+        self._taken: defaultdict[tuple[NodeId, Channel], int] = defaultdict(int)
         """Bytes that this round is going to send."""
         self._waiting: dict[tuple[NodeId, Channel], dict[GroupId, None]] = {}
         """The groups that are waiting for each link, in order of arrival."""

@@ -202,8 +202,7 @@ class Host:
         size = 0
         for index in range(order.first, order.last + 1):
             entry = self.written.entry(index)
-            run_term = max((first, term) for term, first in order.runs if first <= index)[1]
-            assert entry.term == run_term, "the order does not fit the log"
+            assert entry.term == self.node.term_at(LogIndex(index)), "the order does not fit the log"
             size += entry.size
             if entries and size > order.max_bytes:
                 break

@@ -74,16 +74,13 @@ def test_it_says_what_a_plain_list_says(steps: list[tuple[str, int]]) -> None:
 
 
 @settings(max_examples=100, deadline=None)
-@given(STEPS, st.integers(0, 70), st.integers(0, 70))
-def test_runs_between_two_indexes_spell_out_every_term(steps: list[tuple[str, int]], low: int, high: int) -> None:
+@given(STEPS)
+def test_a_log_that_is_rebuilt_from_its_runs_has_the_same_terms(steps: list[tuple[str, int]]) -> None:
     log, model = play(steps)
-    first, last = max(low, model.start), min(high, model.last)
-    spelled = []
-    runs = log.runs_between(LogIndex(first), LogIndex(last))
-    for (term, begin), end in zip(runs, [*(b for _, b in runs[1:]), last + 1], strict=True) if runs else []:
-        spelled += [term] * (end - begin)
-    assert spelled == [model.terms[index] for index in range(first, last + 1)]
-    rebuilt = LogTerms(log.start, log.start_term, log.last, log.runs_between(log.start, log.last))
+    firsts = {model.terms[index]: index for index in range(model.last, model.start - 1, -1)}
+    runs = [(Term(term), LogIndex(first)) for term, first in sorted(firsts.items())]
+    rebuilt = LogTerms(log.start, log.start_term, log.last, runs)
+    assert rebuilt.last_term == log.last_term
     assert [rebuilt.term_at(LogIndex(i)) for i in range(model.last + 1)] == [
         log.term_at(LogIndex(i)) for i in range(model.last + 1)
     ]
