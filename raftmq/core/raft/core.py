@@ -249,15 +249,15 @@ class Core:
     @property
     def election_timeout(self) -> int:
         """The configured one, or what the host finds that the leader, or a majority, needs now: see ``RaftConfig``."""
-        least = self.config.election_timeout
-        if self._adaptive_timeout is None:
-            return least
-        return max(least, self._adaptive_timeout(None if self.leader == self.me else self.leader))
+        return self.stretched(self.config.election_timeout)
 
     def stretched(self, ticks: int) -> int:
         """Scale `ticks` by the ratio of the adaptive election timeout to the configured one."""
-        least, timeout = self.config.election_timeout, self.election_timeout
-        return ticks if timeout == least else ticks * timeout // least
+        if self._adaptive_timeout is None:
+            return ticks
+        least, leader = self.config.election_timeout, self.leader
+        timeout = self._adaptive_timeout(None if leader == self.me else leader)
+        return ticks if timeout <= least else ticks * timeout // least
 
     def _start_timer(self, timeout: int) -> None:
         self._timer_start, self._timer_length = self.now, timeout + self.rng.randrange(timeout)

@@ -16,7 +16,7 @@ from raftmq.core.raft.errors import MembershipRefused, NotLeader, TooMuchUncommi
 from raftmq.core.raft.membership import first_step, leave, quorum_value
 from raftmq.core.raft.messages import AppendReply, HeartbeatReply, ReadGrant, TimeoutNow
 from raftmq.core.raft.progress import ProgressTracker
-from raftmq.core.raft.types import Entry, EntryKind, Membership, Role
+from raftmq.core.raft.types import Entry, EntryKind, Membership, Role, earlier
 
 
 @frozen
@@ -100,6 +100,7 @@ class Leader(RoleBehaviour):
         self._first_index = LogIndex(core.log.last + 1)  # this term's no-op
         self._uncommitted: deque[tuple[LogIndex, int]] = deque()
         self._uncommitted_bytes = 0
+        self._has_other_voters = False
         self._heartbeat_at = core.now
         self._quorum_until = Tick(core.now + core.election_timeout)
 
@@ -187,6 +188,7 @@ class Leader(RoleBehaviour):
     def membership_changed(self) -> None:
         self.replication.membership_changed()
         self.voter_matches = {voter: self.match_index(voter) for voter in self.core.membership.voters_in_order}
+        self._has_other_voters = bool(self.voter_matches.keys() - {self.core.me})
         self._confirm_reads()  # a quorum of the new configuration may have answered already
 
     def _configuration_committed(self) -> None:
@@ -359,24 +361,22 @@ class Leader(RoleBehaviour):
     def deadline(self) -> Tick | None:
         """Return the earlier of the next pending work and the time at which the quorum would be lost."""
         due = self._work_due()
-        if self.core.membership.all_voters - {self.core.me}:
-            due.append(self._quorum_until)
-        return min(due, default=None)
+        if self._has_other_voters and (due is None or self._quorum_until < due):
+            return self._quorum_until
+        return due
 
-    def _work_due(self) -> list[Tick]:
-        """Return the deadlines of the next heartbeat or repeated read round, retry, and end of a transfer."""
-        core, retry_at = self.core, self.replication.retry_at()
-        due = [] if retry_at is None else [retry_at]
+    def _work_due(self) -> Tick | None:
+        """Return the earliest deadline of a retry, a transfer, and the next heartbeat or repeated read round."""
+        core, due = self.core, self.replication.retry_at()
         if self.transfer_target is not None:
-            due.append(self._transfer_until)
-        heartbeats = core.config.group_heartbeats and core.membership.all - {core.me}
-        if heartbeats or self.reads.unconfirmed:
-            due.append(Tick(self._heartbeat_at + core.config.heartbeat_interval))
+            due = earlier(due, self._transfer_until)
+        if self.reads.unconfirmed or (core.config.group_heartbeats and core.membership.all - {core.me}):
+            due = earlier(due, Tick(self._heartbeat_at + core.config.heartbeat_interval))
         return due
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         core = self.core
-        if self._work_due() or self.replication.snapshot_due:
+        if self._work_due() is not None or self.replication.snapshot_due:
             return []
         heard = {member for member in core.others(core.membership.all_voters) if core.host_contact(member) >= since}
         has_quorum = quorum_value(core.membership, lambda member: member == core.me or member in heard)

@@ -105,15 +105,7 @@ class Progress:
         return (self._notify_due is None or now >= self._notify_due) and self._is_behind(commit)
 
     def _is_behind(self, commit: LogIndex) -> bool:
-        return self._commit_sent < min(commit, self.next_index - 1)
-
-    @property
-    def _interval(self) -> int:
-        return self.stretched(self.config.heartbeat_interval)
-
-    @property
-    def _timeout(self) -> int:
-        return self.stretched(self.config.election_timeout)
+        return self._commit_sent < commit and self._commit_sent < self.next_index - 1
 
     @property
     def window_full(self) -> bool:
@@ -130,22 +122,32 @@ class Progress:
     @property
     def _loss_check_at(self) -> Tick:
         """The first check is due after half an election timeout, and each further one after a whole timeout."""
-        return Tick(self._moved_at + (self._timeout if self._unanswered else self._timeout // 2))
+        timeout = self.stretched(self.config.election_timeout)
+        return Tick(self._moved_at + (timeout if self._unanswered else timeout // 2))
 
     def retry_at(self, commit: LogIndex) -> Tick | None:
         """When ``retry`` has something to do. None: nothing waits for an answer."""
-        if self.state is ProgressState.SNAPSHOT:
-            return self._ordered_at if self._waiting_since is None else Tick(self._waiting_since + self._timeout)
+        if self.state is not ProgressState.REPLICATE:
+            return self._repeat_at()
+        due = None
+        if self._window:
+            due = self._loss_check_at
+        elif self._notify_due is not None and self._is_behind(commit):
+            due = self._notify_due
+        if self.commit_known < commit and self.commit_known < self._commit_sent:
+            repeat_at = Tick(self._notified_at + self.stretched(self.config.heartbeat_interval))
+            if due is None or repeat_at < due:
+                return repeat_at
+        return due
+
+    def _repeat_at(self) -> Tick | None:
+        """PROBE, SNAPSHOT: when the message that waits for an answer is repeated."""
+        if self._waiting_since is None:
+            return self._ordered_at if self.state is ProgressState.SNAPSHOT else None
+        wait = self.stretched(self.config.election_timeout)
         if self.state is ProgressState.PROBE:
-            if self._waiting_since is None:
-                return None
-            return Tick(self._waiting_since + min(self._interval << min(self._unanswered, 16), self._timeout))
-        due = [self._loss_check_at] if self._window else []
-        if not self._window and self._notify_due is not None and self._is_behind(commit):
-            due.append(self._notify_due)
-        if self.commit_known < min(commit, self._commit_sent):
-            due.append(Tick(self._notified_at + self._interval))
-        return min(due, default=None)
+            wait = min(wait, self.stretched(self.config.heartbeat_interval) << min(self._unanswered, 16))
+        return Tick(self._waiting_since + wait)
 
     def status(self, is_learner: bool) -> PeerStatus:
         return PeerStatus(
@@ -409,9 +411,12 @@ class ProgressTracker:
     # -- time ----------------------------------------------------------------------------------------------------
 
     def retry_at(self) -> Tick | None:
-        commit = self._core.commit_index
-        due = [progress.retry_at(commit) for progress in self._progress.values()]
-        return min([at for at in due if at is not None], default=None)
+        commit, earliest = self._core.commit_index, None
+        for progress in self._progress.values():
+            at = progress.retry_at(commit)
+            if at is not None and (earliest is None or at < earliest):
+                earliest = at
+        return earliest
 
     @property
     def snapshot_due(self) -> bool:

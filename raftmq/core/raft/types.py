@@ -7,7 +7,12 @@ from enum import Enum, IntEnum
 from functools import lru_cache
 
 from raftmq.common.frozen import frozen
-from raftmq.common.ids import LogIndex, ReplicaId, Term
+from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
+
+
+def earlier(first: Tick | None, second: Tick | None) -> Tick | None:
+    """Return the earlier of two deadlines. None stands for no deadline."""
+    return first if second is None or (first is not None and first <= second) else second
 
 
 class Role(Enum):

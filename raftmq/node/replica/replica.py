@@ -24,7 +24,7 @@ from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
 from raftmq.core.raft.node import RaftNode
-from raftmq.core.raft.types import EntryKind, Role
+from raftmq.core.raft.types import EntryKind, Role, earlier
 from raftmq.core.records.entry import CorruptEntry, LogEntry
 from raftmq.core.records.segment import ROW, SegmentRow
 from raftmq.core.records.state import PoisonEntry
@@ -227,9 +227,8 @@ class Replica:
 
     def deadline(self) -> Tick | None:
         """Return when the next timer expires, in the Raft core or for a waiting producer."""
-        expiry = None if self.leadership is None else self.leadership.deadline()
-        own = None if self.is_out_of_service else self.node.deadline()
-        return min([at for at in (own, expiry) if at is not None], default=None)
+        own = None if self.halted is not None or self._is_switching else self.node.deadline()
+        return own if self.leadership is None else earlier(own, self.leadership.deadline())
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         """Like ``RaftNode.idle_while_alive``, but also empty while a producer is waiting with a deadline."""

@@ -24,7 +24,7 @@ from raftmq.core.partition.producers import Duplicate, LogPosition, joined, know
 from raftmq.core.partition.queues.codec import add_settles
 from raftmq.core.partition.queues.commands import Reserve, Settle
 from raftmq.core.raft import errors as raft
-from raftmq.core.raft.types import EntryKind
+from raftmq.core.raft.types import EntryKind, earlier
 from raftmq.core.records.batch import (
     BATCH_VERSION,
     VERDICTS_VERSION,
@@ -572,8 +572,8 @@ class PartitionLeader:
 
     def deadline(self) -> Tick | None:
         """Return the earliest request deadline, or the time of the accumulator's next check."""
-        times = (self.pending_acks.deadline(), self.accumulator.deadline, self.accumulator.look_at)
-        return min([at for at in times if at is not None], default=None)
+        due, accumulator = self.pending_acks.deadline(), self.accumulator
+        return due if accumulator.deadline is None else earlier(due, earlier(accumulator.deadline, accumulator.look_at))
 
     def settled(self) -> bool:
         """Return whether time alone can change nothing: no producer is waiting, and every voter holds the whole log or

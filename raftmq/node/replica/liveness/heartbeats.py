@@ -410,11 +410,13 @@ class ReplicaTimers:
     def nearest(self, otherwise: Tick) -> Tick:
         """Return the earliest deadline, or `otherwise` if that is earlier. A busy group moves its deadline with every
         entry, so superseded deadlines are dropped to avoid needless wake-ups."""
-        while self._heap and not self._counts(*self._heap[0]):
-            heappop(self._heap)
-        if self._listens_until is not None or not self._heap:
-            return otherwise
-        return min(otherwise, self._heap[0][0])
+        heap = self._heap
+        while heap:
+            at, group_id = heap[0]
+            if self._scheduled.get(group_id) == at and group_id in self._hosted:
+                return at if at < otherwise and self._listens_until is None else otherwise
+            heappop(heap)
+        return otherwise
 
     def tick(self, now: Tick) -> None:
         """Tick every group whose deadline has passed. Call this at least once per heartbeat interval."""
@@ -473,10 +475,7 @@ class ReplicaTimers:
         found: list[Replica] = []
         while self._heap and self._heap[0][0] <= now:
             at, group_id = heappop(self._heap)
-            if self._counts(at, group_id):
+            if self._scheduled.get(group_id) == at and group_id in self._hosted:
                 del self._scheduled[group_id]
                 found.append(self._hosted[group_id])
         return found
-
-    def _counts(self, at: Tick, group_id: GroupId) -> bool:
-        return self._scheduled.get(group_id) == at and group_id in self._hosted
