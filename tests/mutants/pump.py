@@ -45,11 +45,7 @@ def answers_leave_with_the_round(patch: Patch) -> None:
     def making(make: Any, self: ReplicaManager) -> Any:
         made, reads = make(self)
         if made is not None:
-            early = RoundOutput(0)
-            for node, message in made.after:
-                early.send(node, message)
-            for node, channel, frame in early.frames():
-                self._transport.send(node, channel, frame)
+            self._respond(made.after, {mark.group: mark.generation for mark in made.marks})
             made.after.clear()
         return made, reads
 

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
+from operator import itemgetter
 from queue import Empty, SimpleQueue
 from statistics import median_low
 from typing import TypeVar
@@ -91,7 +92,10 @@ class DriverStats:
     def slow_sync_s(self, now: float) -> float:
         """Return the typical sync time in seconds if most recent syncs were slow. Return 0 if the disk keeps up or has
         been mostly idle. `now` is ``time.monotonic()``."""
-        recent = [took for ended, took in tuple(self.recent_syncs) if now - ended < SYNCS_JUDGED_S]
+        syncs = tuple(self.recent_syncs)
+        if max(map(itemgetter(1), syncs), default=0.0) < SLOW_SYNC_S:
+            return 0.0
+        recent = [took for ended, took in syncs if now - ended < SYNCS_JUDGED_S]
         typical = median_low(recent) if len(recent) == SYNCS_JUDGED else 0.0
         return typical if typical >= SLOW_SYNC_S else 0.0
 
@@ -207,7 +211,7 @@ class Driver:
             self._gathering = None
         if self._stopped or self._replicas is None:
             return
-        with self.fatal():
+        with self._fatal_errors:
             made, reads = self._replicas.round()
             if made is not None and (made.ops or made.must_sync or self._handed):
                 made.queued_at = time.monotonic()
@@ -236,7 +240,7 @@ class Driver:
         self._timer = None
         if self._stopped or self._replicas is None:
             return
-        with self.fatal():
+        with self._fatal_errors:
             self._replicas.tick()
             if not self._round_due:
                 self._arm()
@@ -244,9 +248,10 @@ class Driver:
     def _persisted(self, rounds: list[Round]) -> None:
         if self._stopped or self._replicas is None:
             return
-        self._syncing -= sum(done.must_sync for done in rounds)
         self._handed -= len(rounds)
-        with self.fatal():
+        for done in rounds:
+            self._syncing -= done.must_sync
+        with self._fatal_errors:
             for done in rounds:
                 self._replicas.persisted(done)
         if self._gathering is not None:
@@ -254,7 +259,7 @@ class Driver:
 
     def _read_back(self, result: ReadResult) -> None:
         if not self._stopped and self._replicas is not None:
-            with self.fatal():
+            with self._fatal_errors:
                 self._replicas.read_done(result)
 
     def _read_failed(self, order: ReadOrder, error: StorageError) -> None:
@@ -293,15 +298,19 @@ class Driver:
     def _write_and_sync(self, rounds: list[Round]) -> None:
         stats = self.stats
         began = stats.busy_since = time.monotonic()
+        ops: list[WriteOp] = []
+        must_sync = False
         for each in rounds:
             stats.queue.add(began - each.queued_at)
+            ops += each.ops
+            must_sync |= each.must_sync
         stats.rounds += len(rounds)
-        ops: list[WriteOp] = [op for each in rounds for op in each.ops]
         if ops:
             self._write(ops)
-            stats.write.add(time.monotonic() - began)
-        if any(each.must_sync for each in rounds):
-            began = time.monotonic()
+            written = time.monotonic()
+            stats.write.add(written - began)
+            began = written
+        if must_sync:
             self._store.sync()
             ended = time.monotonic()
             stats.sync.add(ended - began)
@@ -329,14 +338,13 @@ class Driver:
             first = self._queue.get()
         if first is None:
             return None
-        rounds, size = [first], _size(first)
-        while size < WRITE_BYTES and not self._queue.empty():
+        rounds, size = [first], 0
+        while not self._queue.empty() and (size := size + _size(rounds[-1])) < WRITE_BYTES:
             another = self._queue.get()
             if another is None:
                 self._queue.put(None)
                 break
             rounds.append(another)
-            size += _size(another)
         return rounds
 
     def _write(self, ops: list[WriteOp]) -> None:

@@ -335,12 +335,14 @@ class EntryCacheBudget:
     def used(self, replica: Replica) -> None:
         """Mark `replica` as recently active, and evict entries if the total exceeds the limit."""
         self._note(replica)
-        steps = min(self.STEPS, len(self._held))
-        while self.total > self._limit and steps:
+        if self.total <= self._limit:
+            return
+        for _ in range(min(self.STEPS, len(self._held))):
             oldest, _ = next(iter(self._held.values()))
             oldest.trim_tail(max(0, oldest.tail.bytes - (self.total - self._limit)))
             self._note(oldest)
-            steps -= 1
+            if self.total <= self._limit:
+                return
 
     def shrink(self, most: int) -> None:
         """Shrink all caches to `most` bytes in total, evicting only entries that are on disk."""

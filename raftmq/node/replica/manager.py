@@ -24,6 +24,7 @@ from raftmq.node.interfaces import (
     DiskLevel,
     DropReplica,
     Frame,
+    GroupMessage,
     LeaderNotice,
     PeerInfo,
     PutNode,
@@ -61,11 +62,14 @@ class Worklist:
         self._wake = wake
         self._waiting: dict[GroupId, None] = {}
 
-    def add(self, *group_ids: GroupId) -> None:
-        """Schedule groups for a round."""
-        if group_ids:
-            self._waiting.update(dict.fromkeys(group_ids))
-            self._wake()
+    def add(self, group_id: GroupId) -> None:
+        """Schedule a group for a round."""
+        self._waiting[group_id] = None
+        self._wake()
+
+    def extend(self, group_ids: Iterable[GroupId]) -> None:
+        for group_id in group_ids:
+            self.add(group_id)
 
     def discard(self, group_id: GroupId) -> None:
         """Forget a removed group."""
@@ -73,11 +77,13 @@ class Worklist:
 
     def take(self) -> list[GroupId]:
         """Return the groups for this round, sorted by id. The others stay for the next round."""
+        if len(self._waiting) <= AT_ONCE:
+            waiting, self._waiting = self._waiting, {}
+            return sorted(waiting)
         first = list(islice(self._waiting, AT_ONCE))
         for group_id in first:
             del self._waiting[group_id]
-        if self._waiting:
-            self._wake()
+        self._wake()
         return sorted(first)
 
 
@@ -138,9 +144,10 @@ class ReplicaManager:
         self._early = EarlyMessages()
         self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.adaptive_timeout.with_leader(None))
         self.maintenance = LogMaintenance(self._hosted, self.heartbeats, clock.tick(), settings)
-        self._pending = Round(0)
-        """Writes queued since the last round. They stay in order, because each row is derived from the one before."""
         self._rounds = 0
+        self._outbox = RoundOutput(1, self._links)
+        """The next round, with the writes queued for it. They stay in order, because each row is derived from the one
+        before."""
         rows = store.replicas()
         self._next_generation = next_generation(rows)
         self.tombstones = ReplicaTombstones(store, self)
@@ -280,11 +287,11 @@ class ReplicaManager:
         self, ops: Iterable[WriteOp], written: Callable[[], None] | None = None, *, must_sync: bool = False
     ) -> None:
         """Add `ops` to the next round. `written` is called once they are written or, with `must_sync`, durable."""
-        pending = self._pending
+        pending = self._outbox.round
         pending.ops.extend(ops)
         pending.must_sync = pending.must_sync or must_sync
         if written is not None:
-            pending.written.append(written)
+            pending.written += (written,)
         self._wake()
 
     def write_node(self, row: PutNode, durable: Callable[[], None]) -> None:
@@ -295,27 +302,23 @@ class ReplicaManager:
         """Advance the groups that have work. Frames are sent at once; the caller executes the returned writes and
         reads."""
         now = self._clock.tick()
-        wall_ms = self.heartbeats.plausible_wall(now, self._clock.wall_ms())
         self._rounds += 1
-        outbox = RoundOutput(self._rounds, self._links)
-        pending, self._pending = self._pending, Round(0)
-        outbox.round.ops.extend(pending.ops)
-        outbox.round.written.extend(pending.written)
-        outbox.round.must_sync = pending.must_sync
-        self._touch(*self.elections.hold_next(now), *self._links.next())
+        outbox, self._outbox = self._outbox, RoundOutput(self._rounds + 1, self._links)
+        self._links.begin()
+        if waited := self.elections.hold_next(now) + self._links.next():
+            self._dirty.extend(waited)
         for group_id in self._dirty.take():
             group = self._hosted.get(group_id)
             if group is not None:
-                group.advance(now, wall_ms, outbox)
+                group.advance(now, outbox)
                 self._written_to.add(group_id)
                 self.maintenance.tails.used(group)
                 self._deadlines.reschedule(group)
                 if group.is_damaged and (row := self.rebuilder.look(group)) is not None:
                     self._remove(group_id)
                     self._open(row)
-        for node, channel, frame in outbox.frames():
-            self._transport.send(node, channel, frame)
-        if self._leading.has_notices:
+        outbox.send_frames(self._transport)
+        if self._leading.untold:
             notices = self._leading.take_notices()
             for node in self.heartbeats.nodes:
                 self._transport.send(node, Channel.RAFT, notices)
@@ -323,27 +326,32 @@ class ReplicaManager:
 
     def persisted(self, done: Round) -> None:
         """Report that `done` and all earlier rounds are durable, or written if they need no sync."""
+        generations: dict[GroupId, Generation] = {}
         for mark in done.marks:
+            generations[mark.group] = mark.generation
             replica = self._hosted.get(mark.group)
-            if replica is None or replica.generation != mark.generation:
-                continue
-            replica.persisted(mark.term, mark.index)
-            self._progress(replica)
-        outbox = RoundOutput(0, self._links)
-        of = {mark.group: mark.generation for mark in done.marks}
-        for node, message in done.after:
-            replica = self._hosted.get(message.group)
-            # A replica that was dropped and recreated must not send the responses of its predecessor.
-            if replica is not None and replica.halted is None and replica.generation == of[message.group]:
-                outbox.send(node, message)
-        for node, channel, frame in outbox.frames():
-            self._transport.send(node, channel, frame)
+            if replica is not None and replica.generation == mark.generation:
+                replica.persisted(mark.term, mark.index)
+                self._progress(replica)
+        if done.after:
+            self._respond(done.after, generations)
         for group_id, generation in done.installed:
             if (replica := self._hosted.get(group_id)) is not None and replica.row.generation == generation:
                 replica.switched()
                 self._touch(group_id)
         for written in done.written:
             written()
+
+    def _respond(self, held: list[tuple[NodeId, GroupMessage]], generations: Mapping[GroupId, Generation]) -> None:
+        """Send the messages that waited for a sync, in one frame per node."""
+        responses: dict[NodeId, list[GroupMessage]] = {}
+        for node, message in held:
+            replica = self._hosted.get(message.group)
+            # A replica that was dropped and recreated must not send the responses of its predecessor.
+            if replica is not None and replica.halted is None and replica.generation == generations[message.group]:
+                responses.setdefault(node, []).append(message)
+        for node in sorted(responses):
+            self._transport.send(node, Channel.RAFT, Frame(messages=tuple(responses[node])))
 
     def read_done(self, result: ReadResult) -> None:
         """Deliver the result of a read that ``round`` requested."""
@@ -374,7 +382,7 @@ class ReplicaManager:
         if ops := self.maintenance.flush(now):
             self.write(ops)
         self.installer.sweep()
-        self._touch(*self.maintenance.propose(now, self._clock.wall_ms()))
+        self._dirty.extend(self.maintenance.propose(now, self._clock.wall_ms()))
 
     def _beat(self, now: Tick) -> None:
         wall_ms = self._clock.wall_ms()
@@ -392,7 +400,7 @@ class ReplicaManager:
             if group.leadership is None or group.leadership.settled():
                 self._watched.discard(group_id)
             self._refresh(group, now)
-        self._touch(*self.elections.ask_again(now), *self._links.next())
+        self._dirty.extend(self.elections.ask_again(now) + self._links.next())
 
     # -- other nodes -----------------------------------------------------------------------------------------------
 
@@ -423,7 +431,7 @@ class ReplicaManager:
                 self._transport.send(peer.node, Channel.RAFT, Frame(heartbeat_ack=ack))
             if (sender.disk, sender.is_leaving) != before:  # this affects whether its replicas are in sync
                 self._watched.update(self._leading.led)
-                self._touch(*self._leading.led)
+                self._dirty.extend(self._leading.led)
                 for group_id in sorted(self._leading.led):
                     self._refresh(self._hosted[group_id], now)
         if frame.heartbeat_ack is not None:
@@ -456,7 +464,7 @@ class ReplicaManager:
             self._touch(replica.id)
         elif replica.leadership is not None:
             self._leading.progressed(replica)
-            if self._leading.has_notices:
+            if self._leading.untold:
                 self._wake()
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
@@ -521,6 +529,10 @@ class ReplicaManager:
         """Return whether `replica` may request votes now. If not, ``elections`` decides when."""
         return self.elections.campaign_allowed(replica, self._clock.tick())
 
+    def wall_ms(self, now: Tick) -> int:
+        """Return the wall time for new entries and terms: this node's, unless most nodes disagree with it."""
+        return self.heartbeats.plausible_wall(now, self._clock.wall_ms())
+
     def takes_records(self, node: NodeId) -> bool:
         """Return whether the disk of `node` has space for records, as far as is known."""
         return self.heartbeats.peer(node).disk is not DiskLevel.FULL
@@ -528,7 +540,7 @@ class ReplicaManager:
     def _refresh(self, replica: Replica, now: Tick) -> None:
         """Recheck the in-sync set of a group that this node leads."""
         self._leading.tick(replica, now)
-        if self._leading.has_notices:
+        if self._leading.untold:
             self._wake()
 
     def silence(self, node: NodeId) -> int:

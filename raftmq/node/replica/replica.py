@@ -106,7 +106,6 @@ class Replica:
         self.compaction_state = CompactionState(segment)
         self._snapshot: IncomingSnapshot | None = None
         self._is_switching = False
-        self._wall_ms = 0
         self._now = self._rows_due = Tick(0)
 
     # -- inputs ----------------------------------------------------------------------------------------------------
@@ -263,13 +262,13 @@ class Replica:
 
     # -- the pump --------------------------------------------------------------------------------------------------
 
-    def advance(self, now: Tick, wall_ms: int, outbox: RoundOutput) -> None:
+    def advance(self, now: Tick, outbox: RoundOutput) -> None:
         """Turn all pending work into writes, messages and reads in `outbox`."""
-        if self.leadership is not None:
-            self.leadership.flush_due(now, wall_ms)
+        if self.leadership is not None and self.leadership.accumulator:
+            self.leadership.flush_due(now, self._owner.wall_ms(now))
         if self._is_switching:
             return
-        self._now, self._wall_ms = now, wall_ms
+        self._now = now
         self.node.set_clock(now)
         self._end.set_clock(now)
         try:
@@ -345,7 +344,7 @@ class Replica:
         self._seen = seen
         self._fail_commands("leadership was lost", but_of=ready.term if ready.role is Role.LEADER else None)
         if ready.role is Role.LEADER and (changed_term or not was_leader):
-            self._end.start_term(self._now, self._wall_ms, self.node.led_until)
+            self._end.start_term(self._now, self._owner.wall_ms(self._now), self.node.led_until)
             self._replication.start_term()
         self._owner.leadership_changed(self)
 
@@ -420,7 +419,7 @@ class Replica:
         outbox.round.ops.append(PutHeld(self.generation, made.rows))
         if made.last is not None:
             self._remove(made.last, outbox)
-        outbox.round.written.append(partial(self._compacted, self.compaction_state, self.row.anchor.offset))
+        outbox.round.written += (partial(self._compacted, self.compaction_state, self.row.anchor.offset),)
 
     def _compacted(self, compaction_state: CompactionState, log_begins: Offset) -> None:
         """Finish a written slice. Only now that readers find the records in the segment may the state machine forget
@@ -485,7 +484,7 @@ class Replica:
             self.row, ops = installed_row(self.row, snapshot)
             outbox.round.ops.extend(ops)
             outbox.round.must_sync = True
-            outbox.round.installed.append((self.id, self.row.generation))
+            outbox.round.installed += ((self.id, self.row.generation),)
 
     def switched(self) -> None:
         """Continue from the snapshot, now that the new generation is durable and the old one is gone."""

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable
 from itertools import islice
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId, Term
 from raftmq.core.records.entry import LogEntry
-from raftmq.node.interfaces import Channel, Frame, GroupMessage, WriteOp
+from raftmq.node.interfaces import Channel, Frame, GroupMessage, Transport, WriteOp
 
 AT_ONCE = 16
 """Number of waiting groups that retry per link and round."""
@@ -58,6 +57,8 @@ class LinkFlowControl:
         """Return the groups that should retry now that there is capacity. Call this in every round, and at every
         heartbeat because there may be no other reason for a round."""
         found: list[GroupId] = []
+        if not self._waiting:
+            return found
         for link in [link for link in self._waiting if self._has_room(*link, 0)]:
             waiting = self._waiting[link]
             first = list(islice(waiting, AT_ONCE))
@@ -96,7 +97,6 @@ class PersistMark:
     index: LogIndex
 
 
-@dataclass(slots=True)
 class Round:
     """One batch for the disk, and what may happen only after it is durable.
 
@@ -104,17 +104,22 @@ class Round:
     sync. A round with ``must_sync`` False carries derived state only: it may become durable at any later time.
     """
 
-    number: int
-    ops: list[WriteOp] = field(default_factory=list)
-    marks: list[PersistMark] = field(default_factory=list)
-    after: list[tuple[NodeId, GroupMessage]] = field(default_factory=list)
-    must_sync: bool = False
-    installed: list[tuple[GroupId, Generation]] = field(default_factory=list)
+    installed: tuple[tuple[GroupId, Generation], ...] = ()
     """Replicas that go on from a snapshot, in this generation, once the round is durable."""
-    written: list[Callable[[], None]] = field(default_factory=list)
+    written: tuple[Callable[[], None], ...] = ()
     """Callbacks to run when the round is written, whether or not it is durable."""
-    queued_at: float = 0.0
+    queued_at = 0.0
     """When the driver queued it for the storage thread, by that driver's clock in seconds."""
+
+    def __init__(
+        self, number: int, ops: Iterable[WriteOp] = (), marks: Iterable[PersistMark] = (), must_sync: bool = False
+    ) -> None:
+        self.number = number
+        self.ops = [*ops]
+        self.marks = [*marks]
+        self.after: list[tuple[NodeId, GroupMessage]] = []
+        """Messages that must wait until the round is durable."""
+        self.must_sync = must_sync
 
     @property
     def is_empty(self) -> bool:
@@ -128,7 +133,6 @@ class RoundOutput:
 
     def __init__(self, number: int, links: LinkFlowControl | None = None) -> None:
         self.links = links or LinkFlowControl()
-        self.links.begin()
         self.round = Round(number)
         self.reads: list[ReadOrder] = []
         self._messages: dict[tuple[NodeId, Channel], list[GroupMessage]] = {}
@@ -136,12 +140,10 @@ class RoundOutput:
     def send(self, node: NodeId, message: GroupMessage, channel: Channel = Channel.RAFT) -> None:
         self._messages.setdefault((node, channel), []).append(message)
 
-    def frames(self) -> list[tuple[NodeId, Channel, Frame]]:
-        """The messages gathered so far, a frame per node and channel, in a fixed order."""
-        return [
-            (node, channel, Frame(messages=tuple(messages)))
-            for (node, channel), messages in sorted(self._messages.items())
-        ]
+    def send_frames(self, transport: Transport) -> None:
+        """Send the messages gathered so far, in one frame per node and channel, in a fixed order."""
+        for node, channel in sorted(self._messages):
+            transport.send(node, channel, Frame(messages=tuple(self._messages[node, channel])))
 
 
 @frozen

@@ -158,7 +158,8 @@ class LeaderTable:
         self._barriers = barriers
         self._events = events
         self._lag_max = lag_max
-        self._untold: dict[GroupId, LeaderNotice] = {}
+        self.untold: dict[GroupId, LeaderNotice] = {}
+        """The notices that ``take_notices`` will return."""
         self.led: dict[GroupId, Replica] = {}
         """The groups that this node leads."""
         self.coordinated: dict[GroupId, Replica] = {}
@@ -243,7 +244,7 @@ class LeaderTable:
         members = tuple(leadership.in_sync.members(now))
         if leadership.announce(members):
             notice = LeaderNotice(replica.id, leadership.term, self._me, nodes_of(members), self.news + 1)
-            self._untold[notice.group] = notice
+            self.untold[notice.group] = notice
             self.learn(notice)
 
     def learn(self, notice: LeaderNotice) -> None:
@@ -257,14 +258,9 @@ class LeaderTable:
         self.news += 1
         self._events.leader_known(notice)
 
-    @property
-    def has_notices(self) -> bool:
-        """Whether ``take_notices`` has any."""
-        return bool(self._untold)
-
     def take_notices(self) -> Frame:
         """The notices that every other node is to get now."""
-        untold, self._untold = self._untold, {}
+        untold, self.untold = self.untold, {}
         return Frame(notices=tuple(untold[group_id] for group_id in sorted(untold)))
 
     def mine(self) -> Frame | None:
