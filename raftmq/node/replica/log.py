@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
@@ -77,25 +77,20 @@ class Proposal:
         return len(self.inline) + len(self.payload) + 80
 
 
-class _End(NamedTuple):
-    """The state that the next entry continues from."""
-
-    chain: bytes
-    offset: Offset
-    log_tick: int
-    wall_ms: int
-
-
-def _after(entry: LogEntry) -> _End:
-    return _End(entry.chain, entry.next_offset, entry.log_tick, entry.wall_ms)
-
-
 class LogEnd:
     """Seals entries onto the end of one replica's log, and keeps the leader's clock for new entries."""
 
+    offset: Offset
+    """The offset of the next record."""
+    chain: bytes
+    """The chain hash over all entries so far."""
+    _log_tick: int
+    _wall_ms: int
+    """The stamps of the last entry."""
+
     def __init__(self, anchor: Anchor, last: LogEntry | None) -> None:
         self._anchor = anchor
-        self._end = self._at(last)
+        self.truncate(last)
         self._clock: LogClock | None = None
         self._earlier_jumps = 0
         self._now = Tick(0)
@@ -106,22 +101,6 @@ class LogEnd:
         self.checkpoints_from: int | None = None
         """Equal to `_term_tick` if this process may have missed time before that term (``clock_checkpoints``). It is
         None if the process has led before, or is the log's first leader."""
-
-    def _at(self, last: LogEntry | None) -> _End:
-        if last is not None:
-            return _after(last)
-        anchor = self._anchor
-        return _End(anchor.chain, anchor.offset, anchor.log_tick, anchor.wall_ms)
-
-    @property
-    def offset(self) -> Offset:
-        """The offset of the next record."""
-        return self._end.offset
-
-    @property
-    def chain(self) -> bytes:
-        """The chain hash over all entries so far."""
-        return self._end.chain
 
     @property
     def clock_jumps(self) -> int:
@@ -145,9 +124,9 @@ class LogEnd:
         """
         self._earlier_jumps = self.clock_jumps
         idle_ms = 0 if self._stamp_seen is None or led_until is None else max(0, led_until - self._stamp_seen)
-        self._term_tick = self._end.log_tick + idle_ms
-        self.checkpoints_from = self._term_tick if self._clock is None and self._end.chain != CHAIN_START else None
-        self._clock = LogClock(now, wall_ms, self._term_tick, self._end.wall_ms)
+        self._term_tick = self._log_tick + idle_ms
+        self.checkpoints_from = self._term_tick if self._clock is None and self.chain != CHAIN_START else None
+        self._clock = LogClock(now, wall_ms, self._term_tick, self._wall_ms)
 
     def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
         """Return the log tick and wall stamp for a proposal made now. Only a leader may call this, and it must propose
@@ -159,7 +138,7 @@ class LogEnd:
         """Return the entry in its stored form. Raises CorruptEntry if a leader's entry does not continue this log."""
         payload = entry.payload
         if isinstance(payload, LogEntry):
-            if payload.base_offset != self._end.offset or not chain_follows(self._end.chain, payload):
+            if payload.base_offset != self.offset or not chain_follows(self.chain, payload):
                 raise CorruptEntry(
                     f"the leader's entry {entry.index} of term {entry.term} does not continue this replica's log: "
                     "one of the two is damaged (chain hash or offset differs)"
@@ -167,10 +146,14 @@ class LogEnd:
             sealed = payload
         else:
             sealed = self._seal_own(entry)
-        if sealed.log_tick != self._end.log_tick or sealed.kind is EntryKind.NOOP:
+        if sealed.log_tick != self._log_tick or sealed.kind is EntryKind.NOOP:
             self._stamp_seen = self._now
-        self._end = _after(sealed)
+        self._continue_from(sealed)
         return sealed
+
+    def _continue_from(self, entry: LogEntry) -> None:
+        self.chain, self.offset = entry.chain, entry.next_offset
+        self._log_tick, self._wall_ms = entry.log_tick, entry.wall_ms
 
     def _seal_own(self, entry: Entry) -> LogEntry:
         """Seal an entry that this node created. This must work without a clock: a replica that won an election and
@@ -178,16 +161,16 @@ class LogEnd:
         """
         draft = _draft(entry)
         # Not the clock's newest stamp: entries that were stamped before may follow, and stamps never fall.
-        log_tick, wall_ms = draft.stamp or (self._end.log_tick, self._end.wall_ms)
+        log_tick, wall_ms = draft.stamp or (self._log_tick, self._wall_ms)
         if entry.kind is EntryKind.NOOP:
             log_tick = max(log_tick, self._term_tick)
         return seal(
-            previous_chain=self._end.chain,
+            previous_chain=self.chain,
             index=entry.index,
             term=entry.term,
             kind=entry.kind,
             version=draft.version,
-            base_offset=self._end.offset,
+            base_offset=self.offset,
             count=draft.count,
             log_tick=log_tick,
             wall_ms=wall_ms,
@@ -202,7 +185,12 @@ class LogEnd:
 
     def truncate(self, last: LogEntry | None) -> None:
         """Record that the log now ends with `last`, or is empty if `last` is None."""
-        self._end = self._at(last)
+        if last is not None:
+            self._continue_from(last)
+        else:
+            anchor = self._anchor
+            self.chain, self.offset = anchor.chain, anchor.offset
+            self._log_tick, self._wall_ms = anchor.log_tick, anchor.wall_ms
 
 
 def _draft(entry: Entry) -> Proposal:
@@ -238,9 +226,10 @@ class EntryCache:
         return LogIndex(self._first + len(self._entries))
 
     def append(self, entries: Sequence[LogEntry]) -> None:
-        assert entries[0].index == self.next_index, "the tail must stay contiguous"
-        self._entries.extend(entries)
-        self.bytes += sum(entry.size for entry in entries)
+        assert entries[0].index == self._first + len(self._entries), "the tail must stay contiguous"
+        self._entries += entries
+        for entry in entries:
+            self.bytes += entry.size
 
     def truncate_from(self, index: LogIndex) -> None:
         """Forget every entry at or after `index`."""
@@ -437,9 +426,9 @@ class Extents:
         """Add an applied entry. Its payload is not needed."""
         size = entry.stored_bytes
         record_bytes = size if entry.count else 0
-        offsets = entry.base_offset, entry.next_offset
+        index, wall_ms = entry.index, entry.wall_ms
         self._extents.append(
-            Extent(entry.index, entry.index, *offsets, size, record_bytes, entry.wall_ms, entry.wall_ms)
+            Extent(index, index, entry.base_offset, entry.next_offset, size, record_bytes, wall_ms, wall_ms)
         )
         self.size += size
         self.record_bytes += record_bytes

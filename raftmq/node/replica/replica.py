@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
@@ -55,6 +56,7 @@ from raftmq.node.replica.rows import (
 )
 
 if TYPE_CHECKING:
+    from raftmq.node.replica.compaction.segment import Slice
     from raftmq.node.replica.leader.partition_leader import PartitionLeader
     from raftmq.node.replica.manager import ReplicaManager
     from raftmq.node.replica.snapshots.install import IncomingSnapshot
@@ -276,9 +278,12 @@ class Replica:
             if self._snapshot is not None:
                 self._switch(outbox)
             if not self.is_out_of_service:
-                while self._apply(outbox):  # what is applied may let the core send or commit more
-                    self._take_all(outbox)
-                self._trim(outbox)
+                while self._apply(outbox) and self._take_all(outbox):
+                    pass  # what is applied may let the core send or commit more
+                if (made := self.compaction_state.take()) is not None:
+                    self._compact(made, outbox)
+                if self.machine.raft_start > self.row.raft_start:
+                    self._trim(outbox)
                 self._replication.fill(self.id, outbox)
                 self._take_all(outbox)  # a follower may have to be told to fetch a snapshot
         except (PoisonEntry, CorruptEntry, StorageError) as error:
@@ -297,35 +302,41 @@ class Replica:
         halted."""
         self.is_damaged = False
 
-    def _take_all(self, outbox: RoundOutput) -> None:
+    def _take_all(self, outbox: RoundOutput) -> bool:
+        """Take every Ready, and return whether there was one."""
+        was_ready = False
         while self.halted is None and self.node.has_ready():
             self._take(self.node.ready(), outbox)
+            was_ready = True
+        return was_ready
 
     def _take(self, ready: Ready, outbox: RoundOutput) -> None:
-        self._notice_leadership(ready)
-        ops = outbox.round.ops
+        if (ready.role, ready.term, ready.leader) != self._seen:
+            self._notice_leadership(ready)
+        made = outbox.round
         cut = None if ready.truncate_from is None else self._truncate(ready.truncate_from)
-        sealed = tuple(self._end.seal(entry) for entry in ready.entries)
+        sealed = tuple(map(self._end.seal, ready.entries))
         # Truncate only now that nothing in this Ready can be rejected: entries are never removed without their
         # replacements.
         if cut is not None:
-            ops.append(cut)
+            made.ops.append(cut)
         self._drafted = 0  # every proposal has come out in this Ready, or was overtaken by another leader's entries
-        self._note_row(ready, outbox)
+        if _may_change(self.row, ready):
+            self._note_row(ready, outbox)
         if sealed:
             self.tail.append(sealed)
-            ops.append(PutEntries(self.generation, sealed))
+            made.ops.append(PutEntries(self.generation, sealed))
             if self._now >= self._rows_due:
                 self._rows_due = Tick(self._now + ROWS_EVERY_MS)
                 self._put_rows(outbox)
         for message in ready.send_now:
             outbox.send(message.target.node, GroupMessage(self.id, message))
-        wrote = bool(sealed) or ready.hard_state is not None or ready.truncate_from is not None
+        wrote = bool(sealed) or ready.hard_state is not None or cut is not None
         if wrote or ready.send_after_persist:
-            outbox.round.must_sync = outbox.round.must_sync or wrote
-            outbox.round.marks.append(PersistMark(self.id, self.generation, ready.term, ready.persist_mark))
+            made.must_sync |= wrote
+            made.marks.append(PersistMark(self.id, self.generation, ready.term, ready.persist_mark))
             for message in ready.send_after_persist:
-                outbox.round.after.append((message.target.node, GroupMessage(self.id, message)))
+                made.after.append((message.target.node, GroupMessage(self.id, message)))
         else:
             self.node.nothing_to_persist()
         if ready.snapshot is not None:
@@ -336,12 +347,9 @@ class Replica:
             self._owner.barriers.granted(self, request_id, None)
 
     def _notice_leadership(self, ready: Ready) -> None:
-        seen = (ready.role, ready.term, ready.leader)
-        if seen == self._seen:
-            return
         was_leader = self._seen[0] is Role.LEADER
         changed_term = self._seen[1] != ready.term
-        self._seen = seen
+        self._seen = (ready.role, ready.term, ready.leader)
         self._fail_commands("leadership was lost", but_of=ready.term if ready.role is Role.LEADER else None)
         if ready.role is Role.LEADER and (changed_term or not was_leader):
             self._end.start_term(self._now, self._owner.wall_ms(self._now), self.node.led_until)
@@ -398,8 +406,7 @@ class Replica:
             outbox.round.ops.append(PutReplica(self.row))
 
     def _trim(self, outbox: RoundOutput) -> None:
-        """Remove from this disk the entries that an applied command has trimmed, or that have been compacted."""
-        self._compact(outbox)
+        """Remove from this disk the entries that an applied command has trimmed."""
         start = LogIndex(min(self.machine.raft_start, self.node.persisted_index + 1))
         if start <= self.row.raft_start or not self.compaction_state.lets_trim:
             return
@@ -411,11 +418,8 @@ class Replica:
             outbox.round.ops.append(PutHeld(self.generation, ((ROW, segment.encode()),)))
         self._remove(last, outbox)
 
-    def _compact(self, outbox: RoundOutput) -> None:
-        """Write the log cleaner's finished slice, if there is one (``compaction.cleaner``)."""
-        made = self.compaction_state.take()
-        if made is None:
-            return
+    def _compact(self, made: Slice, outbox: RoundOutput) -> None:
+        """Write a slice that the log cleaner has finished (``compaction.cleaner``)."""
         outbox.round.ops.append(PutHeld(self.generation, made.rows))
         if made.last is not None:
             self._remove(made.last, outbox)
@@ -529,3 +533,20 @@ class Replica:
         self.node.applied(machine.applied_index)
         self._read_back.spent(None, machine.applied_index)
         return True
+
+
+_membership_of = attrgetter("membership")
+
+
+def _may_change(row: ReplicaRow, ready: Ready) -> bool:
+    """Return whether `ready` may change `row`. It cannot if it only appends to a healthy replica's log, in the same
+    term and with a single configuration."""
+    return (
+        ready.hard_state is not None
+        or ready.truncate_from is not None
+        or ready.suspect
+        or row.suspect
+        or row.damaged is not None
+        or len(row.memberships) > 1
+        or any(map(_membership_of, ready.entries))
+    )

@@ -83,7 +83,7 @@ def row_after_ready(row: ReplicaRow, ready: Ready, commit: LogIndex) -> ReplicaR
     known = tuple(settled[-1:] + memberships[len(settled) :])
     damaged = row.damaged if ready.suspect else None
     if (hard_state, known, ready.suspect, damaged) == (row.hard_state, row.memberships, row.suspect, row.damaged):
-        return row  # as with most Readies
+        return row
     return replace(row, hard_state=hard_state, memberships=known, suspect=ready.suspect, damaged=damaged)
 
 
