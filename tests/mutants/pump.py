@@ -12,6 +12,7 @@ from raftmq.core.records import entry
 from raftmq.core.records.state import StateKind
 from raftmq.node.interfaces import PutReplica, StorageError, StorageStalled, TruncateFrom
 from raftmq.node.replica.driver import Driver
+from raftmq.node.replica.leader.append import Acks
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.log import EntryCache
 from raftmq.node.replica.manager import ReplicaManager
@@ -32,9 +33,12 @@ SUSPICION = "tests/node/storage/test_suspicion.py"
 def acknowledge_on_append(patch: Patch) -> None:
     """A record is acknowledged as soon as the leader's disk has it, whatever was asked for."""
 
-    @instead(patch, PartitionLeader, "_end")
-    def ending(end: Any, self: PartitionLeader, acks: Any, index: LogIndex, now: Any) -> None:
-        end(self, acks, self.group.node.match_index(self.group.me), now)
+    @instead(patch, PartitionLeader, "progressed")
+    def progressing(progressed: Any, self: PartitionLeader, now: Any) -> None:
+        if self.current:
+            for acks in (Acks.QUORUM, Acks.ALL):
+                self._end(acks, self.group.node.persisted_index, now)
+        progressed(self, now)
 
 
 @mutant(AREA)

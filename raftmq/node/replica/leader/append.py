@@ -119,23 +119,26 @@ class PendingAcks:
             Acks.QUORUM: [],
             Acks.ALL: [],
         }
+        self.size = 0
+        """The number of requests in the heaps. It includes expired ones until their entry is reached."""
         self._deadlines: list[tuple[Tick, int, PendingAck]] = []
         self._persisted: deque[tuple[LogIndex, Tick]] = deque(maxlen=PERSISTED_NOTES)
         """Pairs of an index and the time when the leader persisted it, newest last. Receipts take their timings from
         it."""
 
     def __len__(self) -> int:
-        return sum(map(len, self._heaps.values()))
+        return self.size
 
     def has_up_to(self, acks: Acks, index: LogIndex) -> bool:
         """Return whether any request at level `acks` is waiting for an entry up to `index`."""
         heap = self._heaps[acks]
-        return bool(heap) and heap[0][0] <= index
+        return heap[0][0] <= index if heap else False
 
     def add(self, pending: PendingAck) -> None:
         number = next(self._order)
         heappush(self._heaps[pending.acks], (pending.index, number, pending))
-        if len(self._deadlines) > 64 and len(self._deadlines) > 4 * len(self):
+        self.size += 1
+        if len(self._deadlines) > 64 and len(self._deadlines) > 4 * self.size:
             # Most were acknowledged long before their deadline, so drop those from the heap.
             self._deadlines = [item for item in self._deadlines if not item[2].ended]
             heapify(self._deadlines)
@@ -153,6 +156,7 @@ class PendingAcks:
         taken: list[PendingAck] = []
         while heap and heap[0][0] <= index:
             pending = heappop(heap)[2]
+            self.size -= 1
             if not pending.ended:
                 taken.append(pending)
         return taken
@@ -164,7 +168,7 @@ class PendingAcks:
 
     def persisted_at(self, index: LogIndex, now: Tick) -> Tick:
         """Return when the leader persisted `index`, or `now` if that is not known."""
-        position = bisect_left(self._persisted, index, key=lambda note: note[0])
+        position = bisect_left(self._persisted, (index,))
         return self._persisted[position][1] if position < len(self._persisted) else now
 
     def expire(self, now: Tick, applied: LogIndex) -> None:
@@ -185,6 +189,7 @@ class PendingAcks:
                 )
                 pending.end(error)
             heap.clear()
+        self.size = 0
         self._deadlines.clear()
 
 

@@ -182,9 +182,11 @@ class PartitionLeader:
         self.enlistments = Enlistments()
         self.announced: tuple[ReplicaId, ...] | None = None
         """The in-sync replicas in the last notice to the other nodes."""
+        self.all_in_sync = False
+        """Whether that notice listed every voter, so that no acknowledgement can add to it."""
         self._machine = machine
         self._overlay = None if machine is None else Overlay(machine.producers, machine.message_ids)
-        self._last_seen = replica.node.last_index
+        self._last_seen, self._applied_seen = replica.node.last_index, LogIndex(0)
         self._gate = DepthLimiter(replica.id)
         self._settled_batches = SettledBatches(replica, machine)
         self._admitted: tuple[Tick, Acks, int] | None = None
@@ -200,16 +202,16 @@ class PartitionLeader:
         """Whether this node still leads in this term. The Raft core may end the term before ``lost`` is called."""
         return self.group.halted is None and self.group.node.leads(self.term)
 
-    @property
-    def all_in_sync(self) -> bool:
-        """Whether the last notice listed every voter as in sync, so that no acknowledgement can add to it."""
-        return self.announced == self.group.voters()
+    def voters_changed(self) -> None:
+        """Update ``all_in_sync`` after a change of the configuration."""
+        self.all_in_sync = self.announced == self.group.voters()
 
     def announce(self, members: tuple[ReplicaId, ...]) -> bool:
         """Record `members` as in sync, and return whether the other nodes have to be notified."""
         if members == self.announced:
             return False
         self.announced = members
+        self.all_in_sync = members == self.group.voters()
         return True
 
     # -- append ----------------------------------------------------------------------------------------------------
@@ -523,24 +525,32 @@ class PartitionLeader:
         """
         if not self.current:
             return
-        last = self.group.node.last_index
+        node, pending_acks = self.group.node, self.pending_acks
+        last, applied = node.last_index, self.group.machine.applied_index
         if last > self._last_seen:
             self._last_seen = last
             self.in_sync.grew(now, last)
-        self.in_sync.committed(now, self.group.node.commit_index)
-        applied = self.group.machine.applied_index
-        if self._overlay is not None:
-            self._overlay.applied(applied)
-        if self._shared_in_flight and applied >= self._shared_index:
-            self._commit_ticks, self._shared_in_flight = now - self._shared_at, False
-        if not len(self.pending_acks):
+        self.in_sync.committed(now, node.commit_index)
+        if applied > self._applied_seen:
+            self._applied(applied, now)
+        if not pending_acks.size:
             return
-        persisted = self.group.node.persisted_index
-        self.pending_acks.persisted(persisted, now)
-        self._end(Acks.LEADER, persisted, now)
-        self._end(Acks.QUORUM, applied, now)
-        if self.pending_acks.has_up_to(Acks.ALL, applied):
+        persisted = node.persisted_index
+        pending_acks.persisted(persisted, now)
+        if pending_acks.has_up_to(Acks.LEADER, persisted):
+            self._end(Acks.LEADER, persisted, now)
+        if pending_acks.has_up_to(Acks.QUORUM, applied):
+            self._end(Acks.QUORUM, applied, now)
+        if pending_acks.has_up_to(Acks.ALL, applied):
             self._end(Acks.ALL, min(applied, self.in_sync.held_by_all(now)), now)
+
+    def _applied(self, index: LogIndex, now: Tick) -> None:
+        """Handle newly applied entries up to `index`."""
+        self._applied_seen = index
+        if self._overlay is not None:
+            self._overlay.applied(index)
+        if self._shared_in_flight and index >= self._shared_index:
+            self._commit_ticks, self._shared_in_flight = now - self._shared_at, False
 
     def _end(self, acks: Acks, index: LogIndex, now: Tick) -> None:
         ack: Ack | None = None
@@ -580,9 +590,9 @@ class PartitionLeader:
         has had enough time to."""
         node = self.group.node
         return (
-            self.current
-            and not len(self.pending_acks)
+            not self.pending_acks.size
             and not len(self.accumulator)
+            and self.current
             and (self.in_sync.is_at_rest or min(node.voter_matches().values()) >= node.last_index)
         )
 

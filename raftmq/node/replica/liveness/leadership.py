@@ -15,7 +15,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Offse
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.errors import NotLeader
 from raftmq.core.raft.membership import quorum_value
-from raftmq.core.raft.types import Role
+from raftmq.core.raft.types import Membership, Role
 from raftmq.node.interfaces import Clock, Frame, LeaderNotice
 from raftmq.node.replica.leader.append import nodes_of
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
@@ -167,8 +167,8 @@ class LeaderTable:
         self.on_coordinating: list[Callable[[], None]] = []
         self.news = 0
         """Number of notices accepted so far."""
-        self._vouched: dict[GroupId, frozenset[ReplicaId]] = {}
-        """Members whose nodes learn from the heartbeats that this node leads the group."""
+        self._vouched: dict[GroupId, Membership] = {}
+        """The configuration whose nodes learn from the heartbeats that this node leads the group."""
 
     # -- leaderships -------------------------------------------------------------------------------------------------
 
@@ -214,7 +214,7 @@ class LeaderTable:
     def progressed(self, replica: Replica) -> None:
         """Handle entries that were persisted, committed, applied or acknowledged in a group that this node leads."""
         assert replica.leadership is not None
-        if replica.node.membership.all != self._vouched.get(replica.id):
+        if replica.node.membership is not self._vouched.get(replica.id):
             self.vouch(replica)
         now = self._clock.tick()
         replica.leadership.progressed(now)
@@ -224,8 +224,9 @@ class LeaderTable:
     def vouch(self, replica: Replica) -> None:
         """If this group is led here, let the heartbeats say so to every node that has a replica of it."""
         if replica.leadership is not None:
-            members = self._vouched[replica.id] = replica.node.membership.all
-            nodes = {member.node for member in members} - {self._me}
+            membership = self._vouched[replica.id] = replica.node.membership
+            replica.leadership.voters_changed()
+            nodes = {member.node for member in membership.all} - {self._me}
             self._heartbeats.lead(replica.id, replica.leadership.term, nodes)
 
     def tick(self, replica: Replica, now: Tick) -> None:
