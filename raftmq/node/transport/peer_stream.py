@@ -184,13 +184,19 @@ class PeerLink:
 
     def send(self, frame: Frame) -> None:
         """Queue `frame`, or drop it if the stream is down or its queue is full. A full queue resets the stream."""
-        if self._call is None or self._cut:
+        call = self._call
+        if call is None or self._cut:
             self._stats.dropped_frames += 1
             return
         pieces = encode_frame(frame)
-        if any(len(piece.data) > MAX_MESSAGE_BYTES for piece in pieces):
-            self._stats.dropped_frames += 1
-            _log.error("frame to a peer is too large", node=self.route.node, limit=MAX_MESSAGE_BYTES)
+        for piece in pieces:
+            if len(piece.data) > MAX_MESSAGE_BYTES:
+                self._stats.dropped_frames += 1
+                _log.error("frame to a peer is too large", node=self.route.node, limit=MAX_MESSAGE_BYTES)
+                return
+        if len(pieces) == 1 and not self._outbox.bytes and call.has_room:
+            self._stats.frames += 1
+            self._pump(pieces[0].data)  # the queue would return it at once, as a message of its own
         elif self._outbox.offer(pieces):
             self._stats.frames += 1
             self._pump()
@@ -294,17 +300,25 @@ class PeerLink:
             self._outbox.clear()
         _log.info("stream to a peer is down", **self._name, reason=self._cut or reason)
 
-    def _pump(self) -> None:
-        """Send one message at a time, so that a new heartbeat overtakes everything that is still queued."""
-        call = self._call
+    def _pump(self, first: bytes | None = None) -> None:
+        """Send `first`, if given, and then what is queued. Send one message at a time, so that a new heartbeat
+        overtakes everything that is still queued."""
+        call, outbox = self._call, self._outbox
+        if call is None:
+            return
         try:
-            while call is not None and call.has_room and (message := self._outbox.take()) is not None:
-                call.send(message)
-                self._stats.messages += 1
-                self._stats.bytes += len(message)
+            if first is not None:
+                self._write(call, first)
+            while outbox.bytes and call.has_room and (message := outbox.take()) is not None:
+                self._write(call, message)
         except Exception as error:  # noqa: BLE001  a bug that costs a stream must not stop the node that sends
             _log.error("stream to a peer failed", **self._name, exc_info=error)
             self._cut_off("a bug")
+
+    def _write(self, call: _StreamCall, message: bytes) -> None:
+        call.send(message)
+        self._stats.messages += 1
+        self._stats.bytes += len(message)
 
     def _cut_off(self, reason: str) -> None:
         assert self._call is not None

@@ -17,8 +17,9 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import Channel
 from raftmq.node.transport import peer_stream
 from raftmq.node.transport.peer_stream import LinkStats
-from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
+from raftmq.node.transport.send_queue import OutboxLimits
 from raftmq.node.transport.wire import inbound as serving
+from raftmq.node.transport.wire.call import Call
 from raftmq.node.transport.wire.connection import Pings
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, reply
@@ -92,15 +93,15 @@ async def test_a_link_comes_back_after_the_peer_restarted(link: Link) -> None:
 async def test_an_error_that_nobody_expected_costs_a_stream_and_not_the_peer(
     link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real, failed = SendQueue.take, asyncio.Event()
+    real, failed = Call.send, asyncio.Event()
 
-    def take(outbox: SendQueue) -> bytes | None:
-        if failed.is_set():
-            return real(outbox)
+    def send(call: Call, message: bytes) -> None:
+        if failed.is_set() or not message:
+            return real(call, message)
         failed.set()
         raise RuntimeError("a bug")
 
-    monkeypatch.setattr(SendQueue, "take", take)
+    monkeypatch.setattr(Call, "send", send)
     link.one.transport.send(TWO, Channel.RAFT, heartbeat(1))
     await failed.wait()
     await link.one.recorder.until(lambda: len(link.one.recorder.ups) > len(Channel))
