@@ -7,7 +7,6 @@ import os
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 
 from raftmq.common.ids import BootCount, Generation, GroupId, NodeId, Term
@@ -23,6 +22,7 @@ from raftmq.node.interfaces import (
 from raftmq.node.storage.changes import BatchBuilder, Tails
 from raftmq.node.storage.directory import DataDirectory
 from raftmq.node.storage.keys import REPLICA_FAMILIES, Family, node_key
+from raftmq.node.storage.marker import MarkerRecord
 from raftmq.node.storage.opening import OpenedDirectory, open_disk, read_replicas, suspect_all
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.reading import StoredLogs
@@ -171,7 +171,7 @@ class RocksStore(StoredLogs):
             self._database.compact(family, spare)
 
     def _note(self, sequence: int) -> None:
-        mark = replace(self._marker.mark, sequence=sequence, term=self._term, groups=self._groups)
+        mark = MarkerRecord(self._marker.mark.boot_count, sequence, self._term, self._groups)
         try:
             self._marker.note(mark)
         except OSError as error:
