@@ -10,8 +10,9 @@ replica other than the stream's) are dropped and reported as faults. The rest of
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from enum import IntEnum
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from google.protobuf.message import DecodeError
@@ -233,27 +234,30 @@ def parse_frame(data: bytes) -> peer_pb2.Frame:
 def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) -> Decoded:
     """Decode and validate a frame that `target` received on a stream opened by `source`. This never raises."""
     faults: list[str] = []
+    heartbeat = ack = None
+    if message.HasField("heartbeat"):
+        heartbeat = _sound(faults, _decode_heartbeat, message.heartbeat)
+    if message.HasField("heartbeat_ack"):
+        ack = _sound(faults, _decode_heartbeat_ack, message.heartbeat_ack)
+    messages: list[GroupMessage] = []
+    for item in message.messages:
+        try:
+            messages.append(_decode_message(item, source, target))
+        except (MalformedFrame, CorruptEntry) as error:
+            faults.append(str(error))
+    notices: tuple[LeaderNotice, ...] = ()
+    if message.notices:
+        notices = tuple(filter(None, map(partial(_sound, faults, _decode_notice), message.notices)))
+    return Decoded(Frame(heartbeat, ack, tuple(messages), notices), tuple(faults))
 
-    def sound(decode: Callable[[_Wire], _Domain], items: Iterable[_Wire]) -> tuple[_Domain, ...]:
-        decoded: list[_Domain] = []
-        for item in items:
-            try:
-                decoded.append(decode(item))
-            except (MalformedFrame, CorruptEntry) as error:
-                faults.append(str(error))
-        return tuple(decoded)
 
-    heartbeat = sound(_decode_heartbeat, [message.heartbeat]) if message.HasField("heartbeat") else ()
-    ack = sound(_decode_heartbeat_ack, [message.heartbeat_ack]) if message.HasField("heartbeat_ack") else ()
-    frame = Frame(
-        heartbeat=heartbeat[0] if heartbeat else None,
-        heartbeat_ack=ack[0] if ack else None,
-        messages=sound(lambda item: _decode_message(item, source, target), message.messages)
-        if message.messages
-        else (),
-        notices=sound(_decode_notice, message.notices) if message.notices else (),
-    )
-    return Decoded(frame, tuple(faults))
+def _sound(faults: list[str], decode: Callable[[_Wire], _Domain], wire: _Wire) -> _Domain | None:
+    """Return the decoded part of a frame. If it is invalid, add the reason to `faults` and return None."""
+    try:
+        return decode(wire)
+    except MalformedFrame as error:
+        faults.append(str(error))
+        return None
 
 
 def _number(value: int, what: str, limit: int = NUMBER_MAX) -> int:
@@ -328,14 +332,16 @@ def _decode_notice(wire: peer_pb2.LeaderNotice) -> LeaderNotice:
 
 
 def _decode_message(wire: peer_pb2.RaftMessage, source: ReplicaId, target: ReplicaId) -> GroupMessage:
-    for wire_id, expected, role in ((wire.source, source, "from"), (wire.target, target, "to")):
-        if (wire_id.node, wire_id.store) != expected:
-            raise MalformedFrame(f"message {role} n{wire_id.node}/{wire_id.store:x}, not {role} {expected}")
+    sender, receiver = wire.source, wire.target
+    if (sender.node, sender.store) != source:
+        raise MalformedFrame(f"message from n{sender.node}/{sender.store:x}, not from {source}")
+    if (receiver.node, receiver.store) != target:
+        raise MalformedFrame(f"message to n{receiver.node}/{receiver.store:x}, not to {target}")
     name = wire.WhichOneof("body")
     if name is None:
         raise MalformedFrame("message without a body that is known here")
-    address = source, target, _term(wire.term)
-    return GroupMessage(_group(wire.group), _DECODERS[name](address, getattr(wire, name)))
+    address = source, target, Term(_number(wire.term, "term", TERM_MAX))
+    return GroupMessage(GroupId(_number(wire.group, "group")), _DECODERS[name](address, getattr(wire, name)))
 
 
 _Address = tuple[ReplicaId, ReplicaId, Term]
@@ -350,15 +356,16 @@ def _decode_vote_reply(address: _Address, wire: peer_pb2.VoteReply) -> Message:
 
 
 def _decode_append_entries(address: _Address, wire: peer_pb2.AppendEntries) -> Message:
-    index, term = _index(wire.prev_index), _term(wire.prev_term)
-    entries, commit = tuple(map(_decode_entry, wire.entries)), _index(wire.commit_index)
-    message = AppendEntries(*address, index, term, entries, commit, _number(wire.admission, "admission"))
-    for entry in message.entries:
+    index, term, commit = LogIndex(wire.prev_index), _term(wire.prev_term), LogIndex(wire.commit_index)
+    entries = tuple(map(_decode_entry, wire.entries))
+    _number(max(index + len(entries), commit, wire.admission), "index or admission")
+    message = AppendEntries(*address, index, term, entries, commit, wire.admission)
+    for entry in entries:
         if entry.index != index + 1 or not term <= entry.term <= message.term:
             raise MalformedFrame(
                 f"entry ({entry.index}, term {entry.term}) after ({index}, term {term}) in term {message.term}"
             )
-        index, term = _index(entry.index), entry.term
+        index, term = entry.index, entry.term
     return message
 
 
@@ -369,15 +376,10 @@ def _decode_entry(wire: peer_pb2.WireEntry) -> Entry:
 
 
 def _decode_append_reply(address: _Address, wire: peer_pb2.AppendReply) -> Message:
+    match, prev, commit = LogIndex(wire.match_index), LogIndex(wire.prev_index), LogIndex(wire.commit_index)
+    _number(max(match, prev, commit, wire.admission), "index or admission")
     return AppendReply(
-        *address,
-        _index(wire.match_index),
-        wire.rejected,
-        _index(wire.prev_index),
-        _term(wire.hint_term),
-        wire.suspect,
-        _index(wire.commit_index),
-        _number(wire.admission, "admission"),
+        *address, match, wire.rejected, prev, _term(wire.hint_term), wire.suspect, commit, wire.admission
     )
 
 

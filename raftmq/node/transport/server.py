@@ -273,7 +273,7 @@ class PeerServer:
             if not stream.has_faulted:
                 stream.has_faulted = True
                 _log.warning("message from a peer dropped", node=peer.node, boot=peer.boot, reason=decoded.faults[0])
-        if decoded.frame != _NOTHING:
+        if decoded.frame.messages or decoded.frame != _NOTHING:
             self._receiver.on_frame(peer, decoded.frame)
 
     # -- calls -----------------------------------------------------------------------------------------------------

@@ -243,8 +243,10 @@ class NodeHeartbeats:
         """Return whether frames from `sender` must be ignored: it is an earlier process of its node, is not a member,
         or has just died and its last frames are still being read. The last case expires, because a process that keeps
         sending is alive whatever the proof."""
-        boot, since = self._dead.get(sender.node, (0, NEVER))
-        return self.peer(sender.node).boot != sender.boot or (boot == sender.boot and now - since < LAST_WORDS)
+        if self.peer(sender.node).boot != sender.boot:
+            return True
+        dead = self._dead.get(sender.node)
+        return dead is not None and dead[0] == sender.boot and now - dead[1] < LAST_WORDS
 
     def reached(self, node: NodeId) -> None:
         """Record that a stream to `node` was established, so its process is alive."""
