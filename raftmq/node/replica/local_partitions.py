@@ -151,7 +151,8 @@ class LocalPartitions(PartitionReader):
         answer: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
         append = self._pending(group_id, request, arrived, deadline, partial(complete_future, answer))
         size = request.records.size
-        until = self._room_deadline(self._leader_with_memory(group_id, size), request, deadline, timeout_ms)
+        leader = self._leader_with_memory(group_id, size)
+        until = self._room_deadline(leader, request, deadline, timeout_ms)
         is_proposed = False
 
         def propose() -> None:
@@ -166,7 +167,7 @@ class LocalPartitions(PartitionReader):
             elif in_turn is not None:
                 await in_turn(propose)
             else:
-                propose()
+                self._propose(group_id, leader, append)
         except BaseException:
             if not is_proposed:  # else ``append.done`` releases it, also where the caller was cancelled just then
                 self.held_bytes -= size
@@ -212,8 +213,7 @@ class LocalPartitions(PartitionReader):
             self.replicas.touch(group_id)
 
     def _leader(self, group_id: GroupId) -> PartitionLeader:
-        self._led(group_id)
-        leader = self.replicas.leadership(group_id)
+        leader = self._led(group_id).leadership
         if leader is None:
             raise NoLeader("this node has only just been elected: try again")
         return leader
@@ -242,7 +242,7 @@ class LocalPartitions(PartitionReader):
         """Return how long the records may block on a full partition, leaving a tenth of their timeout for the ack.
         Return None if no limit blocks, or if they are a duplicate, which needs no capacity."""
         records, limits = request.records, request.limits
-        if isinstance(records, PlainRecords):
+        if isinstance(records, PlainRecords) or not (limits.depth or limits.queue_groups):
             return None
         depths = (limits.depth, *(group.settings.depth for group in limits.queue_groups))
         if not any(depth and depth.overflow is Overflow.BLOCK for depth in depths):

@@ -160,7 +160,7 @@ class CallDispatcher:
                 return await self._fan_out(method, responders, context, retry)
             target = responders
             try:
-                if target.group != CONTROLLER_GROUP and self._controller.image.partition(target.group) is None:
+                if target.group != CONTROLLER_GROUP and target.group not in self._controller.image.groups:
                     # The topic was deleted, so no leader will come. Validating the request again raises the right
                     # error.
                     responders, data = self.find(method.name, request, context), None
@@ -202,7 +202,7 @@ class CallDispatcher:
         node = route(
             self._controller.node_id,
             leads=leads,
-            leader=self._leader(target),
+            leader=None if leads else self._leader(target),
             no_forward=target.no_forward,
             forwarded=context.forwarded,
             leaderless=partial(self._leaderless, target.group),
