@@ -180,11 +180,11 @@ class NodeChannel:
     def _link(self) -> Link:
         """Return a connection with capacity for another call. On a full one, gRPC would queue it while its timeout
         runs."""
-        link = next((link for link in self._links if link.calls < CALLS_MAX), None)
-        if link is None:
-            link = self._dial()
-            self._links.append(link)
-        return link
+        for link in self._links:
+            if link.calls < CALLS_MAX:
+                return link
+        self._links.append(self._dial())
+        return self._links[-1]
 
     def _lost(self, link: Link) -> None:
         self._failed()

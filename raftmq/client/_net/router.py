@@ -82,6 +82,9 @@ class Leader:
     epoch: int
 
 
+_NO_LEADER = Leader(None, 0)
+
+
 class ClusterImage:
     """The client's view of the cluster, merged from the responses of nodes. It does no I/O."""
 
@@ -137,7 +140,7 @@ class ClusterImage:
             self._leaders[topic, partition] = Leader(node_id, epoch)
 
     def leader(self, topic: str, partition: int) -> Leader:
-        return self._leaders.get((topic, partition), Leader(None, 0))
+        return self._leaders.get((topic, partition), _NO_LEADER)
 
     def has_grown(self, topic: str, partitions: int) -> bool:
         """Whether `topic` has fewer partitions in this image than the number that a node reported."""

@@ -28,8 +28,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Coroutine
+from typing import Any, Protocol
 
 from raftmq.client._net import convert
 from raftmq.client._net.connection import Load
@@ -161,7 +161,13 @@ class PartitionSender:
         self._flights: set[asyncio.Task[None]] = set()
         self._in_flight = settings.max_in_flight
         """The current limit on batches in flight. It drops below ``max_in_flight`` while acknowledgements are slow."""
+        self._is_streaming = False
         self._refused = False
+        """Whether the stream phase must end, so that no more batches may be launched."""
+        self._is_sealing = False
+        """Whether a flight has been started that will seal the open batch. Other batches must not overtake it."""
+        self._linger: asyncio.TimerHandle | None = None
+        self._loop = asyncio.get_running_loop()
         self._fatal: RaftmqError | None = None
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -185,7 +191,7 @@ class PartitionSender:
             self.raise_if_dead()
             self.seal()
             batch = self._open = self.new_batch()
-            self._wake.set()
+            self._advance()
         future = batch.add_promised(data, size, timestamp_ms, priority)
         if batch.count >= self._settings.max_batch_records:
             self.seal()
@@ -217,12 +223,13 @@ class PartitionSender:
         """Close the open batch, if there is one: it lingers no longer."""
         batch, self._open = self._open, None
         if batch is not None:
+            self._stop_lingering()
             batch.seal()
             self._queue(batch)
 
     def _queue(self, batch: ProducerBatch) -> None:
         self._sealed.append(batch)
-        self._wake.set()
+        self._advance()
         self._on_sealed(self._partition)
 
     def raise_if_dead(self) -> None:
@@ -251,6 +258,8 @@ class PartitionSender:
         self._die(error)
 
     def _cancel(self) -> list[asyncio.Task[None]]:
+        self._is_streaming = False
+        self._stop_lingering()
         tasks = [task for task in (self._task, *self._flights) if task is not None]
         for task in tasks:
             task.cancel()
@@ -265,7 +274,7 @@ class PartitionSender:
     async def _run(self) -> None:
         while True:
             if self._open is None and not self._sealed:
-                await self._wait(None)
+                await self._wait()
             elif await self._probe():
                 await self._stream()
 
@@ -381,15 +390,11 @@ class PartitionSender:
 
     async def _stream(self) -> None:
         """Keep the window full until an attempt fails; then go back to the first batch not acknowledged."""
-        self._refused = False
-        while not self._refused:
-            batch = self._take()
-            if batch is not None:
-                self._launch(batch)
-            else:
-                await self._wait(self._linger_left())
-        while self._flights:
-            await self._wait(None)
+        self._is_streaming, self._refused = True, False
+        self._advance()
+        while not self._refused or self._flights:
+            await self._wait()
+        self._is_streaming = False
         self._take_back()
 
     def _take_back(self) -> None:
@@ -402,27 +407,59 @@ class PartitionSender:
                 assert batch.last_error is not None
                 batch.fail(with_outcome(batch.last_error, batch.outcome))
 
-    def _take(self) -> ProducerBatch | None:
-        """The next batch that may leave now."""
-        if len(self._window) >= self._in_flight:
-            return None
-        if not self._sealed and self._open is not None and (not self._window or self._linger_left() == 0):
-            self.seal()
-        return self._sealed.popleft() if self._sealed else None
+    def _advance(self) -> None:
+        """Launch the batches that may leave now. Outside the stream phase, wake the sender's task instead."""
+        if self._refused or not self._is_streaming:
+            self._wake.set()
+            return
+        while not self._is_sealing and len(self._window) < self._in_flight:
+            if self._sealed:
+                self._launch(self._fly(self._take()))
+            elif self._open is None or (self._window and self._lingers(self._open)):
+                return
+            else:
+                self._is_sealing = True
+                self._launch(self._seal_and_fly())
 
-    def _linger_left(self) -> float | None:
-        """Seconds that the open batch may still wait for records; None: there is none, or the window is full."""
-        if self._open is None or len(self._window) >= self._in_flight:
-            return None
-        return max(self._open.created + self._settings.linger_ms / 1000 - self._now(), 0.0)
-
-    def _launch(self, batch: ProducerBatch) -> None:
+    def _take(self) -> ProducerBatch:
+        """Move the first sealed batch into the window."""
+        batch = self._sealed.popleft()
         self._number(batch)
         self._window.append(batch)
+        return batch
+
+    def _lingers(self, batch: ProducerBatch) -> bool:
+        """Return whether the open batch may still wait for records. If so, a timer will end its wait."""
+        left_s = batch.created + self._settings.linger_ms / 1000 - self._loop.time()
+        if left_s > 0 and self._linger is None:
+            self._linger = self._loop.call_later(left_s, self._lingered)
+        return left_s > 0
+
+    def _lingered(self) -> None:
+        self._linger = None
+        self._advance()
+
+    def _stop_lingering(self) -> None:
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+
+    def _launch(self, flight: Coroutine[Any, Any, None]) -> None:
         # Tasks start in the order of their creation, and so do the calls: batches leave in order.
-        task = asyncio.create_task(self._fly(batch))
+        task = self._loop.create_task(flight)
         self._flights.add(task)
         task.add_done_callback(self._landed)
+
+    async def _seal_and_fly(self) -> None:
+        """Send the first batch, which was still open at the launch. Sealing it only now lets it take all records
+        that were appended in that pass of the event loop."""
+        if not self._sealed and not self._refused:
+            self.seal()
+        self._is_sealing = False
+        if self._sealed and not self._refused:
+            batch = self._take()
+            self._advance()
+            await self._fly(batch)
 
     async def _fly(self, batch: ProducerBatch) -> None:
         try:
@@ -436,8 +473,8 @@ class PartitionSender:
 
     def _landed(self, task: asyncio.Task[None]) -> None:
         self._flights.discard(task)
-        self._wake.set()
         self._ended(task)
+        self._advance()
 
     # -- both
 
@@ -450,7 +487,9 @@ class PartitionSender:
     async def _send(self, batch: ProducerBatch) -> None:
         """Send a batch once. Raises RaftmqError, after noting in the batch whether it may have been applied."""
         assert batch.message is not None
-        timeout_ms = min(self._left_ms(batch), self._settings.request_timeout_ms)
+        began = self._loop.time()
+        left_ms = int((batch.deadline - began) * 1000)
+        timeout_ms = min(left_ms, self._settings.request_timeout_ms)
         if timeout_ms <= 0:
             raise DeadlineExceeded("the delivery time was over before it could be sent", outcome=Outcome.NOT_APPLIED)
         request = broker_pb2.ProduceRequest(
@@ -464,7 +503,6 @@ class PartitionSender:
         request.timeout.FromMilliseconds(timeout_ms)
         batch.attempts += 1
         try:
-            left_ms, began = self._left_ms(batch), self._now()
             response = await self._router.produce(
                 request,
                 timeout_ms=timeout_ms,
@@ -481,11 +519,12 @@ class PartitionSender:
         except asyncio.CancelledError:
             batch.note(Outcome.UNKNOWN)
             raise
-        self._keep_short(self._now() - began)
+        ended = self._loop.time()
+        self._keep_short(ended - began)
         self._acked_epoch = max(self._acked_epoch, response.receipt.leader_epoch)
         self._topic_id = self._topic_id or self._router.metadata.image.topic_id(self._topic)
         if not batch.finished.done():  # The batch has failed already if the sender was stopped meanwhile.
-            latency_us = int((self._now() - batch.created) * 1_000_000)
+            latency_us = int((ended - batch.created) * 1_000_000)
             batch.succeed(convert.receipt(response.receipt, latency_us=latency_us, attempts=batch.attempts))
 
     def _keep_short(self, seconds: float) -> None:
@@ -510,18 +549,9 @@ class PartitionSender:
         for batch in batches:
             batch.fail(with_outcome(error, batch.outcome))
 
-    async def _wait(self, seconds: float | None) -> None:
-        """Wait until `_wake` is set, or `seconds` are over."""
-        timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, self._wake.set)
-        try:
-            await self._wake.wait()
-        finally:
-            if timer is not None:
-                timer.cancel()
+    async def _wait(self) -> None:
+        await self._wake.wait()
         self._wake.clear()
 
     def _left_ms(self, batch: ProducerBatch) -> int:
-        return int((batch.deadline - self._now()) * 1000)
-
-    def _now(self) -> float:
-        return asyncio.get_running_loop().time()
+        return int((batch.deadline - self._loop.time()) * 1000)
