@@ -54,6 +54,7 @@ def commit_earlier_terms_by_counting(patch: Patch) -> None:
         if reached is not None and reached > self.core.commit_index:
             self.core.commit_to(LogIndex(reached))
             self.has_appends = True
+            self.core.has_output |= self.read_round_due
 
     patch.setattr(Leader, "_advance_commit", advance)
 

@@ -7,8 +7,8 @@ Roles decide, and change this state through the methods below, each of which kee
     truncate       never at or below the commit index; configurations are rolled back
     commit_to      the commit index never falls, never passes the end of the log
 
-The outbox is what the next ``Ready`` is made of. Every method that adds to it, or that changes something else that a
-Ready reports, also sets ``has_output``, so the host learns in one step whether there is a Ready to take.
+The outbox is what the next ``Ready`` is made of. Every method that adds to it, or that changes the hard state, role,
+leader or suspicion, also sets ``has_output``, so the host learns in one step whether there is a Ready to take.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Core:
         """The term of the last order to install a snapshot, and its admission."""
         self.outbox = PendingReady()
         self.has_output = False
-        """Whether the outbox, hard state, commit index, role, leader or suspicion changed since the last Ready."""
+        """Whether the next Ready has work, or reports another hard state, role, leader or suspicion."""
         self._handed_out = restored.last_index  # the end of the log as the host knows it
         self._last_contact = last_contact
         self._campaign_allowed = campaign_allowed
@@ -186,7 +186,6 @@ class Core:
     def commit_to(self, index: LogIndex) -> None:
         assert self.commit_index <= index <= self.log.last, f"commit {self.commit_index} -> {index}"
         self.commit_index = index
-        self.has_output = True
 
     def applied(self, index: LogIndex) -> None:
         assert self.applied_index <= index <= self.commit_index, f"applied {index} of {self.commit_index}"
@@ -220,7 +219,6 @@ class Core:
         self._handed_out = meta.index
         self.memberships.reset(meta.index, meta.membership)
         self.commit_index = self.applied_index = meta.index
-        self.has_output = True
         self._membership_changed()
         return True
 

@@ -95,7 +95,7 @@ class Leader(RoleBehaviour):
         self.reads = ReadRounds()
         self.transfer_target: ReplicaId | None = None
         self.has_appends = False
-        """Something may have become available from ``next_append`` since the last Ready."""
+        """Something may have become available from ``next_append`` since the host last found append targets."""
         self._transfer_until = core.now
         self._first_index = LogIndex(core.log.last + 1)  # this term's no-op
         self._uncommitted: deque[tuple[LogIndex, int]] = deque()
@@ -169,6 +169,8 @@ class Leader(RoleBehaviour):
         while self._uncommitted and self._uncommitted[0][0] <= reached:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
         self.has_appends = True
+        if self.reads.requests:  # they may have waited for the term's first commit
+            core.has_output = True
         self._configuration_committed()
 
     # -- membership ----------------------------------------------------------------------------------------------
@@ -240,6 +242,8 @@ class Leader(RoleBehaviour):
 
     def read_index(self, request_id: int) -> None:
         self.reads.request(request_id)
+        if self.commits_own_term:
+            self.core.has_output = True  # the next Ready begins a round
 
     @property
     def read_round_due(self) -> bool:

@@ -1,16 +1,16 @@
 """``RaftNode``: one replica of one Raft group, without IO, clock, threads or a random source of its own.
 
 The caller's contract, in order. After any call below that may have changed something, and as long as
-``has_ready()`` is true, the host
+``has_ready()`` or ``has_appends()`` is true or ``commit_index`` has moved, the host
 
-1.  takes ``ready()`` (which hands the work over: it is not repeated);
+1.  takes ``ready()`` if ``has_ready()`` (which hands the work over: it is not repeated);
 2.  sends ``send_now``; then, for every member of ``append_targets()``, takes ``next_append(member)`` until it is
     None, fills each order with entries and calls ``sent``; these messages may leave at once too;
 3.  writes ``hard_state``, ``truncate_from`` and ``entries`` in ONE atomic batch, in that order, after the batches
     of every earlier Ready;
 4.  makes it durable, and only then sends ``send_after_persist`` and calls
     ``persisted(ready.term, ready.persist_mark)``, in the order of the Readies;
-5.  applies entries up to ``committed_to`` in log order, each exactly once, and calls ``applied``.
+5.  applies entries up to ``commit_index`` in log order, each exactly once, and calls ``applied``.
 
 It must never send a message of ``send_after_persist`` early, never apply what is not committed, never lose a
 Ready, and never go on after a failed write: it ends the process instead.
@@ -364,23 +364,20 @@ class RaftNode(ForcedReconfiguration):
 
     # -- outputs -----------------------------------------------------------------------------------------------
     def has_ready(self) -> bool:
-        """Whether the host has something to do: work in a Ready, or appends that became available."""
-        core = self._core
-        if core.has_output:
-            return True
-        role = core.role
-        return isinstance(role, Leader) and (
-            role.read_round_due or (role.has_appends and bool(role.replication.targets()))
-        )
+        """Return whether a Ready has work or news for the host. A new commit index alone needs no Ready."""
+        return self._core.has_output
+
+    def has_appends(self) -> bool:
+        """Return whether appends have become available since ``append_targets`` last returned any."""
+        role = self._core.role
+        return isinstance(role, Leader) and role.has_appends and bool(role.replication.targets())
 
     def ready(self) -> Ready:
         """Hand over everything that waits."""
         core = self._core
         role = core.role
-        if isinstance(role, Leader):
-            role.has_appends = False
-            if role.read_round_due:
-                role.begin_read_round()
+        if isinstance(role, Leader) and role.read_round_due:
+            role.begin_read_round()
         before, self._last_hard_state = self._last_hard_state, core.hard_state
         outbox = core.take_outbox()
         core.durability.issue(core.term, core.log.last)
@@ -404,7 +401,12 @@ class RaftNode(ForcedReconfiguration):
     def append_targets(self) -> Iterable[ReplicaId]:
         """Members for whom ``next_append`` has something, in order. Empty unless leader."""
         role = self._core.role
-        return role.replication.targets() if isinstance(role, Leader) else []
+        if not isinstance(role, Leader):
+            return ()
+        targets = role.replication.targets()
+        if targets:
+            role.has_appends = False
+        return targets
 
     def next_append(self, target: ReplicaId, bare: bool = False) -> AppendOrder | None:
         """The next message to `target`; the same one again until ``sent`` was called for it. ``bare``: without entries,

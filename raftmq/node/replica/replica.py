@@ -103,6 +103,7 @@ class Replica:
         self._read_back = ReadBack(row.group, row.generation)
         self._replication = Replication(node, self.tail, self._read_back, owner.takes_records)
         self._seen = (node.role, node.term, node.leader)
+        self._commit_seen = node.commit_index
         self.commands: dict[LogIndex, tuple[Term, Callable[[object | RaftmqError], None]]] = {}
         self._drafted = 0
         self.compaction_state = CompactionState(segment)
@@ -238,16 +239,18 @@ class Replica:
 
     @property
     def needs_round(self) -> bool:
-        """Whether a round has work here: output of the Raft core, a trim (``_trim``) or compaction step that waited for
-        the disk, or damage.
+        """Whether a round has work here: output of the Raft core, a commit, an append, a trim (``_trim``) or compaction
+        step that waited for the disk, or damage.
 
         If not, a completed sync has changed nothing else on a follower. On a leader a sync, like a follower's response,
         has then affected only the waiting producers and the in-sync set: its possible effects in the core are a commit,
-        a message or a read, and each of those makes the core ready. Its deadlines have only moved later.
+        a message or a read, and each of those needs a round. Its deadlines have only moved later.
         """
         return (
             self.halted is not None
             or self.node.has_ready()
+            or self.node.commit_index != self._commit_seen
+            or self.node.has_appends()
             or self.machine.raft_start > self.row.raft_start
             or self.compaction_state.is_due(self)
         )
@@ -515,7 +518,7 @@ class Replica:
     def _apply(self, outbox: RoundOutput) -> bool:
         """Apply the committed entries that are in memory, and return whether there were any."""
         machine = self.machine
-        commit = self.node.commit_index
+        commit = self._commit_seen = self.node.commit_index
         while machine.applied_index < commit:
             index = LogIndex(machine.applied_index + 1)
             entry = self.tail.get(index) or self._read_back.get(None, index)

@@ -13,6 +13,7 @@ from random import Random
 
 from raftmq.common.ids import LogIndex, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
+from raftmq.core.raft.leader import Leader
 from raftmq.core.raft.messages import (
     AppendEntries,
     AppendOrder,
@@ -158,14 +159,18 @@ class Host:
         self.ordered: SnapshotMeta | None = None
         self.readies: list[Ready] = []
         self.node = RaftNode(self.config, self.me, self.written.restored(), self.rng, now, self.contact)
+        self._commit_seen = self.node.commit_index
 
     def crash(self, now: Tick) -> None:
         self.start(now)
 
     def pump(self) -> None:
         """Take every Ready: write it, send what may leave at once, fill the append orders, apply."""
-        while self.node.has_ready():
+        while self.node.has_ready() or self.node.has_appends() or self.node.commit_index != self._commit_seen:
+            if not self.node.has_ready():  # production takes no Ready then, so it must not depend on one
+                self._check_kept_state()
             ready = self.node.ready()
+            self._commit_seen = ready.committed_to
             self.readies.append(ready)
             for message in ready.send_now:
                 self.send(message)
@@ -184,13 +189,13 @@ class Host:
         core = self.node._core
         assert not any(vars(core.outbox).values()), "the outbox is not empty"
         assert core.hard_state == self.written.hard_state
-        if self.node.role is Role.LEADER:
+        if isinstance(core.role, Leader):
+            assert not core.role.read_round_due
             matches = [(voter, self.node.match_index(voter)) for voter in core.membership.voters_in_order]
             assert list(self.node.voter_matches().items()) == matches
         if self.readies:
             last = self.readies[-1]
-            reported = last.role, last.leader, last.committed_to, last.suspect
-            assert reported == (core.role.role, core.leader, core.commit_index, core.suspect)
+            assert (last.role, last.leader, last.suspect) == (core.role.role, core.leader, core.suspect)
 
     def _append(self) -> None:
         for target in self.node.append_targets():
