@@ -214,7 +214,7 @@ async def test_an_end_that_nobody_answers_is_in_doubt(
 async def test_one_at_a_time_under_an_id(cluster: FakeCluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing") as transaction:
-        with pytest.raises(errors.PreconditionFailed, match="an id of its own"):
+        with pytest.raises(errors.PreconditionFailed, match="need different ids"):
             async with client.transaction("billing"):
                 raise AssertionError("it is not entered")
         async with client.transaction("other") as beside:
@@ -290,5 +290,5 @@ async def test_they_are_listed_described_and_aborted(cluster: FakeCluster, clien
     assert [one.state for one in await client.transactions.list()] == ["committed"]
     with pytest.raises(errors.UnknownTransaction):
         await client.transactions.describe("nothing")
-    with pytest.raises(errors.InvalidArgument, match="'closed' is none of empty, open"):
+    with pytest.raises(errors.InvalidArgument, match="'closed' is not one of empty, open"):
         await client.transactions.list("closed")  # type: ignore[arg-type]
