@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.common.ids import LogIndex, ReplicaId
+from raftmq.common.ids import LogIndex
 from raftmq.core.raft.follower import Follower
 from raftmq.core.raft.leader import Leader
 from raftmq.core.raft.log_terms import Durability
@@ -95,11 +95,18 @@ def caught(seeds: range) -> str:
 
 
 def test_a_known_bug_is_caught_a_leader_that_counts_itself_before_its_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    def match_index(leader: Leader, member: ReplicaId) -> LogIndex:
-        progress = leader.replication.get(member)
-        return progress.match_index if progress is not None else leader.core.log.last
+    advance_commit = Leader._advance_commit
 
-    monkeypatch.setattr(Leader, "match_index", match_index)
+    def count_itself(leader: Leader, index: LogIndex) -> None:
+        if leader.core.me in leader.voter_matches:
+            leader.voter_matches[leader.core.me] = index
+
+    def advance(leader: Leader) -> None:
+        count_itself(leader, leader.core.log.last)
+        advance_commit(leader)
+        count_itself(leader, leader.core.durability.index)  # or the harness would notice before any harm is done
+
+    monkeypatch.setattr(Leader, "_advance_commit", advance)
     assert "without a quorum" in caught(range(100))
 
 
