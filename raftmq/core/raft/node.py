@@ -1,16 +1,16 @@
 """``RaftNode``: one replica of one Raft group, without IO, clock, threads or a random source of its own.
 
 The caller's contract, in order. After any call below that may have changed something, and as long as
-``has_ready()`` is true, the host
+``has_ready()`` or ``has_appends()`` is true or ``commit_index`` has moved, the host
 
-1.  takes ``ready()`` (which hands the work over: it is not repeated);
+1.  takes ``ready()`` if ``has_ready()`` (which hands the work over: it is not repeated);
 2.  sends ``send_now``; then, for every member of ``append_targets()``, takes ``next_append(member)`` until it is
     None, fills each order with entries and calls ``sent``; these messages may leave at once too;
 3.  writes ``hard_state``, ``truncate_from`` and ``entries`` in ONE atomic batch, in that order, after the batches
     of every earlier Ready;
 4.  makes it durable, and only then sends ``send_after_persist`` and calls
     ``persisted(ready.term, ready.persist_mark)``, in the order of the Readies;
-5.  applies entries up to ``committed_to`` in log order, each exactly once, and calls ``applied``.
+5.  applies entries up to ``commit_index`` in log order, each exactly once, and calls ``applied``.
 
 It must never send a message of ``send_after_persist`` early, never apply what is not committed, never lose a
 Ready, and never go on after a failed write: it ends the process instead.
@@ -18,13 +18,13 @@ Ready, and never go on after a failed write: it ends the process instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from random import Random
 
 from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
 from raftmq.core.raft import voting
 from raftmq.core.raft.config import RaftConfig
-from raftmq.core.raft.core import Core, RoleBehaviour
+from raftmq.core.raft.core import Core
 from raftmq.core.raft.errors import NotLeader
 from raftmq.core.raft.follower import Follower, snapshot_reply
 from raftmq.core.raft.forcing import ForcedReconfiguration
@@ -43,7 +43,7 @@ from raftmq.core.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from raftmq.core.raft.types import Entry, EntryKind, HardState, InitialState, Membership, RaftStatus, Role, SnapshotMeta
+from raftmq.core.raft.types import Entry, EntryKind, InitialState, Membership, RaftStatus, Role, SnapshotMeta
 from raftmq.core.raft.voting import Candidate, PreCandidate
 
 LIMIT = 2**62
@@ -136,7 +136,7 @@ class Transitions:
             core.set_term(term)
         if core.role.role is not Role.FOLLOWER:
             core.forget_leader()
-            self._enter(Follower(core))
+            core.set_role(Follower(core))
             core.draw_timer()
         if leader is not None:
             core.heard_leader(leader)
@@ -150,23 +150,19 @@ class Transitions:
             self._core.draw_full_timer()  # also after a death: it is the host that is waited for
             return
         standing = PreCandidate(self._core)
-        self._enter(standing)
+        self._core.set_role(standing)
         standing.start()
 
     def campaign(self, transfer: bool = False) -> None:
         """Enter a new term and ask for votes. `transfer`: on the order of the leader."""
         standing = Candidate(self._core)
-        self._enter(standing)
+        self._core.set_role(standing)
         standing.start(transfer)
 
     def lead(self) -> None:
         leader = Leader(self._core)
-        self._enter(leader)
+        self._core.set_role(leader)
         leader.start()
-
-    def _enter(self, role: RoleBehaviour) -> None:
-        self._core.role.retire()
-        self._core.role = role
 
 
 class RaftNode(ForcedReconfiguration):
@@ -203,7 +199,6 @@ class RaftNode(ForcedReconfiguration):
         core.roles = Transitions(core)
         core.role = Follower(core)
         self._core = core
-        self._last_view = self._view()
         self._last_hard_state = core.hard_state
 
     # -- inputs ------------------------------------------------------------------------------------------------
@@ -369,52 +364,49 @@ class RaftNode(ForcedReconfiguration):
 
     # -- outputs -----------------------------------------------------------------------------------------------
     def has_ready(self) -> bool:
-        """Whether the host has something to do: work in a Ready, or appends that became available."""
-        core = self._core
-        if core.outbox or self._view() != self._last_view:
-            return True
-        role = core.role
-        return isinstance(role, Leader) and (
-            role.read_round_due or (role.has_appends and bool(role.replication.targets()))
-        )
+        """Return whether a Ready has work or news for the host. A new commit index alone needs no Ready."""
+        return self._core.has_output
+
+    def has_appends(self) -> bool:
+        """Return whether appends have become available since ``append_targets`` last returned any."""
+        role = self._core.role
+        return isinstance(role, Leader) and role.has_appends and bool(role.replication.targets())
 
     def ready(self) -> Ready:
         """Hand over everything that waits."""
         core = self._core
-        if isinstance(core.role, Leader):
-            core.role.has_appends = False
-            if core.role.read_round_due:
-                core.role.begin_read_round()
-        changed = core.hard_state != self._last_hard_state
-        self._last_view, self._last_hard_state = self._view(), core.hard_state
-        entries = core.take_entries()
+        role = core.role
+        if isinstance(role, Leader) and role.read_round_due:
+            role.begin_read_round()
+        before, self._last_hard_state = self._last_hard_state, core.hard_state
         outbox = core.take_outbox()
         core.durability.issue(core.term, core.log.last)
         return Ready(
-            hard_state=core.hard_state if changed else None,
+            hard_state=None if core.hard_state is before or core.hard_state == before else core.hard_state,
             truncate_from=outbox.truncate_from,
-            entries=entries,
+            entries=tuple(outbox.entries),
             snapshot=outbox.snapshot,
-            send_now=tuple(outbox.send_now),
-            send_after_persist=tuple(outbox.send_after_persist),
+            send_now=outbox.send_now,
+            send_after_persist=outbox.send_after_persist,
             committed_to=core.commit_index,
-            reads=tuple(outbox.reads),
-            reads_failed=tuple(outbox.reads_failed),
-            role=core.role.role,
+            reads=outbox.reads,
+            reads_failed=outbox.reads_failed,
+            role=role.role,
             leader=core.leader,
             term=core.term,
             suspect=core.suspect,
             persist_mark=core.log.last,
         )
 
-    def _view(self) -> tuple[LogIndex, Role, ReplicaId | None, HardState, bool]:
-        core = self._core
-        return core.commit_index, core.role.role, core.leader, core.hard_state, core.suspect
-
     def append_targets(self) -> Iterable[ReplicaId]:
         """Members for whom ``next_append`` has something, in order. Empty unless leader."""
         role = self._core.role
-        return role.replication.targets() if isinstance(role, Leader) else []
+        if not isinstance(role, Leader):
+            return ()
+        targets = role.replication.targets()
+        if targets:
+            role.has_appends = False
+        return targets
 
     def next_append(self, target: ReplicaId, bare: bool = False) -> AppendOrder | None:
         """The next message to `target`; the same one again until ``sent`` was called for it. ``bare``: without entries,
@@ -477,7 +469,7 @@ class RaftNode(ForcedReconfiguration):
     def leads(self, term: Term) -> bool:
         """This replica is the leader of `term`, and that is the present one."""
         core = self._core
-        return core.role.role is Role.LEADER and core.hard_state.term == term
+        return core.role.role is Role.LEADER and core.term == term
 
     @property
     def leader(self) -> ReplicaId | None:
@@ -529,6 +521,10 @@ class RaftNode(ForcedReconfiguration):
     def match_index(self, member: ReplicaId) -> LogIndex:
         """Leader only: what `member` is known to hold durably (for itself: its own persisted index)."""
         return self._leader().match_index(member)
+
+    def voter_matches(self) -> Mapping[ReplicaId, LogIndex]:
+        """Leader only: the ``match_index`` of every voter, sorted by voter. It is valid until the next input."""
+        return self._leader().voter_matches
 
     def member_suspect(self, member: ReplicaId) -> bool:
         """Leader only: whether `member` called itself suspect, or has not answered since it restarted."""

@@ -13,6 +13,7 @@ from random import Random
 
 from raftmq.common.ids import LogIndex, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
+from raftmq.core.raft.leader import Leader
 from raftmq.core.raft.messages import (
     AppendEntries,
     AppendOrder,
@@ -158,14 +159,18 @@ class Host:
         self.ordered: SnapshotMeta | None = None
         self.readies: list[Ready] = []
         self.node = RaftNode(self.config, self.me, self.written.restored(), self.rng, now, self.contact)
+        self._commit_seen = self.node.commit_index
 
     def crash(self, now: Tick) -> None:
         self.start(now)
 
     def pump(self) -> None:
         """Take every Ready: write it, send what may leave at once, fill the append orders, apply."""
-        while self.node.has_ready():
+        while self.node.has_ready() or self.node.has_appends() or self.node.commit_index != self._commit_seen:
+            if not self.node.has_ready():  # production takes no Ready then, so it must not depend on one
+                self._check_kept_state()
             ready = self.node.ready()
+            self._commit_seen = ready.committed_to
             self.readies.append(ready)
             for message in ready.send_now:
                 self.send(message)
@@ -177,6 +182,20 @@ class Host:
             self.unsynced.append(Batch(ready, self.written.applied))
             self._append()
             self._apply(ready.committed_to)
+        self._check_kept_state()
+
+    def _check_kept_state(self) -> None:
+        """Check that a core without a Ready has no unreported change, and that its match indexes are current."""
+        core = self.node._core
+        assert not any(vars(core.outbox).values()), "the outbox is not empty"
+        assert core.hard_state == self.written.hard_state
+        if isinstance(core.role, Leader):
+            assert not core.role.read_round_due
+            matches = [(voter, self.node.match_index(voter)) for voter in core.membership.voters_in_order]
+            assert list(self.node.voter_matches().items()) == matches
+        if self.readies:
+            last = self.readies[-1]
+            assert (last.role, last.leader, last.suspect) == (core.role.role, core.leader, core.suspect)
 
     def _append(self) -> None:
         for target in self.node.append_targets():
@@ -188,8 +207,7 @@ class Host:
         size = 0
         for index in range(order.first, order.last + 1):
             entry = self.written.entry(index)
-            run_term = max((first, term) for term, first in order.runs if first <= index)[1]
-            assert entry.term == run_term, "the order does not fit the log"
+            assert entry.term == self.node.term_at(LogIndex(index)), "the order does not fit the log"
             size += entry.size
             if entries and size > order.max_bytes:
                 break

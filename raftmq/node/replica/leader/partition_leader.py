@@ -24,7 +24,7 @@ from raftmq.core.partition.producers import Duplicate, LogPosition, joined, know
 from raftmq.core.partition.queues.codec import add_settles
 from raftmq.core.partition.queues.commands import Reserve, Settle
 from raftmq.core.raft import errors as raft
-from raftmq.core.raft.types import EntryKind
+from raftmq.core.raft.types import EntryKind, earlier
 from raftmq.core.records.batch import (
     BATCH_VERSION,
     VERDICTS_VERSION,
@@ -176,15 +176,17 @@ class PartitionLeader:
     ) -> None:
         self.group = replica
         self.term: Term = replica.node.term
-        self.in_sync = InSyncSet(replica.me, GroupFollowers(replica, nodes), now, replica.node.last_index, lag_max)
+        self.in_sync = InSyncSet(replica.me, GroupFollowers(replica.node, nodes), now, replica.node.last_index, lag_max)
         self.pending_acks = PendingAcks()
         self.accumulator = BatchAccumulator()
         self.enlistments = Enlistments()
         self.announced: tuple[ReplicaId, ...] | None = None
         """The in-sync replicas in the last notice to the other nodes."""
+        self.all_in_sync = False
+        """Whether that notice listed every voter, so that no acknowledgement can add to it."""
         self._machine = machine
         self._overlay = None if machine is None else Overlay(machine.producers, machine.message_ids)
-        self._last_seen = replica.node.last_index
+        self._last_seen, self._applied_seen = replica.node.last_index, LogIndex(0)
         self._gate = DepthLimiter(replica.id)
         self._settled_batches = SettledBatches(replica, machine)
         self._admitted: tuple[Tick, Acks, int] | None = None
@@ -200,16 +202,16 @@ class PartitionLeader:
         """Whether this node still leads in this term. The Raft core may end the term before ``lost`` is called."""
         return self.group.halted is None and self.group.node.leads(self.term)
 
-    @property
-    def all_in_sync(self) -> bool:
-        """Whether the last notice listed every voter as in sync, so that no acknowledgement can add to it."""
-        return self.announced == self.group.voters()
+    def voters_changed(self) -> None:
+        """Update ``all_in_sync`` after a change of the configuration."""
+        self.all_in_sync = self.announced == self.group.voters()
 
     def announce(self, members: tuple[ReplicaId, ...]) -> bool:
         """Record `members` as in sync, and return whether the other nodes have to be notified."""
         if members == self.announced:
             return False
         self.announced = members
+        self.all_in_sync = members == self.group.voters()
         return True
 
     # -- append ----------------------------------------------------------------------------------------------------
@@ -523,24 +525,32 @@ class PartitionLeader:
         """
         if not self.current:
             return
-        last = self.group.node.last_index
+        node, pending_acks = self.group.node, self.pending_acks
+        last, applied = node.last_index, self.group.machine.applied_index
         if last > self._last_seen:
             self._last_seen = last
             self.in_sync.grew(now, last)
-        self.in_sync.committed(now, self.group.node.commit_index)
-        applied = self.group.machine.applied_index
-        if self._overlay is not None:
-            self._overlay.applied(applied)
-        if self._shared_in_flight and applied >= self._shared_index:
-            self._commit_ticks, self._shared_in_flight = now - self._shared_at, False
-        if not len(self.pending_acks):
+        self.in_sync.committed(now, node.commit_index)
+        if applied > self._applied_seen:
+            self._applied(applied, now)
+        if not pending_acks.size:
             return
-        persisted = self.group.node.persisted_index
-        self.pending_acks.persisted(persisted, now)
-        self._end(Acks.LEADER, persisted, now)
-        self._end(Acks.QUORUM, applied, now)
-        if self.pending_acks.has_up_to(Acks.ALL, applied):
+        persisted = node.persisted_index
+        pending_acks.persisted(persisted, now)
+        if pending_acks.has_up_to(Acks.LEADER, persisted):
+            self._end(Acks.LEADER, persisted, now)
+        if pending_acks.has_up_to(Acks.QUORUM, applied):
+            self._end(Acks.QUORUM, applied, now)
+        if pending_acks.has_up_to(Acks.ALL, applied):
             self._end(Acks.ALL, min(applied, self.in_sync.held_by_all(now)), now)
+
+    def _applied(self, index: LogIndex, now: Tick) -> None:
+        """Handle newly applied entries up to `index`."""
+        self._applied_seen = index
+        if self._overlay is not None:
+            self._overlay.applied(index)
+        if self._shared_in_flight and index >= self._shared_index:
+            self._commit_ticks, self._shared_in_flight = now - self._shared_at, False
 
     def _end(self, acks: Acks, index: LogIndex, now: Tick) -> None:
         ack: Ack | None = None
@@ -552,8 +562,8 @@ class PartitionLeader:
     def _ack(self, pending: PendingAck, now: Tick, beside: Ack | None = None) -> Ack:
         """Build an acknowledgement. `beside` is one just built for another request in the same entry."""
         if beside is None:
-            node = self.group.node
-            replicas = nodes_of([voter for voter in self.group.voters() if node.match_index(voter) >= pending.index])
+            matches = self.group.node.voter_matches()
+            replicas = tuple([voter.node for voter, match in matches.items() if match >= pending.index])
             persisted_at = max(pending.proposed_at, self.pending_acks.persisted_at(pending.index, now))
             sync_ms, replication_ms = persisted_at - pending.proposed_at, now - persisted_at
         else:
@@ -572,18 +582,18 @@ class PartitionLeader:
 
     def deadline(self) -> Tick | None:
         """Return the earliest request deadline, or the time of the accumulator's next check."""
-        times = (self.pending_acks.deadline(), self.accumulator.deadline, self.accumulator.look_at)
-        return min([at for at in times if at is not None], default=None)
+        due, accumulator = self.pending_acks.deadline(), self.accumulator
+        return due if accumulator.deadline is None else earlier(due, earlier(accumulator.deadline, accumulator.look_at))
 
     def settled(self) -> bool:
         """Return whether time alone can change nothing: no producer is waiting, and every voter holds the whole log or
         has had enough time to."""
         node = self.group.node
         return (
-            self.current
-            and not len(self.pending_acks)
+            not self.pending_acks.size
             and not len(self.accumulator)
-            and (self.in_sync.is_at_rest or all(node.match_index(v) >= node.last_index for v in self.group.voters()))
+            and self.current
+            and (self.in_sync.is_at_rest or min(node.voter_matches().values()) >= node.last_index)
         )
 
     def lost(self) -> None:
