@@ -23,6 +23,7 @@ nav:
       - docs/sqs.md
       - docs/sns.md
       - docs/protocols.md
+      - docs/chaos.md
       - Examples: examples/README.md
   - Operate:
       - docs/deploying.md
@@ -42,6 +43,7 @@ nav:
       - reference/settings.md
       - reference/errors.md
       - reference/metrics.md
+      - reference/chaos.md
       - gRPC API:
           - reference/grpc/index.md
           - reference/grpc/broker.md

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def raftmq_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedCluster]:
-    """A new three-node raftmq cluster with gRPC, Kafka, AMQP and SQS ports, and with kill, pause, partition and heal."""
+    """Start a three-node raftmq cluster for all protocols, with methods to kill, pause, partition and heal nodes."""
     from raftmq.cli.supervisor import LocalCluster
     from raftmq.testing.chaos.scripted import ScriptedCluster
 

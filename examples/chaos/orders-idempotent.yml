@@ -1,7 +1,7 @@
 name: orders-idempotent
 shows: Every order is billed exactly once when the worker and the queue's leader are killed.
-duration: 6
-settle: 1
+duration: 6s
+settle: 1s
 application:
   processes:
     - {name: shop, command: python orders.py shop, role: producer}
@@ -10,5 +10,5 @@ application:
     - {topic: orders, group: billing}
   check: python orders.py check
 faults:
-  - {fault: application, process: worker, manner: kill, at: 0.5, after_output: billed order, lasts: 0.5}
-  - {fault: kill, target: leader, at: 4, lasts: 2}
+  - {fault: application, process: worker, manner: kill, at: 0.5s, after_output: billed order, lasts: 0.5s}
+  - {fault: kill, target: leader, at: 4s, lasts: 2s}

@@ -32,7 +32,7 @@ NUMBER_MAX = 2**62
 AGE_MAX_MS = 100 * 366 * 86_400_000
 """100 years. Longer times in requests are cut to this."""
 
-_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+TIME_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _BYTES = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 _DECIMAL = {"kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 _NUMBER = re.compile(r"(\d+) ?([a-zA-Z]*)")
@@ -101,7 +101,7 @@ class Setting:
         """Format `value` as `parse` reads it, in the largest unit that needs no fraction."""
         if isinstance(value, bool):
             return "true" if value else "false"
-        units = {Kind.MILLISECONDS: _MS, Kind.BYTES: _BYTES}.get(self.kind, {})
+        units = {Kind.MILLISECONDS: TIME_UNITS_MS, Kind.BYTES: _BYTES}.get(self.kind, {})
         if isinstance(value, str) or not units or not value:
             return str(value)
         unit, size = next((unit, size) for unit, size in reversed(units.items()) if value % size == 0)
@@ -123,7 +123,7 @@ class Setting:
             case Kind.BYTES:
                 units = {"": 1, **_BYTES, **_DECIMAL}
             case Kind.MILLISECONDS:
-                units = {"": 1, **_MS}
+                units = {"": 1, **TIME_UNITS_MS}
             case _:
                 units = {"": 1}
         number = _NUMBER.fullmatch(text)

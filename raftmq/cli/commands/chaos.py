@@ -1,10 +1,11 @@
-"""``raftmq chaos`` lists, runs and checks chaos experiments."""
+"""``raftmq chaos`` creates, lists, runs and checks chaos experiments."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import random
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from typing import Annotated
 
 import typer
 from rich.table import Table
+from rich.text import Text
 
 from raftmq.cli import output
 from raftmq.cli.durations import duration_option
@@ -23,11 +25,11 @@ from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, edge, run
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.config import load as load_config
-from raftmq.testing.chaos import engine, experiment, verdict
+from raftmq.testing.chaos import engine, experiment, template, verdict
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError
 from raftmq.testing.chaos.live import View
-from raftmq.testing.chaos.report import page, summary
+from raftmq.testing.chaos.report import junit, page, summary
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
 
 RUNS = Path("data/chaos")
@@ -52,6 +54,10 @@ Exit codes:
 """
 _EXIT = {level: ChaosExit[level.name] for level in Level}
 
+JunitOption = Annotated[
+    Path | None, typer.Option("--junit", metavar="FILE", help="Also write the verdict to this file as JUnit XML.")
+]
+
 app = typer.Typer(
     help="Run chaos experiments on real processes, and check the results.", epilog=EXITS_HELP, no_args_is_help=True
 )
@@ -64,6 +70,39 @@ def _usage_errors() -> Iterator[None]:
         yield
     except ExperimentError as error:
         raise CommandError(str(error), code=ExitCode.USAGE) from error
+
+
+@app.command("new")
+@edge()
+def new_experiment(
+    name: Annotated[
+        str, typer.Argument(metavar="NAME|FILE", help="The experiment's name, which creates NAME.yml, or its path.")
+    ],
+    application: Annotated[
+        bool, typer.Option("--application", help="Run your own application instead of the built-in workloads.")
+    ] = False,
+) -> None:
+    """Write a commented experiment file, and beside it the JSON schema for editors."""
+    file = Path(name if name.endswith((".yml", ".yaml")) else f"{name}.yml")
+    if not re.fullmatch(experiment.NAME_PATTERN, file.stem):
+        raise CommandError(
+            f"'{file.stem}' is not a valid name", hint="use lowercase letters, digits and hyphens", code=ExitCode.USAGE
+        )
+    if file.exists():
+        raise CommandError(f"{file} already exists", hint="choose another name", code=ExitCode.USAGE)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(template.render(file.stem, application=application), encoding="utf-8")
+    file.with_name(template.SCHEMA_FILE).write_text(template.json_schema(), encoding="utf-8")
+    output.show(
+        Text(f"Wrote {file} and {template.SCHEMA_FILE}. Edit the experiment, then run: raftmq chaos run {file}")
+    )
+
+
+@app.command("schema")
+@edge()
+def print_schema() -> None:
+    """Print the JSON schema of experiment files."""
+    output.show_json(json.loads(template.json_schema()))
 
 
 @app.command("list")
@@ -107,6 +146,7 @@ def run_experiment(
     keep_data: Annotated[
         bool, typer.Option("--keep-data", help="Keep the nodes' data directories even after a PASS.")
     ] = False,
+    junit_file: JunitOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Run an experiment on a temporary cluster, and report the verdict."""
@@ -130,7 +170,7 @@ def run_experiment(
         page.write(folder / REPORT_FILE, plan, found, events, seed=chosen)
         if found.level is Level.PASS and not keep_data:
             _drop_data(folder, plan)
-        _show(found, folder, as_json=as_json)
+        _show(found, folder, junit_file, as_json=as_json)
 
     run(command)
 
@@ -139,6 +179,7 @@ def run_experiment(
 @edge()
 def check_folder(
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The directory of an earlier run.")],
+    junit_file: JunitOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Evaluate an earlier run again with the current checks, and regenerate its report."""
@@ -150,7 +191,7 @@ def check_folder(
         raise CommandError(f"{folder} is no run that can be judged: {error}", code=ExitCode.USAGE) from error
     (folder / VERDICT_FILE).write_text(json.dumps(found.as_json(), indent=1) + "\n")
     page.write(folder / REPORT_FILE, plan, found, events, seed=seed)
-    _show(found, folder, as_json=as_json)
+    _show(found, folder, junit_file, as_json=as_json)
 
 
 @_usage_errors()
@@ -176,7 +217,9 @@ def _drop_data(folder: Path, plan: Experiment) -> None:
         shutil.rmtree(folder / f"n{node}", ignore_errors=True)
 
 
-def _show(found: Verdict, folder: Path, *, as_json: bool) -> None:
+def _show(found: Verdict, folder: Path, junit_file: Path | None, *, as_json: bool) -> None:
+    if junit_file is not None:
+        junit.write(junit_file, found)
     output.show_result(found.as_json() | {"folder": str(folder)}, summary.render(found, folder), as_json=as_json)
     if found.level is not Level.PASS:
         raise typer.Exit(_EXIT[found.level])

@@ -16,11 +16,13 @@ from pydantic import Field, ValidationError, model_validator
 from raftmq.config import ClusterConfig, Limits
 from raftmq.testing.chaos.application.plan import ApplicationPlan
 from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeApplication, StrikeWorkers, Targeted, Timed
+from raftmq.testing.chaos.units import IN_MILLISECONDS, IN_SECONDS
 from raftmq.testing.history import properties
 
 FOLDERS = (Path("chaos"), Path(__file__).parent / "experiments")
 """The folders in which experiments are looked up by name: ``./chaos`` first, then the built-in experiments."""
 
+NAME_PATTERN = r"^[a-z0-9][a-z0-9-]{0,60}$"
 
 TIMEOUTS = (
     "heartbeat_interval_ms", "election_timeout_ms", "replica_lag_max_ms", "session_timeout_ms", "shutdown_timeout_ms",
@@ -37,21 +39,32 @@ class ExperimentError(Exception):
 
 
 class ClusterPlan(Model):
+    """The cluster that the experiment starts."""
+
     nodes: Annotated[int, Field(ge=1, le=7)] = 3
+    """The number of nodes."""
     partitions: Annotated[int, Field(ge=1, le=64)] = 4
+    """The number of partitions of the workload topic, and the default for new topics."""
     replicas: Annotated[int, Field(ge=1, le=7)] = 3
+    """The replication factor of the workload topic, and the default for new topics."""
     min_in_sync: Annotated[int, Field(ge=1, le=7)] | None = None
-    """The minimum number of in-sync replicas. None means a majority."""
+    """The minimum number of in-sync replicas. The default is a majority."""
     retention_bytes: Annotated[int, Field(ge=0)] = 0
     """The retention limit per partition of the workload topic. 0 means no limit."""
-    snapshot_bytes_per_s: Annotated[int, Field(ge=1024)] | None = None
-    """The rate limit for snapshots. None keeps the configured value."""
+    snapshot_bytes_per_s: Annotated[int, Field(ge=1024), IN_SECONDS] | None = None
+    """The rate limit for snapshots. The default is the value in ``limits``."""
     limits: Limits = Limits()
-    heartbeat_interval_ms: Annotated[int, Field(ge=1)] = 100
-    election_timeout_ms: Annotated[int, Field(ge=1)] = 1000
-    replica_lag_max_ms: Annotated[int, Field(ge=1)] = 2000
-    session_timeout_ms: Annotated[int, Field(ge=1)] = 6000
-    shutdown_timeout_ms: Annotated[int, Field(ge=1)] = 10_000
+    """The ``limits`` section of cluster.yml."""
+    heartbeat_interval_ms: Annotated[int, Field(ge=1), IN_MILLISECONDS] = 100
+    """The time between a leader's heartbeats."""
+    election_timeout_ms: Annotated[int, Field(ge=1), IN_MILLISECONDS] = 1000
+    """The time without a heartbeat after which a follower starts an election."""
+    replica_lag_max_ms: Annotated[int, Field(ge=1), IN_MILLISECONDS] = 2000
+    """The time after which a lagging replica is no longer in sync."""
+    session_timeout_ms: Annotated[int, Field(ge=1), IN_MILLISECONDS] = 6000
+    """The time after which the controller fences a silent node."""
+    shutdown_timeout_ms: Annotated[int, Field(ge=1), IN_MILLISECONDS] = 10_000
+    """The time that a node may take for a graceful shutdown."""
     tls: bool = False
     """Whether connections are encrypted, and clients need certificates and permissions."""
 
@@ -77,16 +90,22 @@ class Produce(Model):
 
     workload: Literal["produce"]
     producers: Annotated[int, Field(ge=1, le=64)] = 2
+    """The number of producers."""
     rate: Annotated[int, Field(ge=1, le=100_000)] = 200
     """The total rate of all producers, in records per second."""
     keys: Annotated[int, Field(ge=1)] = 64
+    """The number of distinct keys."""
     batch: Annotated[int, Field(ge=1, le=1000)] = 1
     """The number of records that are sent as one atomic batch."""
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
+    """The size of each value."""
     idempotent: bool = True
+    """Whether the producers are idempotent."""
     acks: Literal["all", "quorum"] = "all"
-    delivery_timeout_ms: Annotated[int, Field(ge=100)] = 20_000
-    deliver_after_ms: Annotated[int, Field(ge=0, le=60_000)] = 0
+    """The replicas that must store a record before it is acknowledged."""
+    delivery_timeout_ms: Annotated[int, Field(ge=100), IN_MILLISECONDS] = 20_000
+    """The time after which a producer gives up on a record."""
+    deliver_after_ms: Annotated[int, Field(ge=0, le=60_000), IN_MILLISECONDS] = 0
     """The delay before queues deliver the records. 0 means no delay. Consumers of the log are not affected."""
 
 
@@ -95,13 +114,15 @@ class Consume(Model):
 
     workload: Literal["consume"]
     consumers: Annotated[int, Field(ge=1, le=64)] = 1
+    """The number of consumers."""
 
 
 class AskLatest(Model):
     """Clients that request the end offsets of the partitions."""
 
     workload: Literal["latest"]
-    every_ms: Annotated[int, Field(ge=10)] = 250
+    every_ms: Annotated[int, Field(ge=10), IN_MILLISECONDS] = 250
+    """The time between operations."""
 
 
 class Churn(Model):
@@ -109,16 +130,21 @@ class Churn(Model):
 
     workload: Literal["churn"]
     clients: Annotated[int, Field(ge=1, le=16)] = 3
+    """The number of clients."""
     names: Annotated[int, Field(ge=1, le=64)] = 4
-    every_ms: Annotated[int, Field(ge=10)] = 300
+    """The number of distinct topic names."""
+    every_ms: Annotated[int, Field(ge=10), IN_MILLISECONDS] = 300
+    """The time between operations."""
 
 
 class Zombie(Model):
     """A zombie producer, which keeps writing after a successor has taken over its id."""
 
     workload: Literal["zombie"]
-    takeover_ms: Annotated[int, Field(ge=100)] = 3000
-    every_ms: Annotated[int, Field(ge=5)] = 50
+    takeover_ms: Annotated[int, Field(ge=100), IN_MILLISECONDS] = 3000
+    """The time between takeovers of the producer id."""
+    every_ms: Annotated[int, Field(ge=5), IN_MILLISECONDS] = 50
+    """The time between operations."""
 
 
 class WorkQueue(Model):
@@ -126,12 +152,15 @@ class WorkQueue(Model):
 
     workload: Literal["work-queue"]
     workers: Annotated[int, Field(ge=1, le=64)] = 3
+    """The number of workers."""
     late: Annotated[int, Field(ge=0, le=64)] = 1
     """The number of workers that sleep past their lease and then acknowledge."""
     deserters: Annotated[int, Field(ge=0, le=64)] = 1
     """The number of workers that receive messages and never settle them, as if they had crashed."""
-    lease_ms: Annotated[int, Field(ge=100)] = 3000
+    lease_ms: Annotated[int, Field(ge=100), IN_MILLISECONDS] = 3000
+    """The duration of a lease."""
     attempts_max: Annotated[int, Field(ge=1)] = 4
+    """The number of failures after which a message is parked."""
     ordered: bool = False
     """Whether messages are delivered in order per key."""
     key_run_max: Annotated[int, Field(ge=1, le=1000)] = 1
@@ -157,9 +186,10 @@ class ConsumerGroup(Model):
     """The number of ordinary members. Each leaves after a while and is replaced."""
     zombies: Annotated[int, Field(ge=0, le=64)] = 1
     """The number of members that stay, sometimes pause for longer than their session, and then commit."""
-    life_ms: Annotated[int, Field(ge=100)] = 8000
+    life_ms: Annotated[int, Field(ge=100), IN_MILLISECONDS] = 8000
     """The average time for which a member stays."""
-    session_timeout_ms: Annotated[int, Field(ge=1000)] = 2000
+    session_timeout_ms: Annotated[int, Field(ge=1000), IN_MILLISECONDS] = 2000
+    """The time after which a silent member is removed from the group."""
     processes: bool = False
     """Whether each member is a separate process with its own links, which the fault ``workers`` requires."""
 
@@ -171,15 +201,21 @@ class KafkaClients(Model):
 
     workload: Literal["kafka"]
     producers: Annotated[int, Field(ge=0, le=64)] = 2
+    """The number of producers."""
     rate: Annotated[int, Field(ge=1, le=100_000)] = 200
     """The total rate of all producers, in records per second."""
     keys: Annotated[int, Field(ge=1)] = 64
+    """The number of distinct keys."""
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
-    delivery_timeout_ms: Annotated[int, Field(ge=1000)] = 20_000
+    """The size of each value."""
+    delivery_timeout_ms: Annotated[int, Field(ge=1000), IN_MILLISECONDS] = 20_000
+    """The time after which a producer gives up on a record."""
     members: Annotated[int, Field(ge=0, le=64)] = 2
-    life_ms: Annotated[int, Field(ge=100)] = 12_000
+    """The number of members of the consumer group."""
+    life_ms: Annotated[int, Field(ge=100), IN_MILLISECONDS] = 12_000
     """The average time for which a member stays."""
-    session_timeout_ms: Annotated[int, Field(ge=1000)] = 6000
+    session_timeout_ms: Annotated[int, Field(ge=1000), IN_MILLISECONDS] = 6000
+    """The time after which a silent member is removed from the group."""
 
 
 class AmqpClients(Model):
@@ -190,12 +226,16 @@ class AmqpClients(Model):
 
     workload: Literal["amqp"]
     publishers: Annotated[int, Field(ge=0, le=64)] = 3
+    """The number of publishers."""
     rate: Annotated[int, Field(ge=1, le=100_000)] = 150
     """The total rate of all publishers, in messages per second."""
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
+    """The size of each value."""
     consumers: Annotated[int, Field(ge=0, le=64)] = 3
+    """The number of consumers."""
     prefetch: Annotated[int, Field(ge=1, le=65_535)] = 100
-    life_ms: Annotated[int, Field(ge=100)] = 20_000
+    """The maximum number of unacknowledged messages per consumer."""
+    life_ms: Annotated[int, Field(ge=100), IN_MILLISECONDS] = 20_000
     """The average time for which a client stays connected to one node."""
 
 
@@ -207,14 +247,19 @@ class SqsClients(Model):
 
     workload: Literal["sqs"]
     fifo: bool = False
+    """Whether the queue is a FIFO queue."""
     senders: Annotated[int, Field(ge=0, le=64)] = 2
+    """The number of senders."""
     rate: Annotated[int, Field(ge=1, le=100_000)] = 20
     """The total rate of all senders, in messages per second."""
     groups: Annotated[int, Field(ge=1)] = 8
     """The number of message groups in a FIFO queue."""
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
+    """The size of each value."""
     workers: Annotated[int, Field(ge=0, le=64)] = 4
-    visibility_s: Annotated[int, Field(ge=2, le=3600)] = 3
+    """The number of workers."""
+    visibility_s: Annotated[int, Field(ge=2, le=3600), IN_SECONDS] = 3
+    """The visibility timeout of the queue."""
 
 
 class Transactions(Model):
@@ -230,6 +275,7 @@ class Transactions(Model):
     given_up: Annotated[float, Field(ge=0, le=1)] = 0.2
     """The share of transactions that their producer aborts."""
     value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
+    """The size of each value."""
 
 
 class NewestOfEachKey(Model):
@@ -237,6 +283,7 @@ class NewestOfEachKey(Model):
 
     workload: Literal["newest"]
     keys: Annotated[int, Field(ge=1, le=100_000)] = 50
+    """The number of distinct keys."""
     rate: Annotated[int, Field(ge=1, le=10_000)] = 50
     """The number of updates per second."""
     deleted: Annotated[float, Field(ge=0, le=1)] = 0.1
@@ -295,10 +342,13 @@ class Minimum(Model):
     """The minimum numbers of operations, and of faults that took effect. A run with fewer is INVALID."""
 
     acknowledged: Annotated[int, Field(ge=0)] = 500
+    """The minimum number of acknowledged records."""
     polled: Annotated[int, Field(ge=0)] = 100
+    """The minimum number of records that consumers received."""
     in_faults: Annotated[int, Field(ge=0)] = 20
     """The minimum number of records sent while a fault was active."""
     faults: Annotated[int, Field(ge=0)] = 1
+    """The minimum number of faults that took effect."""
 
 
 class BoundsPlan(Model):
@@ -307,22 +357,20 @@ class BoundsPlan(Model):
     A run that misses one is a FAIL, or INVALID if the machine stalled meanwhile.
     """
 
-    leader_s: Annotated[float, Field(gt=0)] = 5
-    """The maximum time from the end of the last fault until there is a leader.
-
-    ``acknowledged_s`` is the same limit for the first acknowledged record.
-    """
-    acknowledged_s: Annotated[float, Field(gt=0)] = 10
-    latency_s: Annotated[float, Field(gt=0)] = 8
+    leader_s: Annotated[float, Field(gt=0), IN_SECONDS] = 5
+    """The maximum time from the end of the last fault until there is a leader."""
+    acknowledged_s: Annotated[float, Field(gt=0), IN_SECONDS] = 10
+    """The maximum time from the end of the last fault until a record is acknowledged."""
+    latency_s: Annotated[float, Field(gt=0), IN_SECONDS] = 8
     """The maximum further time until latency is back to normal. It is checked only if ``settle`` is longer."""
-    unavailable_s_max: Annotated[float, Field(gt=0)] | None = None
+    unavailable_s_max: Annotated[float, Field(gt=0), IN_SECONDS] | None = None
     """The maximum time without an acknowledgement during a fault, while records are pending.
 
     Set it well below the duration of the fault, so that a cluster that only recovers afterwards fails.
     """
-    unavailable_s_min: Annotated[float, Field(gt=0)] | None = None
+    unavailable_s_min: Annotated[float, Field(gt=0), IN_SECONDS] | None = None
     """The minimum time without an acknowledgement, for faults during which no node may acknowledge a record."""
-    resume_s: Annotated[float, Field(gt=0)] = 30
+    resume_s: Annotated[float, Field(gt=0), IN_SECONDS] = 30
     """The maximum time after each fault until the ``application`` processes messages again."""
     elections_max: Annotated[int, Field(ge=0)] | None = None
     """The maximum number of elections from the first fault until the last is healed, also for the controller."""
@@ -343,24 +391,32 @@ DEFAULT_LOAD: tuple[WorkloadPlan, ...] = (
 
 
 class Experiment(Model):
-    name: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]{0,60}$")]
+    """A chaos experiment: a cluster, its load, a schedule of faults, and the properties that must hold."""
+
+    name: Annotated[str, Field(pattern=NAME_PATTERN)]
+    """The name of the experiment, in lowercase letters, digits and hyphens."""
     shows: str
     """One sentence that says what a PASS shows."""
     cluster: ClusterPlan = ClusterPlan()
+    """The cluster to start."""
     workloads: Annotated[tuple[WorkloadPlan, ...], Field(strict=False)] = DEFAULT_LOAD
     """The built-in clients. The default is ``produce``, ``consume`` and ``latest``, or none with an ``application``."""
     application: ApplicationPlan | None = None
     """Your own application, which runs as the workload."""
     faults: Annotated[tuple[FaultPlan, ...], Field(strict=False)] = ()
-    duration: Annotated[float, Field(gt=0, le=24 * 3600)] = 30
+    """The faults to inject."""
+    duration: Annotated[float, Field(gt=0, le=24 * 3600), IN_SECONDS] = 30
     """The duration of the load with faults, in seconds. Faults that are still active at its end are healed."""
-    settle: Annotated[float, Field(ge=1, le=600)] = 10
+    settle: Annotated[float, Field(ge=1, le=600), IN_SECONDS] = 10
     """The duration of the fault-free load that follows, in seconds."""
     checks: Annotated[tuple[str, ...], Field(strict=False, min_length=1)] = DEFAULT_CHECKS
+    """The properties that must be examined and hold. This list replaces the default ones."""
     also: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """Properties to check in addition to ``checks`` and to those that the workloads bring."""
     minimum: Minimum = Minimum()
+    """The amount of activity that a PASS needs."""
     bounds: BoundsPlan = BoundsPlan()
+    """The limits on recovery time, unavailability and elections."""
 
     @property
     def properties(self) -> tuple[str, ...]:

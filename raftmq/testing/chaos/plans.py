@@ -6,7 +6,9 @@ from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
-Seconds = Annotated[float, Field(ge=0, le=3600)]
+from raftmq.testing.chaos.units import IN_MILLISECONDS, IN_SECONDS
+
+Seconds = Annotated[float, Field(ge=0, le=24 * 3600), IN_SECONDS]
 Span = Annotated[tuple[Seconds, Seconds], Field(strict=False)]
 """The minimum and maximum of a randomly drawn duration."""
 
@@ -17,16 +19,20 @@ Some = One | Literal["majority", "all"]
 
 
 class Model(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, use_attribute_docstrings=True)
 
 
 class Repeat(Model):
     """Repeats a fault for durations drawn from `lasts`, with gaps drawn from `pause`."""
 
     begin: Seconds = 2
+    """The time of the first occurrence."""
     end: Seconds
+    """The time after which no occurrence begins."""
     lasts: Span
+    """The minimum and maximum duration of an occurrence."""
     pause: Span
+    """The minimum and maximum gap between occurrences."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -34,7 +40,7 @@ class Repeat(Model):
             raise ValueError(f"begin, {self.begin}, must be before end, {self.end}")
         for name, (low, high) in (("lasts", self.lasts), ("pause", self.pause)):
             if low > high or high == 0:
-                raise ValueError(f"{name} is [least, most], and most is above 0")
+                raise ValueError(f"{name} must be [minimum, maximum], with a maximum above 0")
         return self
 
 
@@ -42,13 +48,16 @@ class Timed(Model):
     """The timing of a fault: once `at` a given time, or on a random schedule that the seed determines."""
 
     at: Seconds | None = None
+    """The time of the fault, from the start of the load."""
     lasts: Seconds = 5
+    """The time until the fault is healed."""
     repeat: Repeat | None = None
+    """A random schedule that replaces ``at`` and ``lasts``."""
 
     @model_validator(mode="after")
     def _once_or_repeated(self) -> Self:
         if (self.at is None) == (self.repeat is None):
-            raise ValueError("say either 'at' or 'repeat'")
+            raise ValueError("set either 'at' or 'repeat'")
         return self
 
     fewest: ClassVar[int] = 1
@@ -81,6 +90,7 @@ class Kill(Targeted):
 
     fault: Literal["kill"]
     target: Some = "leader"
+    """The node or nodes to hit, by role or by node id."""
 
 
 class Pause(Targeted):
@@ -88,6 +98,7 @@ class Pause(Targeted):
 
     fault: Literal["pause"]
     target: Some = "leader"
+    """The node or nodes to hit, by role or by node id."""
 
 
 class RollingRestart(Timed):
@@ -102,6 +113,7 @@ class Cut(Targeted):
 
     fault: Literal["cut"]
     target: One = "leader"
+    """The node or nodes to hit, by role or by node id."""
     shape: Literal["isolate", "deaf", "mute", "one-link", "halves", "bridge", "ring", "clients"] = "isolate"
     """The links to cut.
 
@@ -131,10 +143,13 @@ class Disturb(Targeted):
 
     fault: Literal["disturb"]
     toxic: Literal["latency", "bandwidth", "slicer", "reset_peer", "limit_data", "slow_close"]
+    """The kind of degradation."""
     attributes: dict[str, Annotated[int, Field(ge=0)]] = Field(default_factory=dict)
+    """The toxic's attributes, such as ``latency`` and ``jitter`` in milliseconds, or ``rate`` in kB/s."""
     links: Literal["peers", "clients", "target"] = "peers"
     """The links to degrade: between nodes (peers), from clients (clients), or one node's peer links (target)."""
     target: One = "leader"
+    """The node or nodes to hit, by role or by node id."""
 
     @property
     def role(self) -> Role | None:
@@ -146,7 +161,7 @@ class Disturb(Targeted):
     @model_validator(mode="after")
     def _can_be_seen(self) -> Self:
         if self.toxic == "latency" and self.attributes.get("latency", 0) <= self.attributes.get("jitter", 0):
-            raise ValueError("nothing shows a latency that is not above its jitter")
+            raise ValueError("the latency must be greater than its jitter, or it cannot be measured")
         return self
 
 
@@ -155,13 +170,19 @@ class SyncError(Targeted):
 
     fault: Literal["sync-error"]
     target: One = "leader"
+    """The node or nodes to hit, by role or by node id."""
     count: Annotated[int, Field(ge=1)] = 1
+    """The number of syncs that fail."""
 
 
 class SlowSync(Targeted):
+    """Slows down fdatasync and fsync of the nodes' data."""
+
     fault: Literal["slow-sync"]
     target: Some = "leader"
-    delay_ms: Annotated[int, Field(ge=1, le=60_000)] = 200
+    """The node or nodes to hit, by role or by node id."""
+    delay_ms: Annotated[int, Field(ge=1, le=60_000), IN_MILLISECONDS] = 200
+    """The delay that is added to each call."""
 
 
 class ReadError(Targeted):
@@ -172,8 +193,11 @@ class ReadError(Targeted):
 
     fault: Literal["read-error"]
     target: One = "follower"
+    """The node or nodes to hit, by role or by node id."""
     count: Annotated[int, Field(ge=1)] = 1
+    """The number of reads that fail."""
     when: Literal["start", "serve"] = "start"
+    """Whether the reads fail during startup or while the node serves clients."""
 
 
 class SlowRead(Targeted):
@@ -181,7 +205,9 @@ class SlowRead(Targeted):
 
     fault: Literal["slow-read"]
     target: One = "leader"
-    delay_ms: Annotated[int, Field(ge=1, le=60_000)] = 20
+    """The node or nodes to hit, by role or by node id."""
+    delay_ms: Annotated[int, Field(ge=1, le=60_000), IN_MILLISECONDS] = 20
+    """The delay that is added to each call."""
 
 
 class Die(Targeted):
@@ -189,10 +215,11 @@ class Die(Targeted):
 
     fault: Literal["die"]
     target: One = "leader"
+    """The node or nodes to hit, by role or by node id."""
     write: Literal["hard-state", "applied-state", "log-truncation", "snapshot-install", "membership-change"] | None = (
         None
     )
-    """The kind of write, in any partition, at which the node dies. None means any write.
+    """The kind of write, in any partition, at which the node dies. The default is any write.
 
     - hard-state: a term or a vote.
     - applied-state: the applied index, with the resulting state.
@@ -224,9 +251,9 @@ class Die(Targeted):
     @model_validator(mode="after")
     def _is_a_point(self) -> Self:
         if self.where == "before-write" and self.write is None:
-            raise ValueError("where: 'before-write' is before a certain write: say which, with 'write'")
+            raise ValueError("where: 'before-write' needs the key 'write', which names the kind of write")
         if self.where == "in-write" and self.write is not None:
-            raise ValueError("where: 'in-write' is for whatever is written: leave 'write' out")
+            raise ValueError("where: 'in-write' applies to any write, so remove the key 'write'")
         return self
 
 
@@ -235,6 +262,7 @@ class DiskFull(Targeted):
 
     fault: Literal["disk-full"]
     target: Annotated[int, Field(ge=1)] = 1
+    """The id of the node."""
     leave_bytes: Annotated[int, Field(ge=0)] = 0
     """The number of bytes to leave free (root only). A node that is low on space rejects records but keeps running."""
 
@@ -248,6 +276,7 @@ class PowerCut(Targeted):
 
     fault: Literal["power-cut"]
     target: Some = "all"
+    """The node or nodes to hit, by role or by node id."""
 
 
 class ClockJump(Targeted):
@@ -255,7 +284,9 @@ class ClockJump(Targeted):
 
     fault: Literal["clock-jump"]
     target: Some = "leader"
-    offset_s: Annotated[int, Field(ge=-10 * 365 * 86400, le=10 * 365 * 86400)] = 3600
+    """The node or nodes to hit, by role or by node id."""
+    offset_s: Annotated[int, Field(ge=-10 * 365 * 86400, le=10 * 365 * 86400), IN_SECONDS] = 3600
+    """The size of the jump. A negative value sets the clock back."""
 
 
 class ClockRate(Targeted):
@@ -264,13 +295,14 @@ class ClockRate(Targeted):
 
     fault: Literal["clock-rate"]
     target: Some = "leader"
+    """The node or nodes to hit, by role or by node id."""
     rate: Annotated[float, Field(ge=0.25, le=4)] = 2.0
     """The seconds that the clocks count per real second. It must not be 1."""
 
     @model_validator(mode="after")
     def _differs(self) -> Self:
         if self.rate == 1:
-            raise ValueError("a rate of 1 is no fault")
+            raise ValueError("the rate must not be 1")
         return self
 
 
@@ -279,14 +311,18 @@ class Starve(Targeted):
 
     fault: Literal["starve"]
     target: Some = "leader"
+    """The node or nodes to hit, by role or by node id."""
     manner: Literal["throttle", "hogs"] = "throttle"
     """With throttle, the process is stopped most of the time, in slices too short to be a pause.
 
     With hogs, it shares one CPU with busy loops.
     """
-    run_ms: Annotated[int, Field(ge=1, le=1000)] = 15
-    stop_ms: Annotated[int, Field(ge=1, le=5000)] = 135
+    run_ms: Annotated[int, Field(ge=1, le=1000), IN_MILLISECONDS] = 15
+    """With throttle, how long the process runs at a time."""
+    stop_ms: Annotated[int, Field(ge=1, le=5000), IN_MILLISECONDS] = 135
+    """With throttle, how long the process is stopped at a time."""
     hogs: Annotated[int, Field(ge=1, le=64)] = 8
+    """With hogs, the number of busy loops."""
 
 
 class Messages(Timed):
@@ -296,13 +332,15 @@ class Messages(Timed):
     duplicate: Annotated[int, Field(ge=0, le=1000)] = 0
     """The number of duplicated frames per 1000."""
     reorder: Annotated[int, Field(ge=0, le=1000)] = 0
+    """The number of reordered frames per 1000."""
     replay: Annotated[int, Field(ge=0, le=1000)] = 0
+    """The number of replayed frames per 1000."""
     fewest = 2
 
     @model_validator(mode="after")
     def _does_something(self) -> Self:
         if not (self.duplicate or self.reorder or self.replay):
-            raise ValueError("say at least one of duplicate, reorder, replay")
+            raise ValueError("set at least one of 'duplicate', 'reorder' and 'replay'")
         return self
 
 
@@ -314,7 +352,9 @@ class Outlive(Targeted):
 
     fault: Literal["outlive"]
     target: One = "follower"
+    """The node or nodes to hit, by role or by node id."""
     manner: Literal["cut", "kill"] = "cut"
+    """Whether the node is cut off or killed."""
     interrupt: Annotated[int, Field(ge=0, le=20)] = 0
     """How often the node is killed while it fetches a snapshot.
 
@@ -337,6 +377,7 @@ class DrainNode(Targeted):
 
     fault: Literal["drain-node"]
     target: One = "random"
+    """The node or nodes to hit, by role or by node id."""
 
     def fewest_nodes(self, replicas: int) -> int:
         return replicas + 1
@@ -347,6 +388,7 @@ class SlowConsumers(Timed):
 
     fault: Literal["slow-consumers"]
     consumers: Annotated[int, Field(ge=1, le=1000)] = 20
+    """The number of consumers."""
 
 
 class StrikeWorkers(Timed):
@@ -394,8 +436,11 @@ class Damage(Targeted):
 
     fault: Literal["damage"]
     target: One = "follower"
+    """The node or nodes to hit, by role or by node id."""
     what: Literal["flip", "truncate", "delete", "wipe"] = "flip"
+    """The damage: flip a bit, truncate the file, delete it, or wipe the data directory."""
     file: Literal["wal", "sst", "manifest", "current", "marker"] = "wal"
+    """The kind of file to damage."""
 
 
 class Twin(Targeted):
@@ -403,13 +448,15 @@ class Twin(Targeted):
 
     fault: Literal["twin"]
     target: One = "follower"
+    """The node or nodes to hit, by role or by node id."""
 
 
 class LeaderStorm(Timed):
     """Transfers the leadership of the workload's partitions in turn, pausing ``every_ms`` after each transfer."""
 
     fault: Literal["leader-storm"]
-    every_ms: Annotated[int, Field(ge=10)] = 200
+    every_ms: Annotated[int, Field(ge=10), IN_MILLISECONDS] = 200
+    """The time between operations."""
     fewest = 2
 
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
 
 import pytest
 from typer.testing import CliRunner
 
 from raftmq.cli.main import build
-from raftmq.testing.chaos.experiment import find
+from raftmq.testing.chaos.experiment import find, load, parse
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE
 from tests.support.chaos.verdict import leave
 from tests.testing.history.events import final, good
@@ -70,7 +73,7 @@ def test_a_folder_that_is_there_is_not_run_into(tmp_path: Path) -> None:
 def test_list_names_every_experiment() -> None:
     done = runner.invoke(build(), ["chaos", "list", "--json"])
     assert done.exit_code == 0
-    names = [load["name"] for load in json.loads(done.stdout)]
+    names = [listed["name"] for listed in json.loads(done.stdout)]
     assert {"kill-leader", "isolate-leader", "power-cut"} <= set(names)
 
 
@@ -86,3 +89,41 @@ def test_help_tells_the_exit_codes(command: list[str]) -> None:
     done = runner.invoke(build(), ["chaos", *command, "--help"])
     assert "UNAVAILABLE" in done.output
     assert "INVALID" in done.output
+
+
+@pytest.mark.parametrize("options", [[], ["--application"]])
+def test_new_writes_a_valid_experiment_and_its_schema(tmp_path: Path, options: list[str]) -> None:
+    file = tmp_path / "chaos" / "2024.yml"
+    done = runner.invoke(build(), ["chaos", "new", str(file), *options])
+    assert done.exit_code == 0, done.output
+    assert (load(file).name, load(file).application is not None) == ("2024", bool(options))
+    with_examples = re.sub(r"(?m)^( +)# (- \{|(?:setup|env|groups): )", r"\1\2", file.read_text())
+    assert len(parse(with_examples, source="x").faults) == len(load(file).faults) + 2
+
+    schema = json.loads(file.with_name(file.read_text().partition("$schema=")[2].split()[0]).read_text())
+    assert schema == json.loads(runner.invoke(build(), ["chaos", "schema"]).stdout)
+    number, text = schema["properties"]["duration"]["anyOf"]
+    assert number["type"] == "number"
+    assert re.search(text["pattern"], "1.5m")
+
+    again = runner.invoke(build(), ["chaos", "new", str(file)])
+    assert again.exit_code == 2
+    assert (load(file).application is not None) == bool(options)
+
+
+@pytest.mark.parametrize(
+    ("more", "fault", "results"),
+    [
+        ([], {}, {}),
+        ([final(99, offset=7)], {}, {"verdict": "failure", "no-phantom": "failure"}),
+        ([], {"fired": False, "error": "\x1b[31m<no>"}, {"verdict": "error", "fault 1: kill node 1": "error"}),
+    ],
+)
+def test_junit_output(tmp_path: Path, more: list[Any], fault: dict[str, Any], results: dict[str, str]) -> None:
+    file = tmp_path / "out" / "junit.xml"
+    runner.invoke(build(), ["chaos", "check", str(leave(tmp_path, *good(), *more, **fault)), "--junit", str(file)])
+    (suite,) = ElementTree.parse(file).getroot()
+    found = {case.attrib["name"]: result.tag for case in suite for result in case}
+    assert results.items() <= found.items()
+    assert bool(found) == bool(results)
+    assert int(suite.attrib["failures"]) + int(suite.attrib["errors"]) == len(found)

@@ -68,6 +68,20 @@ def test_a_mistake_is_told_with_its_path(text: str, problem: str) -> None:
     assert "x.yml cannot be used" in str(refused.value)
 
 
+def test_durations_take_units() -> None:
+    plain = "duration: 120\nworkloads: [{workload: work-queue, lease_ms: 1500}]\nfaults: [{fault: kill, at: 0.5}]"
+    with_units = plain.replace("120", "2m").replace("1500", "1.5s").replace("0.5", "500ms")
+    assert parse(MINIMAL + with_units, source="x") == parse(MINIMAL + plain, source="x")
+
+
+def test_every_key_is_documented() -> None:
+    schema = Experiment.model_json_schema()
+    models = {"Experiment": schema, **schema["$defs"]}
+    del models["Limits"]  # the reference of cluster.yml documents it
+    keys = [(name, key, about) for name, model in models.items() for key, about in model["properties"].items()]
+    assert [(name, key) for name, key, about in keys if not about.keys() & {"description", "const"}] == []
+
+
 def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
     (tmp_path / "x.yml").write_bytes(b"\xa4\xff\x00")
     with pytest.raises(ExperimentError, match="it is not text"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tools.manual.references import catalogues, commands, configuration, grpc_api, python_api
+from tools.manual.references import catalogues, chaos, commands, configuration, grpc_api, python_api
 
 BY_SOURCE = {
     "proto/raftmq/v1": grpc_api.INDEX,
@@ -14,6 +14,7 @@ BY_SOURCE = {
     "raftmq/settings.py": "reference/settings.md",
     "raftmq/errors.py": "reference/errors.md",
     "raftmq/server/observe/metrics.py": "reference/metrics.md",
+    "raftmq/testing/chaos/experiment.py": chaos.PAGE,
 }
 """The page that is generated from each source. The manual links to the source, which a reader on GitHub can open, and
 the site redirects the link."""
@@ -30,4 +31,5 @@ def generate() -> dict[str, str]:
         "reference/settings.md": configuration.settings_page(),
         "reference/errors.md": catalogues.errors_page(),
         "reference/metrics.md": catalogues.metrics_page(),
+        chaos.PAGE: chaos.reference_page(),
     }

@@ -79,13 +79,12 @@ class ApplicationProcess:
         """Record the output until the process exits, and return its exit status."""
         process = self._process
         assert process is not None
-        # WNOWAIT leaves the process a zombie, so its group id cannot be reused before its children are killed.
-        while process.returncode is None and not os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        while process.returncode is None and not _has_exited(process.pid):
             self._record_output()
             await asyncio.sleep(POLL_S)
         if process.returncode is None:
             self._signal(signal.SIGKILL)
-        status = process.wait()
+        status = process.wait()  # noqa: ASYNC222  it has exited
         self._record_output(to_end=True)
         return status
 
@@ -161,3 +160,8 @@ class ApplicationProcess:
             for awaited, event in self._awaited:
                 if awaited in line:
                     event.set()
+
+
+def _has_exited(pid: int) -> bool:
+    """Test a child without reaping it, so that its group id cannot be reused before its own children are killed."""
+    return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None

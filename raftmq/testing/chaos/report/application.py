@@ -8,6 +8,7 @@ from itertools import pairwise
 
 from raftmq.testing.chaos.report import charts
 from raftmq.testing.history.history import NEVER, History
+from raftmq.testing.history.properties.application import resumed_at
 
 ROWS_MAX = 2_000
 LINES_AROUND_FAULTS = 10
@@ -50,7 +51,10 @@ def timeline(history: History) -> str:
         for event in history.process_events
     ]
     for name, injected, healed in history.windows:
-        rows += [(injected, "injected", "fault", name), (healed, "healed", "healed", name)]
+        rows += [
+            (injected, "injected", "fault", name),
+            (healed, "healed", "healed", name + _resumption(history, healed)),
+        ]
     rows = sorted((row for row in rows if row[0] != NEVER), key=lambda row: row[0])
     note = ""
     if len(rows) > ROWS_MAX:
@@ -64,3 +68,12 @@ def timeline(history: History) -> str:
         for time, css, source, text in rows
     )
     return f'{note}<div class="card log" tabindex="0"><table class="narrow">{cells}</table></div>'
+
+
+def _resumption(history: History, healed: int) -> str:
+    """Describe how long the slowest queue or group took to resume after a fault."""
+    times = [resumed_at(samples, healed) for samples in history.progress.values()]
+    known = [time for time in times if time is not None]
+    if len(known) < len(times):
+        return " (processing did not resume)"
+    return f" (processing resumed {(max(known) - healed) / 1e6:.1f} s later)" if known else ""

@@ -202,7 +202,7 @@ def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Seq
     for share in (0.0, 0.5, 1.0):
         y = plot - share * (plot - HEAD)
         parts.append(f'<line class="grid" x1="{LEFT}" y1="{y:.1f}" x2="{LEFT + PLOT}" y2="{y:.1f}"/>')
-        parts.append(f'<text class="tick" x="{LEFT - 8}" y="{y + 4:.1f}" text-anchor="end">{top * share:,.0f}/s</text>')
+        parts.append(f'<text class="tick" x="{LEFT - 8}" y="{y + 4:.1f}" text-anchor="end">{top * share:,g}/s</text>')
     parts += _names(axis, windows)
     width = max(1.0, PLOT * step_us / axis.end_us - 0.6)
     for position, bucket in enumerate(buckets):

@@ -8,6 +8,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from raftmq.testing.chaos.arena import TOPIC
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.report import application, charts
 from raftmq.testing.chaos.report.summary import sentences
@@ -93,6 +94,8 @@ def _charts(events: History) -> str:
     axis = charts.Axis(events.end)
     slices = charts.buckets(events, step)
     leaders, gaps, windows = charts.leadership(events), charts.unavailable(events), events.windows
+    if events.process_events and not len(events.sends):  # the application is alone, so the built-in topic is unused
+        leaders = {name: spans for name, spans in leaders.items() if not name.startswith(f"{TOPIC}/")}
     nodes = sorted({observation.node for observation in events.observations})
     node_key = "".join(f'<i style="background:var(--n{node % charts.NODE_CLASSES})"></i>node {node}' for node in nodes)
     if any(map(charts.silences, leaders.values())):

@@ -13,7 +13,6 @@ from raftmq.testing.chaos.verdict import REPORT_FILE, Level, Verdict
 
 STYLES = {Level.PASS: "bold green", Level.FAIL: "bold red", Level.INVALID: "bold yellow", Level.UNAVAILABLE: "bold"}
 EVIDENCE_SHOWN = 3
-DELAYS_SHOWN = 6
 
 
 def render(verdict: Verdict, folder: Path) -> RenderableType:
@@ -64,18 +63,15 @@ def _application(source: str, counts: dict[str, Any]) -> list[str]:
     said = []
     if source.startswith("queue "):
         said.append(
-            f"In {source}, the application acknowledged {_counted(counts['acknowledged'], 'message')}. Redeliveries "
-            f"followed {_counted(counts['expired_leases'], 'expired lease')} and "
+            f"In {source}, the application acknowledged {_counted(counts['acknowledged'], 'message')}. Messages were "
+            f"redelivered after {_counted(counts['expired_leases'], 'expired lease')} and "
             f"{_counted(counts['retries'], 'reported failure')}."
         )
     delays = counts["resumed_after_s"]
     if None in delays:
         said.append(f"Processing of {source} did not resume after a fault.")
-    elif 0 < len(delays) <= DELAYS_SHOWN:
-        listed = ", ".join(f"{delay:g} s" for delay in delays)
-        said.append(f"After the end of each fault, processing of {source} resumed within {listed}.")
     elif delays:
-        said.append(f"After the end of each fault, processing of {source} resumed within at most {max(delays):g} s.")
+        said.append(f"After the end of each fault, processing of {source} resumed within {max(delays):g} s.")
     return said
 
 

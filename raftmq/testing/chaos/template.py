@@ -1,0 +1,91 @@
+"""Generates a commented experiment file, and the JSON schema with which editors complete and check such files."""
+
+from __future__ import annotations
+
+import json
+
+from raftmq.testing.chaos.experiment import Experiment
+from raftmq.testing.history import properties
+
+SCHEMA_FILE = "raftmq-chaos.schema.json"
+
+_HEAD = """\
+# yaml-language-server: $schema={schema}
+name: '{name}'
+shows: {shows}
+
+cluster:
+  nodes: 3
+
+duration: 20s  # the load runs this long while faults are injected
+settle: 10s    # and then this long without faults
+"""
+_WORKLOADS = """
+# The built-in clients. Each brings the properties that apply to it.
+workloads:
+  - {workload: produce, producers: 2, rate: 100}
+  - {workload: consume}
+  - {workload: latest}
+  # - {workload: work-queue, workers: 3}
+  # - {workload: kafka}
+"""
+_APPLICATION = """
+application:
+  # Commands run in the directory of this file, without a shell. They find the cluster in RAFTMQ_BOOTSTRAP,
+  # RAFTMQ_KAFKA_BOOTSTRAP, RAFTMQ_AMQP_URLS and RAFTMQ_SQS_ENDPOINTS, and can keep files in RAFTMQ_CHAOS_DIR.
+  processes:
+    - name: producer
+      command: python producer.py
+      role: producer  # it is stopped when the load ends
+    - name: worker
+      command: python worker.py
+      instances: 2
+  # setup: raftmq topic create orders
+  # env: {BROKER_URL: '${RAFTMQ_AMQP_URLS}'}
+
+  # Every message in these queues must be acknowledged or dead-lettered by the end.
+  queues:
+    - {topic: orders, group: billing}
+    # - {amqp: tasks}
+    # - {sqs: orders}
+  # These consumer groups must have no lag at the end.
+  # groups: [analytics]
+
+  # This command runs at the end. A non-zero exit status is a FAIL, and its last lines are the reason.
+  check: python check.py
+"""
+_FAULTS = """
+# A target is leader, follower, controller, coordinator, random or a node id.
+faults:
+  - {fault: kill, target: leader, at: 3s, lasts: 4s}
+  # - {fault: cut, shape: isolate, target: leader, at: 12s, lasts: 6s}
+  # - {fault: pause, target: random, repeat: {begin: 10s, end: 20s, lasts: [1s, 2s], pause: [1s, 3s]}}
+"""
+_WORKLOAD_END = """
+bounds:
+  leader_s: 10s  # every partition has a leader this soon after the last fault
+"""
+_APPLICATION_END = """\
+  - {fault: application, process: worker, manner: kill, at: 12s, lasts: 2s}
+
+bounds:
+  resume_s: 30s  # the application processes messages again this soon after each fault
+"""
+
+
+def render(name: str, *, application: bool) -> str:
+    """Return an experiment that runs the built-in workloads, or the user's own application."""
+    if application:
+        shows = "The application loses nothing when a node or a worker is killed."
+        body = _APPLICATION + _FAULTS + _APPLICATION_END
+    else:
+        shows = "No acknowledged record is lost when the leader is killed."
+        body = _WORKLOADS + _FAULTS + _WORKLOAD_END
+    return _HEAD.format(schema=SCHEMA_FILE, name=name, shows=shows) + body
+
+
+def json_schema() -> str:
+    schema = Experiment.model_json_schema()
+    for key in ("checks", "also"):
+        schema["properties"][key]["items"] = {"enum": list(properties.NAMES)}
+    return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **schema}, indent=1) + "\n"

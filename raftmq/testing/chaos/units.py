@@ -1,0 +1,41 @@
+"""Lets the durations in an experiment file have units, as in ``at: 5s`` and ``lease_ms: 2m``."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any, Literal
+
+from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
+from pydantic_core import CoreSchema, core_schema
+
+from raftmq.common.schema import TIME_UNITS_MS
+
+_DURATION = re.compile(rf"^(-?[0-9]{{1,12}}(?:\.[0-9]+)?) ?({'|'.join(TIME_UNITS_MS)})$")
+
+
+@dataclass(frozen=True)
+class Duration:
+    """Annotates a number whose plain value is in `unit`, so that it also accepts a text with any unit."""
+
+    unit: Literal["s", "ms"]
+
+    def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
+        return core_schema.no_info_before_validator_function(self._parse, handler(source))
+
+    def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
+        return {"anyOf": [handler(schema), {"type": "string", "pattern": _DURATION.pattern}]}
+
+    def _parse(self, value: object) -> object:
+        if not isinstance(value, str):
+            return value
+        found = _DURATION.fullmatch(value)
+        if found is None:
+            raise ValueError(f"'{value[:40]}' is not a duration, such as 500ms, 5s, 15m or 2h")
+        amount = Decimal(found[1]) * TIME_UNITS_MS[found[2]] / TIME_UNITS_MS[self.unit]
+        return int(amount) if amount == int(amount) else float(amount)
+
+
+IN_SECONDS = Duration("s")
+IN_MILLISECONDS = Duration("ms")

@@ -1,0 +1,96 @@
+"""Generates the reference of chaos experiment files, with all workloads, faults and properties."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections.abc import Collection, Iterator
+from typing import Any, Literal, get_args, get_origin
+
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from raftmq.testing.chaos import experiment, plans
+from raftmq.testing.chaos.application.plan import ApplicationPlan, ProcessPlan, QueuePlan
+from raftmq.testing.history import properties
+from raftmq.testing.history.properties.bounds import Bounds
+from tools.manual.markdown import escape, page, table
+
+PAGE = "reference/chaos.md"
+SECTIONS: dict[str, type[BaseModel]] = {
+    "Top level": experiment.Experiment,
+    "`cluster`": experiment.ClusterPlan,
+    "`application`": ApplicationPlan,
+    "`application.processes`": ProcessPlan,
+    "`application.queues`": QueuePlan,
+    "`bounds`": experiment.BoundsPlan,
+    "`minimum`": experiment.Minimum,
+}
+
+
+def reference_page() -> str:
+    blocks = [
+        "# Chaos experiment files",
+        "A duration can have a unit, as in `500ms`, `5s`, `15m` or `2h`. A plain number is in seconds, or in "
+        "milliseconds if its key ends in `_ms`. [The guide](../docs/chaos.md) explains how to write an experiment.",
+    ]
+    for title, model in SECTIONS.items():
+        blocks += [f"## {title}", _prose(model.__doc__), _keys(model)]
+    blocks.append("## Workloads")
+    for name, model in _members(experiment.WorkloadPlan, "workload"):
+        brought = ", ".join(f"`{one}`" for one in experiment.properties_of(model.model_validate({"workload": name})))
+        blocks += [f"### Workload `{name}`", _prose(model.__doc__), _keys(model, {"workload"})]
+        blocks.append(f"With its defaults, it adds the properties {brought}." if brought else "")
+    blocks += ["## Faults", "Every fault has these keys.", _keys(plans.Timed), "These are the keys of `repeat`."]
+    blocks += [_keys(plans.Repeat), "A fault with a `target` also has these keys.", _keys(plans.Targeted, _TIMING)]
+    for name, model in _members(plans.FaultPlan, "fault"):
+        blocks += [
+            f"### Fault `{name}`",
+            _prose(model.__doc__),
+            _keys(model, {"fault", "topic", "partition", *_TIMING}),
+        ]
+    rows = [
+        (f"`{check.name}`", "yes" if check.name in experiment.DEFAULT_CHECKS else "", _prose(check.statement))
+        for check in properties.all_checks(Bounds())
+    ]
+    return page([*blocks, "## Properties", table(("Property", "Default", "Statement"), rows)])
+
+
+_TIMING = set(plans.Timed.model_fields)
+
+
+def _members(union: Any, tag: str) -> Iterator[tuple[str, Any]]:
+    for model in get_args(get_args(union)[0]):
+        yield get_args(model.model_fields[tag].annotation)[0], model
+
+
+def _keys(model: type[BaseModel], without: Collection[str] = ()) -> str:
+    rows = [
+        (f"`{key}`<br>{_default(field)}", f"{_prose(field.description, in_cell=True)} {_choices(field.annotation)}")
+        for key, field in model.model_fields.items()
+        if key not in without
+    ]
+    return table(("Key and default", "Meaning"), rows)
+
+
+def _default(field: FieldInfo) -> str:
+    if field.is_required():
+        return "required"
+    return f"`{json.dumps(field.default).strip(chr(34))}`" if isinstance(field.default, int | float | str) else ""
+
+
+def _choices(annotation: Any) -> str:
+    words = ", ".join(f"`{word}`" for word in _words(annotation))
+    return f"Values: {words}." if words else ""
+
+
+def _words(annotation: Any) -> list[str]:
+    if get_origin(annotation) is Literal:
+        return list(get_args(annotation))
+    return [word for part in get_args(annotation) for word in _words(part)]
+
+
+def _prose(docstring: str | None, *, in_cell: bool = False) -> str:
+    text = escape(inspect.cleandoc(docstring or "").replace("``", "`"))
+    return re.sub(r"\n- ([\w-]+):", r"<br>`\1`:", text) if in_cell else text
