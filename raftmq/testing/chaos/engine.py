@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
-from dataclasses import dataclass, replace
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,7 @@ from raftmq.testing.chaos.arena import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.experiment import Experiment, Occurrence, SqsClients, schedule
 from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.live import View
-from raftmq.testing.chaos.plans import DiskFull, PowerCut, Targeted
+from raftmq.testing.chaos.plans import DiskFull, FaultPlan, PowerCut, Targeted
 from raftmq.testing.chaos.startup import Settings as Settings
 from raftmq.testing.chaos.startup import start_cluster
 from raftmq.testing.chaos.topology import Topology
@@ -140,6 +140,8 @@ class _Run:
     view: View
     log: list[dict[str, Any]]
     """The log in which each fault records its result, even if the run is aborted."""
+    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held by the active fault if faults occur one at a time."""
 
     async def run(self) -> None:
         experiment, arena = self.experiment, self.arena
@@ -154,7 +156,7 @@ class _Run:
             await asyncio.to_thread(workloads.sqs.prepare, arena.topology.sqs_endpoints)
         self.recorder.begin()
         arena.observer.start()
-        watching = asyncio.create_task(observer.watch_machine(arena.processes, self.recorder), name="strain")
+        watching = asyncio.create_task(self._watch(), name="strain")
         bootstrap = ",".join(str(arena.topology.config.node(node).client_address) for node in arena.nodes)
         load = Load(
             bootstrap,
@@ -184,6 +186,12 @@ class _Run:
             if arena.application is not None:
                 await arena.application.close()
             await asyncio.gather(watching, *tasks, return_exceptions=True)
+
+    async def _watch(self) -> None:
+        async with asyncio.TaskGroup() as watchers:
+            watchers.create_task(observer.watch_machine(self.arena.processes, self.recorder))
+            if "growth" in self.experiment.properties:
+                watchers.create_task(observer.watch_usage(self.arena.processes, self.recorder))
 
     async def _under_load(self, load: Load) -> None:
         experiment, arena, view = self.experiment, self.arena, self.view
@@ -263,10 +271,20 @@ class _Run:
     async def _occur(self, number: int, occurrence: Occurrence, began: float) -> None:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(began + occurrence.begin - loop.time())
-        plan, due = occurrence.plan, loop.time()
+        if not self.experiment.one_at_a_time:
+            await self._run_fault(number, occurrence.plan, occurrence.end - occurrence.begin)
+            return
+        async with self._turn:
+            if loop.time() < began + self.experiment.duration:
+                await self._run_fault(number, occurrence.plan, occurrence.end - occurrence.begin)
+                with suppress(Exception):  # the checks report a cluster that does not recover
+                    await self.arena.processes.wait_ready()
+
+    async def _run_fault(self, number: int, plan: FaultPlan, lasts: float) -> None:
+        loop = asyncio.get_running_loop()
         fault = faults.kind(plan, self.arena.means)(plan, self.arena)
         await fault.wait_until_due()
-        began += loop.time() - due  # a fault that had to wait still lasts its full time
+        ends = loop.time() + lasts
         now_s = self.recorder.now_us / 1e6
         entry: dict[str, Any] = {
             "fault": number,
@@ -286,7 +304,7 @@ class _Run:
             await self._attempt(fault.inject(), entry)
             self.view.active[number] = fault.title
             self.view.note(fault.title)
-            await asyncio.sleep(began + occurrence.end - loop.time())
+            await asyncio.sleep(ends - loop.time())
         finally:
             # Undo the changes to processes and proxies even if the run is aborted.
             await asyncio.shield(self._attempt(fault.heal(), entry))

@@ -405,6 +405,11 @@ class Experiment(Model):
     """Your own application, which runs as the workload."""
     faults: Annotated[tuple[FaultPlan, ...], Field(strict=False)] = ()
     """The faults to inject."""
+    one_at_a_time: bool = False
+    """Whether each fault waits until the previous one is healed and all nodes are ready.
+
+    A fault that is still waiting at the end of ``duration`` is skipped.
+    """
     duration: Annotated[float, Field(gt=0, le=24 * 3600), IN_SECONDS] = 30
     """The duration of the load with faults, in seconds. Faults that are still active at its end are healed."""
     settle: Annotated[float, Field(ge=1, le=600), IN_SECONDS] = 10

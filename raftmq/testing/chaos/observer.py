@@ -7,6 +7,7 @@ that a slow machine is not mistaken for a slow cluster.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -147,6 +148,7 @@ def direct_client(ports: dict[NodeId, int], address_map: dict[int, int], tls: Pa
 
 EVERY_S = 1.0
 STEP_S = 0.05
+USAGE_EVERY_S = 5.0
 _PAGE = 4096
 
 
@@ -178,8 +180,32 @@ def _waited_ns(processes: Processes) -> dict[int, int]:
 def write_resources(processes: Processes, recorder: Recorder) -> None:
     """Record the current resource usage of every running node."""
     for node in processes.nodes:
-        here = Path(f"/proc/{processes.pid(node)}")
         with suppress(OSError):  # it has ended
-            threads, files = (len(list((here / name).iterdir())) for name in ("task", "fd"))
-            memory = int((here / "statm").read_text().split()[1]) * _PAGE
-            recorder.write("resources", node=node, threads=threads, files=files, memory=memory)
+            recorder.write("resources", node=node, **_resources(processes.pid(node)))
+
+
+async def watch_usage(processes: Processes, recorder: Recorder) -> None:
+    """Record the resource and disk usage of every running node periodically, until cancelled."""
+    while True:
+        for node in processes.nodes:
+            disk = await asyncio.to_thread(_disk_bytes, processes.config.node(node).data_directory)
+            pid = processes.pid(node)
+            with suppress(OSError):  # it has ended
+                recorder.write("usage", node=node, pid=pid, disk=disk, **_resources(pid))
+        await asyncio.sleep(USAGE_EVERY_S)
+
+
+def _resources(pid: int | None) -> dict[str, int]:
+    """Return the threads, open files and resident memory of a process. Raises OSError if it is gone."""
+    here = Path(f"/proc/{pid}")
+    threads, files = (len(list((here / name).iterdir())) for name in ("task", "fd"))
+    return {"threads": threads, "files": files, "memory": int((here / "statm").read_text().split()[1]) * _PAGE}
+
+
+def _disk_bytes(directory: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(FileNotFoundError):  # a compaction has removed it
+                total += Path(parent, name).stat().st_size
+    return total

@@ -207,6 +207,16 @@ class Resources(NamedTuple):
     memory_bytes: int
 
 
+class Usage(NamedTuple):
+    """One of the periodic samples of a node's resource usage in a long run."""
+
+    time: int
+    threads: int
+    files: int
+    memory_bytes: int
+    disk_bytes: int
+
+
 class Strain(NamedTuple):
     """The load on the machine in the second before `time`, in microseconds.
 
@@ -540,6 +550,8 @@ class History:
     below: list[Below] = field(default_factory=list)
     metadata: list[Metadata] = field(default_factory=list)
     resources: list[Resources] = field(default_factory=list)
+    usage: dict[tuple[int, int], list[Usage]] = field(default_factory=dict)
+    """The samples of each node's processes, by node and process id."""
     strain: list[Strain] = field(default_factory=list)
     queues: dict[str, Queue] = field(default_factory=dict)
     groups: dict[str, Group] = field(default_factory=dict)

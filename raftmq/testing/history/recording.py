@@ -19,6 +19,7 @@ Every line has ``t``, microseconds since the run began, by a single monotonic cl
     {"f": "metadata", "node": 1, "pid": 77, "boot": 3, "version": 17, "last": false, "nodes": [1, 2, 3],
      "topics": {"records": [4, 3, [[1, 2, 3], ...]]}}         id, replication factor, and the replicas of each partition
     {"f": "resources", "node": 1, "threads": 30, "files": 70, "memory": 90000000}      before the faults, and at the end
+    {"f": "usage", "node": 1, "pid": 77, "threads": 30, "files": 70, "memory": 90000000, "disk": 5000000}    periodic
     {"f": "machine", "lag": 200, "waited": {"1": 1500}}        microseconds in the last second: see ``Strain``
     {"f": "amiss", "message": ..., "late": false}              an error that no operation shows
     {"f": "broken", "message": ...}                            the run was aborted
@@ -106,6 +107,7 @@ from raftmq.testing.history.history import (
     TopicLayout,
     TopicOperation,
     Transaction,
+    Usage,
     Window,
 )
 
@@ -250,6 +252,7 @@ class Reader:
             "amiss": self._amiss,
             "metadata": self._metadata,
             "resources": self._resources,
+            "usage": self._usage,
             "machine": self._machine,
             "below": self._below,
             "broken": self._broken,
@@ -419,6 +422,10 @@ class Reader:
 
     def _resources(self, event: Mapping[str, Any]) -> None:
         self.history.resources.append(Resources(event["node"], event["threads"], event["files"], event["memory"]))
+
+    def _usage(self, event: Mapping[str, Any]) -> None:
+        sample = Usage(event["t"], event["threads"], event["files"], event["memory"], event["disk"])
+        self.history.usage.setdefault((event["node"], event["pid"]), []).append(sample)
 
     def _machine(self, event: Mapping[str, Any]) -> None:
         self.history.strain.append(Strain(event["t"], event["lag"], max(event["waited"].values(), default=0)))

@@ -20,10 +20,12 @@ from raftmq.errors import NotReady
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.arena import RunContext
 from raftmq.testing.chaos.engine import Settings
-from raftmq.testing.chaos.experiment import parse
+from raftmq.testing.chaos.experiment import Occurrence, parse
 from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.plans import Kill
 from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import FAULTS_FILE, REPORT_FILE, VERDICT_FILE, Level, Verdict, judge_folder
+from raftmq.testing.history.recording import Recorder
 from tests.testing.chaos import fake_arena
 
 PLAN = parse("name: x\nshows: y\nduration: 1\nfaults: [{fault: kill, at: 0.1, lasts: 0.1}]", source="x")
@@ -122,3 +124,16 @@ def test_the_command_ends_with_exit_code_5_and_leaves_a_report(broken: None, tmp
     assert done.exit_code == 5, done.output
     assert "the run broke off: NotReady: no controller" in done.output
     assert (tmp_path / "run" / REPORT_FILE).exists()
+
+
+@pytest.mark.parametrize(("one_at_a_time", "order"), [(True, "kill start wait"), (False, "kill kill start")])
+async def test_faults_overlap_unless_they_take_turns(tmp_path: Path, one_at_a_time: bool, order: str) -> None:
+    plan = parse(
+        f"name: x\nshows: y\none_at_a_time: {one_at_a_time}\nfaults: [{{fault: kill, at: 0, lasts: 0}}]", source="x"
+    )
+    async with fake_arena.arena(tmp_path) as (arena, done):
+        arena.processes.pid = lambda node: None if done else 1  # type: ignore[method-assign]
+        run = engine._Run(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
+        occurrence, began = Occurrence(0, 0, Kill(fault="kill", at=0, target=1)), asyncio.get_running_loop().time()
+        await asyncio.gather(*(run._occur(number, occurrence, began) for number in range(2)))
+    assert [step.split()[0] for step in done[:3]] == order.split()

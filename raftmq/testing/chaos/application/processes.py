@@ -84,7 +84,7 @@ class ApplicationProcess:
             await asyncio.sleep(POLL_S)
         if process.returncode is None:
             self._signal(signal.SIGKILL)
-        status = process.wait()  # noqa: ASYNC222  it has exited
+        status = process.wait()
         self._record_output(to_end=True)
         return status
 

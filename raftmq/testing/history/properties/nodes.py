@@ -98,7 +98,7 @@ def incarnations(history: History) -> Findings:
     return found
 
 
-_MORE = {"threads": 32, "files": 48, "memory_bytes": 256 << 20}
+ALLOWED_INCREASE = {"threads": 32, "files": 48, "memory_bytes": 256 << 20}
 """The allowed increase. Processes start threads for blocking calls when needed, up to a number that depends on the
 processors, and stores fill their caches."""
 
@@ -115,7 +115,7 @@ def resources(history: History) -> Findings:
         before = first.setdefault(usage.node, usage)
         if before is usage:
             continue
-        for name, more in _MORE.items():
+        for name, more in ALLOWED_INCREASE.items():
             was, now = getattr(before, name), getattr(usage, name)
             found.examined += 1
             if now > 1.05 * was + more:

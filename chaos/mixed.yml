@@ -1,0 +1,28 @@
+# Run it for as long as you like: raftmq chaos run mixed --duration 2h
+name: mixed
+shows: All four protocols, transactions and compaction work together under random faults and node operations, and resource usage levels off.
+duration: 10m
+settle: 15s
+cluster: {nodes: 4, partitions: 1}
+workloads:
+  - {workload: produce, producers: 1, rate: 5}
+  - {workload: transactions, users: 1, rate: 4, records: 2}
+  - {workload: kafka, producers: 1, rate: 5}
+  - {workload: amqp, publishers: 1, consumers: 2, rate: 5}
+  - {workload: sqs, senders: 1, workers: 5, rate: 2}
+  - {workload: newest, rate: 10}
+  - {workload: consume}
+  - {workload: latest}
+one_at_a_time: true
+faults:
+  # Nodes 3 and 4 are never killed, so that a leak has the whole run to show.
+  - {fault: kill, target: 1, repeat: {begin: 5s, end: 10m, lasts: [1s, 6s], pause: [1m, 3m]}}
+  - {fault: pause, target: leader, repeat: {begin: 20s, end: 10m, lasts: [2s, 6s], pause: [1m, 2m]}}
+  - {fault: cut, shape: isolate, target: leader, repeat: {begin: 35s, end: 10m, lasts: [3s, 8s], pause: [1m, 2m]}}
+  - {fault: move-replicas, repeat: {begin: 50s, end: 10m, lasts: [2s, 6s], pause: [1m, 3m]}}
+  - {fault: kill, target: 2, repeat: {begin: 65s, end: 10m, lasts: [1s, 6s], pause: [1m, 3m]}}
+  - {fault: pause, target: coordinator, repeat: {begin: 80s, end: 10m, lasts: [2s, 6s], pause: [1m, 3m]}}
+  - {fault: drain-node, target: random, repeat: {begin: 95s, end: 10m, lasts: [5s, 10s], pause: [3m, 6m]}}
+also: [growth]
+minimum: {faults: 5}
+bounds: {leader_s: 15s, acknowledged_s: 30s}
