@@ -42,6 +42,7 @@ def main(endpoint: str) -> None:
     )
     for _ in range(4):
         pack_next(orders, {"wool"})
+    orders.receive_messages(WaitTimeSeconds=1)  # moves the failed order, instead of delivering it a third time
     for letter in failed.receive_messages(WaitTimeSeconds=20, VisibilityTimeout=0):
         print("gave up", letter.body)
     sqs.meta.client.start_message_move_task(SourceArn=failed.attributes["QueueArn"])

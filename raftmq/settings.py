@@ -292,8 +292,8 @@ class QueueSettings(_WithDepth):
     )  # fmt: skip
     message_ttl_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=11,
-        help="Messages expire this long after they were appended, or at their own `expires_at` if earlier; "
-        "0: only then.",
+        help="Messages expire this long after they were appended or, if they are delayed, became due. Their own "
+        "`expires_at` applies if it is earlier; 0: only that applies.",
     )  # fmt: skip
     at_expiry: Literal["drop", "park"] = setting(
         "drop", CHOICE, choices=("drop", "park"), since=11,
@@ -324,6 +324,38 @@ class QueueSettings(_WithDepth):
         False, BOOL, since=11,
         help="Whether an acknowledgement counts after its lease has ended, if no other worker has the message then.",
     )  # fmt: skip
+    delay_ms: int = setting(
+        0,
+        MILLISECONDS,
+        high=DELAY_MS_MAX,
+        since=13,
+        help="A message without its own delivery time is due this long after it was appended.",
+    )
+    depth_values_only: bool = setting(
+        False,
+        BOOL,
+        since=13,
+        help="Whether `max_depth_bytes` counts only the uncompressed values of messages, instead of their size in the "
+        "log.",
+    )
+    early_key_retries: bool = setting(
+        False,
+        BOOL,
+        since=13,
+        help="Whether the first unfinished message of a key is redelivered while later ones are still leased.",
+    )
+    dead_letter_on_receive: bool = setting(
+        False,
+        BOOL,
+        since=13,
+        help="Whether `deliveries_max` is enforced when a message would be delivered again, instead of when it "
+        "returns.",
+    )
+
+    @property
+    def max_value_bytes(self) -> int:
+        """The limit on the total size of the backlog's values, or 0 if there is none."""
+        return self.max_depth_bytes if self.depth_values_only else 0
 
     @property
     def has_dead_letters(self) -> bool:

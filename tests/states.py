@@ -17,6 +17,7 @@ from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.pending import PendingOffsets
 from raftmq.core.machines import LogMachine
 from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.queues.group import QueueGroup
 from raftmq.core.partition.queues.index import Dispatch, Line, OffsetsByHash, Schedule
 from raftmq.core.partition.queues.leases import Leases
 from raftmq.core.partition.queues.machine import Queues
@@ -39,6 +40,7 @@ _CACHES: dict[type, set[str]] = {
     ProcessedKeys: {"changed"},
     HeldRecords: {"changed", "closed"},
     Dispatch: {"_lanes"},
+    QueueGroup: {"_totals", "aging"},
 }
 """Attributes that may differ between equal states: what has yet to be written, and indexes that are cleaned lazily."""
 

@@ -61,6 +61,10 @@ class QueueChanges(TypedDict, total=False):
     priority_turns: int
     single_active_worker: bool
     late_acks: bool
+    delay_ms: int
+    depth_values_only: bool
+    early_key_retries: bool
+    dead_letter_on_receive: bool
 
 
 @dataclass(frozen=True, slots=True)

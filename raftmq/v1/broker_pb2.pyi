@@ -132,6 +132,7 @@ class ProduceRequest(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
     RECORD_IDS_FIELD_NUMBER: _builtins.int
+    FORMER_RECORD_IDS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     """If unset, each key's hash slot decides. Records without a key go with the others, or to a
@@ -185,6 +186,13 @@ class ProduceRequest(_message.Message):
         cannot be combined with `message_id`, `expected_offset` or `transaction`.
         """
 
+    @_builtins.property
+    def former_record_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Either empty, or a second id for each of `record_ids`. A record is also skipped if the partition
+        remembers this id, but it is never stored under it. This lets a producer change how it derives
+        its ids without creating duplicates.
+        """
+
     def __init__(
         self,
         *,
@@ -199,10 +207,11 @@ class ProduceRequest(_message.Message):
         message_id: _builtins.str = ...,
         transaction: _types_pb2.Transaction | None = ...,
         record_ids: _abc.Iterable[_builtins.str] | None = ...,
+        former_record_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "batch", b"batch", "expected_offset", b"expected_offset", "partition", b"partition", "timeout", b"timeout", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_offset: _TypeAlias = _typing.Literal["expected_offset"]  # noqa: Y015
     _WhichOneofArgType__expected_offset: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset"]  # noqa: Y015
@@ -1410,7 +1419,8 @@ class GetServerInfoResponse(_message.Message):
       ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     - 14: topics are created, and partitions added, while a minority of their replicas is down;
       `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
-      CancelScheduledRequest.
+      CancelScheduledRequest; priorities up to 255, `SeekGroupRequest.forget_record_ids`,
+      `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

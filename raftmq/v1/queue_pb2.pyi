@@ -259,6 +259,10 @@ class QueueGroupSettings(_message.Message):
     PRIORITY_TURNS_FIELD_NUMBER: _builtins.int
     SINGLE_ACTIVE_WORKER_FIELD_NUMBER: _builtins.int
     LATE_ACKS_FIELD_NUMBER: _builtins.int
+    DELAY_FIELD_NUMBER: _builtins.int
+    DEPTH_VALUES_ONLY_FIELD_NUMBER: _builtins.int
+    EARLY_KEY_RETRIES_FIELD_NUMBER: _builtins.int
+    DEAD_LETTER_ON_RECEIVE_FIELD_NUMBER: _builtins.int
     start: Global___QueueStart.ValueType
     ordering: Global___QueueOrdering.ValueType
     """Cannot be altered."""
@@ -348,6 +352,18 @@ class QueueGroupSettings(_message.Message):
     not an error. This does not apply to transactions or AckAndPublish, nor, with
     QUEUE_ORDERING_KEY, before the key's earlier messages are done.
     """
+    depth_values_only: _builtins.bool
+    """Count only the uncompressed values of the messages towards `depth.max_bytes`, without keys,
+    headers and the log's overhead.
+    """
+    early_key_retries: _builtins.bool
+    """With QUEUE_ORDERING_KEY, redeliver the first unfinished message of a key even while later
+    ones, which were received with it (ReceiveRequest.key_run_max), are still leased.
+    """
+    dead_letter_on_receive: _builtins.bool
+    """Enforce `deliveries_max` when a message would be delivered once more, instead of when it
+    returns. Until then it is ready, and a late Ack completes it.
+    """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
         """The default lease duration (visibility timeout), from 100 ms to 12 h. If unset, it is 30 s."""
@@ -378,8 +394,14 @@ class QueueGroupSettings(_message.Message):
 
     @_builtins.property
     def message_ttl(self) -> _duration_pb2.Duration:
-        """Messages expire this long after they are appended, or at their own `expires_at_ms` if earlier.
-        If unset, only `expires_at_ms` applies.
+        """Messages expire this long after they are appended or, if they are delayed, after they are due.
+        Their own `expires_at_ms` applies if it is earlier, or if this is unset.
+        """
+
+    @_builtins.property
+    def delay(self) -> _duration_pb2.Duration:
+        """A message without its own `deliver_at_ms` is due this long after it was appended. At most 30
+        days.
         """
 
     def __init__(
@@ -413,10 +435,14 @@ class QueueGroupSettings(_message.Message):
         priority_turns: _builtins.int = ...,
         single_active_worker: _builtins.bool = ...,
         late_acks: _builtins.bool = ...,
+        delay: _duration_pb2.Duration | None = ...,
+        depth_values_only: _builtins.bool = ...,
+        early_key_retries: _builtins.bool = ...,
+        dead_letter_on_receive: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_depth_counts_leased", b"_depth_counts_leased", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_pause", b"breaker_pause", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "lease", b"lease", "message_ttl", b"message_ttl", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_depth_counts_leased", b"_depth_counts_leased", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_pause", b"breaker_pause", "delay", b"delay", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "lease", b"lease", "message_ttl", b"message_ttl", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_depth_counts_leased", b"_depth_counts_leased", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "at_end", b"at_end", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_failures", b"breaker_failures", "breaker_pause", b"breaker_pause", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_remove", b"dead_letter_remove", "dead_letter_routing_key", b"dead_letter_routing_key", "dead_letter_topic", b"dead_letter_topic", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "fair_by", b"fair_by", "late_acks", b"late_acks", "lease", b"lease", "message_ttl", b"message_ttl", "ordering", b"ordering", "paused", b"paused", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "single_active_worker", b"single_active_worker", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_depth_counts_leased", b"_depth_counts_leased", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "at_end", b"at_end", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_failures", b"breaker_failures", "breaker_pause", b"breaker_pause", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_on_receive", b"dead_letter_on_receive", "dead_letter_remove", b"dead_letter_remove", "dead_letter_routing_key", b"dead_letter_routing_key", "dead_letter_topic", b"dead_letter_topic", "delay", b"delay", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "depth_values_only", b"depth_values_only", "drain_per_s", b"drain_per_s", "early_key_retries", b"early_key_retries", "expiry_is_no_failure", b"expiry_is_no_failure", "fair_by", b"fair_by", "late_acks", b"late_acks", "lease", b"lease", "message_ttl", b"message_ttl", "ordering", b"ordering", "paused", b"paused", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "single_active_worker", b"single_active_worker", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__attempts_max: _TypeAlias = _typing.Literal["attempts_max"]  # noqa: Y015
     _WhichOneofArgType__attempts_max: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max"]  # noqa: Y015
@@ -2093,6 +2119,7 @@ class SeekGroupRequest(_message.Message):
     EARLIEST_FIELD_NUMBER: _builtins.int
     LATEST_FIELD_NUMBER: _builtins.int
     TOPIC_ID_FIELD_NUMBER: _builtins.int
+    FORGET_RECORD_IDS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     offset: _builtins.int
@@ -2100,6 +2127,10 @@ class SeekGroupRequest(_message.Message):
     latest: _builtins.bool
     topic_id: _builtins.int
     """As in RedriveRequest."""
+    forget_record_ids: _builtins.bool
+    """Forget the ids (ProduceRequest.record_ids) of the records before the new position, so that the
+    same ids are accepted again. This affects the whole partition. Needs cluster version 13.
+    """
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The partitions to include, or empty for all."""
@@ -2119,10 +2150,11 @@ class SeekGroupRequest(_message.Message):
         earliest: _builtins.bool = ...,
         latest: _builtins.bool = ...,
         topic_id: _builtins.int = ...,
+        forget_record_ids: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["appended_at", b"appended_at", "earliest", b"earliest", "latest", b"latest", "offset", b"offset", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at", b"appended_at", "earliest", b"earliest", "group", b"group", "latest", b"latest", "offset", b"offset", "partitions", b"partitions", "position", b"position", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at", b"appended_at", "earliest", b"earliest", "forget_record_ids", b"forget_record_ids", "group", b"group", "latest", b"latest", "offset", b"offset", "partitions", b"partitions", "position", b"position", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_position: _TypeAlias = _typing.Literal["offset", "appended_at", "earliest", "latest"]  # noqa: Y015
     _WhichOneofArgType_position: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015

@@ -354,8 +354,9 @@ class Record(_message.Message):
     deliver_at_ms: _builtins.int
     """These three fields are for queues. The message is not delivered before `deliver_at_ms` or after
     `expires_at_ms`, both in milliseconds since the Unix epoch; in plain records, values that look
-    like seconds are rejected. `priority` is 0 to 9. Higher priorities are delivered first within a
-    partition's lookahead of 4,096 ready messages, or more with `fair_by`.
+    like seconds are rejected. `priority` is 0 to 255. Higher priorities are delivered first within
+    a partition's lookahead of 4,096 ready messages, or more with `fair_by`. Before cluster version
+    13, priorities above 9 count as 9.
     """
     expires_at_ms: _builtins.int
     priority: _builtins.int
@@ -455,8 +456,8 @@ class BatchHeader(_message.Message):
     message_id: _builtins.str
     """For deduplication without a producer id, as ProduceRequest.message_id; never with one."""
     priority: _builtins.int
-    """The highest priority of its records, 0 to 9. OVERFLOW_POLICY_DROP_LOWEST_PRIORITY judges the
-    batch by it.
+    """The highest priority of its records, 0 to 255. OVERFLOW_POLICY_DROP_LOWEST_PRIORITY judges the
+    batch by it, and treats all from 9 on alike.
     """
     def __init__(
         self,

@@ -414,7 +414,7 @@ async def test_a_member_commits_before_it_prints_or_lets_a_script_commit(command
         (("queue", "ack", "jobs", "mail", "no-token"), "receive --then hold"),
         (("queue", "ack", "jobs", "mail", "café"), "receive --then hold"),
         (("produce", "jobs", "--deliver-at", "soon"), "'soon' is no time"),
-        (("produce", "jobs", "--priority", "10"), "--priority"),
+        (("produce", "jobs", "--priority", "256"), "--priority"),
         (("queue", "pipe", "jobs", "mail", "--", "/no/such/command"), "there is no command"),
         (("queue", "pipe", "jobs", "mail", "--processed-key", "order", "--", "cat"), "neither key nor header:NAME"),
         (("queue", "seek", "jobs", "mail", "sometime", "--yes"), "'sometime' is no offset"),

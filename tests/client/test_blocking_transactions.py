@@ -51,8 +51,8 @@ async def test_what_is_wrong_is_raised(cluster: FakeCluster) -> None:
     def work(client: BlockingClient) -> None:
         with pytest.raises(errors.InvalidArgument, match="bytes are expected"):
             send(client, "text")
-        with pytest.raises(errors.InvalidArgument, match="10 is not in 0 to 9"):
-            send(client, b"", priority=10)
+        with pytest.raises(errors.InvalidArgument, match="256 is not in 0 to 255"):
+            send(client, b"", priority=256)
         with pytest.raises(errors.UnknownTopic), client.transaction("billing") as transaction:
             transaction.send("bils", b"a")
         cluster.script("Produce", Fault(refuse=errors.CorruptBatch("of all things")))

@@ -55,7 +55,7 @@ async def test_records_of_a_batch_are_scheduled_as_single_ones_are(cluster: Fake
         await producer.send_batch([later], partition=0)
         await producer.send(b"later", partition=0, deliver_at_ms=5, expires_at_ms=7, priority=9)
         with pytest.raises(errors.InvalidArgument):
-            await producer.send_batch([later._replace(priority=10)], partition=0)
+            await producer.send_batch([later._replace(priority=256)], partition=0)
     with pytest.raises(errors.InvalidArgument):
         await client.send_once("t", [later._replace(priority=-1)], message_id="other", partition=0)
     stored = [record for batch in partition.batches for record in decode_records(batch.header, batch.records)]

@@ -130,7 +130,7 @@ def _published(batch: Callable[..., types_pb2.RecordBatch]) -> Iterator[Row]:
     for what, reason, field, values in (
         ("nothing", INVALID, "records", {}),
         ("10,001 records", INVALID, "records", {"records": [RECORD] * 10_001}),
-        ("a priority of 10", INVALID, "records[1].priority", {"records": [RECORD, types_pb2.Record(priority=10)]}),
+        ("a priority of 256", INVALID, "records[1].priority", {"records": [RECORD, types_pb2.Record(priority=256)]}),
         ("a batch and records", INVALID, "records", records | {"batch": batch()}),
         ("unknown acks", INVALID, "acks", records | {"acks": 77}),
         ("no time", INVALID, "timeout", records | {"timeout": Duration()}),

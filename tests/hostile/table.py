@@ -383,6 +383,7 @@ def produces() -> Iterator[tuple[str, str, str, broker_pb2.ProduceRequest]]:
     named: dict[str, Any] = {"records": [RECORD], "record_ids": ["a"]}
     yield produce("ids of a batch", invalid, "record_ids", batch=batch(), record_ids=["a"])
     yield produce("two ids for a record", invalid, "record_ids", **named | {"record_ids": ["a", "b"]})
+    yield produce("two former ids for a record", invalid, "former_record_ids", **named, former_record_ids=["a", "b"])
     yield produce("an empty id", invalid, "record_ids[0]", **named | {"record_ids": [""]})
     yield produce("an id of 257 bytes", invalid, "record_ids[0]", **named | {"record_ids": ["x" * 257]})
     yield produce("1,001 ids", invalid, "record_ids", records=[RECORD] * 1_001, record_ids=["a"] * 1_001)
@@ -418,7 +419,7 @@ def produces() -> Iterator[tuple[str, str, str, broker_pb2.ProduceRequest]]:
         "an offset of 2^64 - 1 expected", invalid, "expected_offset", batch=batch(), expected_offset=2**64 - 1
     )
     yield produce("10,001 plain records", invalid, "records", records=[RECORD] * 10_001)
-    yield produce("a priority of 10", invalid, "records[1].priority", records=[RECORD, types_pb2.Record(priority=10)])
+    yield produce("a priority of 256", invalid, "records[1].priority", records=[RECORD, types_pb2.Record(priority=256)])
     yield produce(
         "an offset in a record", invalid, "records[0].offset_delta", records=[types_pb2.Record(offset_delta=2**32 - 1)]
     )

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from pamqp.commands import Basic, Channel, Exchange, Queue, Tx
 
+import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from tests.protocols.amqp.client import Client, connected, rejection, until
 
@@ -118,6 +119,36 @@ async def test_a_new_message_of_a_higher_priority_goes_first(place: Place) -> No
     for priority in (5, 9):
         await client.publish(queue, b"%d" % priority, priority=priority)
     assert await client.drain(queue) == [b"5", b"9", b"1", b"0"]
+
+
+async def test_a_limit_on_bytes_counts_bodies_and_priorities_stay_distinct(place: Place) -> None:
+    client, queue = place.client, await place.queue(x_max_length_bytes=9, x_max_priority=255)
+    for priority in (101, 102, 100):
+        await client.publish(queue, b"%d" % priority, priority=priority, headers={"trace": "0" * 55})
+    assert await client.drain(queue) == [b"102", b"101", b"100"]
+
+
+async def test_a_queue_of_length_zero_delivers_only_to_a_waiting_consumer(place: Place) -> None:
+    client, queue = place.client, await place.queue(x_max_length=0)
+    await client.publish(queue, b"lost")
+    assert await client.count(queue) == 0
+    await client.consume(queue)
+    await client.publish(queue, b"taken")
+    assert (await client.delivery()).body == b"taken"
+
+
+async def test_a_quorum_queue_parks_a_poison_message_and_drops_a_rejected_one(cluster: LocalCluster) -> None:
+    async with connected(cluster, 1) as client, raftmq.connect(cluster.bootstrap) as own:
+        await client.declare("poisoned", x_queue_type="quorum")
+        await client.publish("poisoned", b"poison", b"rejected", b"good")
+        await client.consume("poisoned", prefetch=1)
+        seen = []
+        while (message := await client.delivery()).body != b"good":
+            seen.append(message.body)
+            client.send(Basic.Reject(message.tag, requeue=message.body == b"poison"))
+        assert seen == [b"poison"] * 21 + [b"rejected"]
+        _, (counts,) = await own.queues.describe_group("poisoned", "amqp")
+        assert counts.parked == 1
 
 
 @pytest.mark.parametrize("reason", ["rejected", "expired", "maxlen", "delivery_limit"])

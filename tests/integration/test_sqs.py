@@ -90,6 +90,7 @@ async def test_the_largest_message_gets_through_and_to_its_dead_letter_queue(sqs
     queue, body = await sqs.create("work", RedrivePolicy=redrive(await sqs.create("dead"), 1)), "ä" * 2**19
     await other.send(queue, body)
     assert bodies(await other.receive(queue, VisibilityTimeout=0)) == [body]
+    assert await other.receive(queue) == []
     assert bodies(await sqs.receive("dead", wait=20)) == [body]
     assert await refused(sqs.ask("SendMessage", queue, MessageBody=body + "x")) == "InvalidParameterValue"
     assert await refused(sqs.send(queue, body, "x")) == "BatchRequestTooLong"
@@ -345,6 +346,43 @@ async def test_a_topic_becomes_a_fifo_queue_only_as_one_that_deduplicates(sqs: S
     assert sum(one.high_watermark for one in await client.list_offsets(queue)) == 1
 
 
+async def test_a_fifo_queue_that_deduplicates_by_group_puts_keys_where_others_do(
+    sqs: Speaker, client: raftmq.Client
+) -> None:
+    window = {"message_id_window_ms": 300_000, "message_id_window_count": 1_000_000}
+    await client.admin.create_topic("wide.fifo", partitions=3, **window)
+    queue = await sqs.create("wide.fifo", DeduplicationScope="messageGroup")
+    async with client.producer(queue) as producer:
+        for group in "abcdef":
+            await sqs.send(queue, group, MessageGroupId=group, MessageDeduplicationId="once")
+            await producer.send(b"later", key=group.encode())
+    first = [message for _ in range(6) for message in await sqs.receive(queue, 1, wait=20)]
+    assert sorted(bodies(first)) == list("abcdef")
+    narrow = sqs.ask("SetQueueAttributes", queue, Attributes={"DeduplicationScope": "queue"})
+    assert await refused(narrow) == "InvalidAttributeValue"
+    with pytest.raises(raftmq.errors.PreconditionFailed, match="FIFO queue"):
+        await client.admin.alter_topic(queue, partitions=4)
+
+
+async def test_deduplication_survives_a_new_scope_and_ends_with_a_purge(sqs: Speaker) -> None:
+    queue, ids = await sqs.create("once.fifo"), {"MessageGroupId": "g", "MessageDeduplicationId": "d"}
+    for scope in ("messageGroup", "queue"):
+        await sqs.send(queue, "first", **ids)
+        await sqs.ask("SetQueueAttributes", queue, Attributes={"DeduplicationScope": scope})
+        await sqs.send(queue, "duplicate", **ids)
+        assert bodies(await sqs.receive(queue, wait=20)) == ["first"]
+        await sqs.ask("PurgeQueue", queue)
+
+
+async def test_a_queues_delay_applies_to_every_sender(sqs: Speaker, client: raftmq.Client) -> None:
+    queue = await sqs.create("slow", DelaySeconds=900)
+    async with client.producer(queue) as producer:
+        await producer.send(b"grpc")
+    await sqs.send(queue, "sqs")
+    await sqs.send(queue, "urgent", DelaySeconds=0)
+    assert (bodies(await sqs.receive(queue)), await sqs.counts(queue)) == (["urgent"], (0, 1, 2))
+
+
 # -- dead letters ------------------------------------------------------------------------------------------------------
 
 
@@ -357,6 +395,8 @@ async def test_a_dead_letter_keeps_its_id_there_and_back(sqs: Speaker, other: Sp
     await sqs.delete(work, (await sqs.receive(work))[0])
     [sent] = await sqs.send(work, "poison", **more)
     assert [bodies(await sqs.receive(work, wait=20)) for _ in range(2)] == [["poison"]] * 2
+    assert await sqs.counts(dead) == (0, 0, 0), "it moves when it would be received again"
+    assert await sqs.receive(work) == []
     [letter] = await sqs.receive(dead, wait=20, VisibilityTimeout=0)
     assert (letter["MessageId"], letter["Attributes"]["DeadLetterQueueSourceArn"]) == (sent["MessageId"], arn(work))
     assert len((await sqs.ask("ListDeadLetterSourceQueues", dead))["queueUrls"]) == 1

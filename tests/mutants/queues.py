@@ -30,6 +30,7 @@ from raftmq.node.broker.queues.dead_letters import DeadLetters
 from raftmq.node.replica.leader.depth import Depth, Overflows
 from raftmq.node.replica.leader.partition_leader import PartitionLeader, SettledBatches
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.lookahead import Lookahead
 from raftmq.node.replica.queues.peek import Peeked, PeekRequest
 from raftmq.node.replica.queues.requests import PublishRequest, SettleRequest
 from raftmq.node.replica.queues.scope import LeaseScope
@@ -44,6 +45,7 @@ ORDER = "tests/core/partition/queues/test_order_and_time.py"
 LETTERS = "tests/node/broker/test_dead_letters.py"
 KEEPING = "tests/core/partition/queues/test_keeping.py"
 ON_TIME = "tests/node/broker/test_queue_losses.py"
+TIMING = "tests/node/broker/test_queue_timing.py"
 TURNS = "tests/node/broker/test_queue_turns.py"
 OWN = "tests/node/broker/test_own_leases.py"
 RUNS = "tests/testing/sim/test_key_runs.py"
@@ -353,6 +355,18 @@ def expired_too_young(patch: Patch) -> None:
         return self._leader.next_offset
 
     patch.setattr(Sweeper, "_first_since", all_of_them)
+
+
+@mutant(AREA, TIMING, "test_the_ttl_of_a_delayed_message_runs_from_its_due_time")
+def ttl_runs_during_the_delay(patch: Patch) -> None:
+    """A delayed message ages from its append."""
+    patch.setattr(QueueGroup, "scheduled_ms", lambda self, offset: 0)
+
+
+@mutant(AREA, TIMING, "test_a_groups_delay_applies_unless_a_message_has_its_own_time")
+def group_delay_ignored(patch: Patch) -> None:
+    """A message is ready at once, although its group has a delay."""
+    patch.setattr(Lookahead, "delay_at", lambda self, offset: 0)
 
 
 @mutant(AREA, ON_TIME, "test_of_three_in_a_queue_of_two_the_second_comes_first")

@@ -65,7 +65,7 @@ def test_the_operators_policy_holds_beside_the_other() -> None:
 
 
 def test_all_that_is_left_out_is_named() -> None:
-    odd = {"x-odd": 1, "x-queue-mode": "lazy", "x-max-length": 0, "x-overflow": "reject-publish-dlx"}
+    odd = {"x-odd": 1, "x-queue-mode": "lazy", "x-max-length": -1, "x-overflow": "reject-publish-dlx"}
     plan = planned(
         **SHOP | {
             "queues": [
@@ -83,7 +83,7 @@ def test_all_that_is_left_out_is_named() -> None:
     )  # fmt: skip
     assert named(plan.left_out) == {
         ("arguments", "x-odd=1 of odd"), ("arguments", "x-queue-mode='lazy' of odd"), ("arguments", "x-what=2 of in"),
-        ("arguments", "x-max-length=0 of odd"), ("queues", "brief"), ("queues", "amq.gen-1"), ("queues", "a_x20_b"),
+        ("arguments", "x-max-length=-1 of odd"), ("queues", "brief"), ("queues", "amq.gen-1"), ("queues", "a_x20_b"),
         ("streams", "log"), ("exchanges", "ring"), ("bindings", "in -> brief"), ("bindings", "ring -> odd (1)"),
         ("bindings", f"in -> odd ({'a.' * 40})"), ("keys of policies", "ha-mode='all' of ha"),
         ("keys of policies", "federation-upstream='up' of ha"), ("policies", "idle"), ("policies", "posix"),

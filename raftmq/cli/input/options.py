@@ -106,7 +106,7 @@ class ExtrasOptions:
         int,
         typer.Option(
             min=0,
-            max=9,
+            max=255,
             help="Message priority. Queue groups deliver records with a higher priority first.",
             show_default=False,
         ),

@@ -16,6 +16,8 @@ can only follow an event that is checked here. Any other new command must be che
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId, ReplicaId
@@ -28,7 +30,7 @@ from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import KeyEvent, SessionEnded, UserEvent
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
-from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
 
 CLUSTER_VERSION = 13
 """The newest cluster version that this code understands."""
@@ -73,6 +75,7 @@ RECORD_IDS = 12  # leaders may append batches with an id for each record (``reco
 SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
+DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
 
 
 def needed_for(event: Event) -> int:
@@ -98,6 +101,15 @@ def needed_for(event: Event) -> int:
     if isinstance(event, TopicCreated) and event.name.startswith("__"):
         return max(UNDERSCORES, TOPIC_SETTINGS.since(event.settings))
     return TOPIC_SETTINGS.since(event.settings) if isinstance(event, TopicCreated | TopicAltered) else 1
+
+
+def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:
+    """Return `settings` with defaults in place of those that need DUE_TIMES, unless the cluster may use them. Front
+    ends use this so that their clients can still create queues during an upgrade."""
+    if cluster_version == NEW_CLUSTER or cluster_version >= DUE_TIMES:
+        return settings
+    newer: dict[str, Any] = {one.name: one.default for one in QUEUE_GROUP_SETTINGS if one.since >= DUE_TIMES}
+    return replace(settings, **newer)
 
 
 @frozen

@@ -22,10 +22,12 @@ from raftmq.core.partition.queues.commands import (
     Reserve,
     Retime,
     Routed,
+    Seek,
     Settle,
     Sweep,
 )
-from raftmq.core.partition.queues.settings import TIMED_RULES
+from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES
+from raftmq.core.records.batch import BASIC_PRIORITY_MAX
 from raftmq.core.records.state import PoisonEntry, parse_strictly
 from raftmq.internal.v1 import storage_pb2
 
@@ -51,7 +53,11 @@ the group settings that came with these features. Allowed from ``metadata.featur
 """
 TIMED_VERSION = 9
 """Queue commands that make a group record first delivery times. Allowed from ``features.FIRST_DELIVERIES`` on."""
-NEWEST_VERSION = TIMED_VERSION
+DUE_VERSION = 10
+"""Queue commands that need ``queues.settings.DUE_RULES``, have priorities above 9 or the sizes of values, or forget
+record ids. Allowed from ``features.DUE_TIMES`` on.
+"""
+NEWEST_VERSION = DUE_VERSION
 
 
 @frozen
@@ -111,7 +117,21 @@ def version_of(command: PartitionCommand) -> int:
         return COMPACT_COMMAND_VERSION
     if not isinstance(command, QueueCommand):
         return VERSION
+    if any(map(_needs_due_version, command.ops)):
+        return DUE_VERSION
     return max((_version_of_op(op) for op in command.ops), default=QUEUE_VERSION)
+
+
+def _needs_due_version(op: QueueOp) -> bool:
+    match op:
+        case Configure(settings=settings):
+            return settings.rules >= DUE_RULES or settings.early_key_retries or settings.dead_letter_on_receive
+        case Enqueue():
+            return bool(op.sizes) or any(options.priority > BASIC_PRIORITY_MAX for options in op.options)
+        case Sweep():
+            return bool(op.keep_bytes or op.due_by_ms)
+        case _:
+            return isinstance(op, Seek) and op.forgets_ids
 
 
 def _version_of_op(op: QueueOp) -> int:

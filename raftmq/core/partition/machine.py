@@ -35,7 +35,7 @@ from raftmq.core.partition.producers import (
     knows_end,
 )
 from raftmq.core.partition.queues.codec import read_settles
-from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, Reserve, Settle
+from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, Reserve, Seek, Settle, Sought
 from raftmq.core.partition.queues.group import Now
 from raftmq.core.partition.queues.machine import Bounds, Queues
 from raftmq.core.partition.transactions import Aborted, Transactions
@@ -155,7 +155,7 @@ class PartitionMachine(StateMachine):
         assert self.applied_index > 0 or not (states or named or queues), "rows without an applied row"
         self.producers = ProducerTable(self.producers.expiry_ms, states)
         window = Window(applied.window.count, applied.window.age_ms) if applied.HasField("window") else DEFAULT_WINDOW
-        self.message_ids = MessageIdTable(window, applied.message_ids, named)
+        self.message_ids = MessageIdTable(window, applied.message_ids, named, applied.ids_purged_below)
         began = Offset(applied.transactions_from - 1) if applied.transactions_from else None
         self.transactions.restore(began, states, aborted)
         self.queues.restore(queues, Now(self.log_tick, self.wall_ms))
@@ -225,6 +225,7 @@ class PartitionMachine(StateMachine):
             log_start_offset=self.log_start_offset,
             raft_start=self.raft_start,
             message_ids=ids.total,
+            ids_purged_below=ids.purged_below,
             transactions_from=0 if self.transactions.began is None else self.transactions.began + 1,
         )
         if ids.window != DEFAULT_WINDOW:
@@ -373,7 +374,11 @@ class PartitionMachine(StateMachine):
         now = Now(entry.log_tick, entry.wall_ms)
         if isinstance(command, QueueCommand):
             bounds = Bounds(self.whole_from, self.next_offset)
-            return self.queues.apply(command, now, bounds, partial(self._joins, entry.log_tick))
+            answers = self.queues.apply(command, now, bounds, partial(self._joins, entry.log_tick))
+            for op, answer in zip(command.ops, answers, strict=True):
+                if isinstance(op, Seek) and op.forgets_ids and isinstance(answer, Sought):
+                    self.message_ids.purged_below = max(self.message_ids.purged_below, answer.offset)
+            return answers
         self.queues.pass_time(now)
         match command:
             case commands.TickCommand():

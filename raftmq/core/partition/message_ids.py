@@ -17,6 +17,11 @@ batches. Every replica asserts the same decision when it applies the batch.
 
 A batch may instead have an id for each record (``records.named``). Each of these is remembered in the same window, as a
 batch of one record. Their content is not compared: the first record with an id wins, and later ones are left out.
+
+A purge can make the partition forget the ids of the records before an offset, so that they may be sent again. Only that
+offset is stored, and the entries leave the window as usual. The ids of whole batches are not affected. The offset only
+grows, and the leader uses its applied value, so an id that is new to the leader is also new to every replica that
+applies the batch. A batch that arrives while the purge is in flight is decided as if it had come first.
 """
 
 from __future__ import annotations
@@ -126,8 +131,12 @@ def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
 class MessageIdTable:
     """The message ids that a partition remembers, as of the last applied entry."""
 
-    def __init__(self, window: Window = DEFAULT_WINDOW, total: int = 0, batches: Iterable[NamedBatch] = ()) -> None:
+    def __init__(
+        self, window: Window = DEFAULT_WINDOW, total: int = 0, batches: Iterable[NamedBatch] = (), purged_below: int = 0
+    ) -> None:
         self.window = window
+        self.purged_below = purged_below
+        """The ids of single records before this offset no longer count."""
         self.total = total
         """Ids ever remembered: the number that the next one gets."""
         self._order = deque(sorted(batches, key=lambda batch: batch.number))
@@ -155,7 +164,11 @@ class MessageIdTable:
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
         """Return the first batch with this id, if it is in the window at `log_tick`."""
         known = self._batches.get(message_id)
-        return known if known is not None and self._counts(known, log_tick) else None
+        return known if known is not None and self._counts(known, log_tick) and not self.is_purged(known) else None
+
+    def is_purged(self, batch: NamedBatch) -> bool:
+        """Return whether `batch` stands for the id of a single record that a purge has made the partition forget."""
+        return batch.base_offset < self.purged_below and (batch.count, batch.crc) == (1, 0)
 
     def remember(self, batch: SentBatch, placement: LogPosition) -> NamedBatch:
         """Remember the id of a new batch that was appended."""
@@ -166,7 +179,8 @@ class MessageIdTable:
         return [self._add(named) for named in NamedBatch.of_records(self.total, ids, placement)]
 
     def _add(self, named: NamedBatch) -> NamedBatch:
-        assert named.message_id not in self._batches, "what no longer counts is forgotten first"
+        replaced = self._batches.get(named.message_id)
+        assert replaced is None or self.is_purged(replaced), "what no longer counts is forgotten first"
         self._batches[named.message_id] = named
         self._order.append(named)
         self.total += 1
@@ -176,7 +190,9 @@ class MessageIdTable:
         """Forget and return the batches that are outside the window at `log_tick`."""
         gone: list[NamedBatch] = []
         while self._order and not self._counts(self._order[0], log_tick):
-            gone.append(self._batches.pop(self._order.popleft().message_id))
+            gone.append(batch := self._order.popleft())
+            if self._batches[batch.message_id] is batch:  # otherwise the id was purged, and is in use again
+                del self._batches[batch.message_id]
         return gone
 
     def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
@@ -219,7 +235,8 @@ class MessageIdOverlay:
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
         """See ``MessageIdTable.original``."""
         known = self._batches.get(message_id) or self._table.get(message_id)
-        return known if known is not None and self._counts(known, log_tick) else None
+        is_known = known is not None and self._counts(known, log_tick) and not self._table.is_purged(known)
+        return known if is_known else None
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
         """Record that the new `batch` was proposed at `placement`."""
@@ -290,9 +307,14 @@ class Overlay:
             self._message_ids.note(batch, placement)
         self._producers.note(batch, placement)
 
-    def originals(self, ids: Sequence[str], log_tick: int) -> list[NamedBatch | None]:
-        """Return the original of each id, or None for a new one, as seen by an entry stamped `log_tick`."""
-        return [self._message_ids.original(record_id, log_tick) for record_id in ids]
+    def originals(self, ids: Sequence[str], log_tick: int, former_ids: Sequence[str] = ()) -> list[NamedBatch | None]:
+        """Return the original of each id or else of its former id, or None for a new record, as seen by an entry
+        stamped `log_tick`."""
+        original = self._message_ids.original
+        return [
+            original(record_id, log_tick) or (original(former_ids[position], log_tick) if former_ids else None)
+            for position, record_id in enumerate(ids)
+        ]
 
     def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
         self._message_ids.note_records(ids, placement)

@@ -75,7 +75,9 @@ SECONDS_FROM, SECONDS_UNTIL = 1_000_000_000, 100_000_000_000
 later in seconds.
 """
 
-PRIORITY_MAX = 9
+PRIORITY_MAX = 255
+BASIC_PRIORITY_MAX = 9
+"""The highest priority before cluster version 13, and the highest that a topic's depth limit tells apart."""
 FEW = 4
 """With fewer records than this, checking them one by one is faster than checking them by column."""
 _HEADERS_OF = attrgetter("headers")
@@ -104,6 +106,8 @@ class CheckedBatch:
     """The producer whose transaction the batch belongs to, or 0."""
     record_ids: tuple[str, ...] = ()
     """One for each record, or none; `header_bytes` ends with them."""
+    former_ids: tuple[str, ...] = ()
+    """A second id for each record, or none. The leader looks them up, and they are not stored."""
 
     @property
     def version(self) -> int:

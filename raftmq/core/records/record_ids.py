@@ -31,11 +31,13 @@ def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") 
         check_message_id(record_id, f"{field}[{position}]")
 
 
-def named_batch(records: Sequence[types_pb2.Record], ids: Sequence[str], max_batch_bytes: int) -> CheckedBatch:
+def named_batch(
+    records: Sequence[types_pb2.Record], ids: Sequence[str], max_batch_bytes: int, former_ids: Sequence[str] = ()
+) -> CheckedBatch:
     """A batch of `records` under `ids`, which are checked. Raises InvalidArgument, MessageTooLarge."""
     batch = merge_records([plain_records(records)])
     header_bytes = batch.header_bytes + storage_pb2.BatchRecordIds(ids=ids).SerializeToString()
-    batch = replace(batch, header_bytes=header_bytes, record_ids=tuple(ids))
+    batch = replace(batch, header_bytes=header_bytes, record_ids=tuple(ids), former_ids=tuple(former_ids))
     if batch.size > max_batch_bytes:
         raise MessageTooLarge(f"records and ids have {batch.size} bytes, at most {max_batch_bytes}", field="records")
     return batch

@@ -217,6 +217,8 @@ class QueueSettings(_message.Message):
     DELIVERIES_MAX_FIELD_NUMBER: _builtins.int
     PRIORITY_TURNS_FIELD_NUMBER: _builtins.int
     LATE_ACKS_FIELD_NUMBER: _builtins.int
+    EARLY_KEY_RETRIES_FIELD_NUMBER: _builtins.int
+    DEAD_LETTER_ON_RECEIVE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """Grows with every change."""
     ordering: _builtins.int
@@ -255,6 +257,10 @@ class QueueSettings(_message.Message):
     """One in this many deliveries is of the oldest ready record. 0 disables it."""
     late_acks: _builtins.bool
     """An acknowledgement counts after its lease, unless the record is leased again."""
+    early_key_retries: _builtins.bool
+    """The rest from command version 10 on. The first open record of a key is ready even while later ones are leased."""
+    dead_letter_on_receive: _builtins.bool
+    """deliveries_max is enforced by the next grant, and not when a record comes back."""
     def __init__(
         self,
         *,
@@ -282,10 +288,12 @@ class QueueSettings(_message.Message):
         deliveries_max: _builtins.int = ...,
         priority_turns: _builtins.int = ...,
         late_acks: _builtins.bool = ...,
+        early_key_retries: _builtins.bool = ...,
+        dead_letter_on_receive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_end", b"at_end", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "deliveries_max", b"deliveries_max", "drain_parts", b"drain_parts", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "is_fair", b"is_fair", "late_acks", b"late_acks", "lease_ms", b"lease_ms", "ordering", b"ordering", "parks_expired", b"parks_expired", "parks_overflowed", b"parks_overflowed", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "rules", b"rules", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_end", b"at_end", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "dead_letter_on_receive", b"dead_letter_on_receive", "deliveries_max", b"deliveries_max", "drain_parts", b"drain_parts", "drain_per_s", b"drain_per_s", "early_key_retries", b"early_key_retries", "expiry_is_no_failure", b"expiry_is_no_failure", "is_fair", b"is_fair", "late_acks", b"late_acks", "lease_ms", b"lease_ms", "ordering", b"ordering", "parks_expired", b"parks_expired", "parks_overflowed", b"parks_overflowed", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "rules", b"rules", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -340,6 +348,7 @@ class QueueIntroduce(_message.Message):
     LANES_FIELD_NUMBER: _builtins.int
     SPECIALS_FIELD_NUMBER: _builtins.int
     HIDDEN_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
     first: _builtins.int
     next: _builtins.int
     @_builtins.property
@@ -358,6 +367,10 @@ class QueueIntroduce(_message.Message):
         records), ascending.
         """
 
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """From command version 10 on, the size of each record's value. Empty means that all count as 0."""
+
     def __init__(
         self,
         *,
@@ -367,10 +380,11 @@ class QueueIntroduce(_message.Message):
         lanes: _abc.Iterable[_builtins.int] | None = ...,
         specials: _abc.Iterable[Global___QueueSpecial] | None = ...,
         hidden: _abc.Iterable[_builtins.int] | None = ...,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "hidden", b"hidden", "keys", b"keys", "lanes", b"lanes", "next", b"next", "specials", b"specials"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "hidden", b"hidden", "keys", b"keys", "lanes", b"lanes", "next", b"next", "sizes", b"sizes", "specials", b"specials"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -552,15 +566,19 @@ class QueueSeek(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OFFSET_FIELD_NUMBER: _builtins.int
+    FORGETS_IDS_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
+    forgets_ids: _builtins.bool
+    """From command version 10 on. The partition forgets the ids of the records before the new position."""
     def __init__(
         self,
         *,
         offset: _builtins.int = ...,
+        forgets_ids: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgets_ids", b"forgets_ids", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -688,21 +706,29 @@ class QueueSweep(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     BELOW_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
+    KEEP_BYTES_FIELD_NUMBER: _builtins.int
+    DUE_BY_MS_FIELD_NUMBER: _builtins.int
     cause: _builtins.int
     """Numbers of raftmq.core.partition.queues.commands.Cause."""
     below: _builtins.int
     keep: _builtins.int
     """For an overflow, the number of newest records to keep."""
+    keep_bytes: _builtins.int
+    """From command version 10 on. For an overflow, the total size of the values to keep; 0: no limit."""
+    due_by_ms: _builtins.int
+    """From command version 10 on. For an expiry, scheduled records are taken only if they were due by this wall time."""
     def __init__(
         self,
         *,
         cause: _builtins.int = ...,
         below: _builtins.int = ...,
         keep: _builtins.int = ...,
+        keep_bytes: _builtins.int = ...,
+        due_by_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["below", b"below", "cause", b"cause", "keep", b"keep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["below", b"below", "cause", b"cause", "due_by_ms", b"due_by_ms", "keep", b"keep", "keep_bytes", b"keep_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -926,6 +952,8 @@ class QueueRecordsRow(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     REDRIVES_FIELD_NUMBER: _builtins.int
     FIRST_DELIVERED_FIELD_NUMBER: _builtins.int
+    FIRST_DUE_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -946,6 +974,12 @@ class QueueRecordsRow(_message.Message):
     def first_delivered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """From rules 12 on."""
 
+    @_builtins.property
+    def first_due(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """From rules 13 on."""
+
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -958,10 +992,12 @@ class QueueRecordsRow(_message.Message):
         failures: _abc.Iterable[_builtins.int] | None = ...,
         redrives: _abc.Iterable[_builtins.int] | None = ...,
         first_delivered: _abc.Iterable[_builtins.int] | None = ...,
+        first_due: _abc.Iterable[_builtins.int] | None = ...,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due", b"due", "expires", b"expires", "failures", b"failures", "first_delivered", b"first_delivered", "handouts", b"handouts", "keys", b"keys", "lanes", b"lanes", "priorities", b"priorities", "redrives", b"redrives"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due", b"due", "expires", b"expires", "failures", b"failures", "first_delivered", b"first_delivered", "first_due", b"first_due", "handouts", b"handouts", "keys", b"keys", "lanes", b"lanes", "priorities", b"priorities", "redrives", b"redrives", "sizes", b"sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -440,6 +440,7 @@ class AppliedRow(_message.Message):
     WINDOW_FIELD_NUMBER: _builtins.int
     TRANSACTIONS_FROM_FIELD_NUMBER: _builtins.int
     FOLD_FIELD_NUMBER: _builtins.int
+    IDS_PURGED_BELOW_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     next_offset: _builtins.int
     log_tick: _builtins.int
@@ -450,6 +451,8 @@ class AppliedRow(_message.Message):
     """Message ids ever remembered."""
     transactions_from: _builtins.int
     """The first offset that belonged to a transaction, plus 1; 0: none ever did."""
+    ids_purged_below: _builtins.int
+    """The ids of single records before this offset no longer count. Since cluster version 13."""
     @_builtins.property
     def window(self) -> Global___WindowCommand:
         """How long they are remembered; unset: as at the start."""
@@ -471,10 +474,11 @@ class AppliedRow(_message.Message):
         window: Global___WindowCommand | None = ...,
         transactions_from: _builtins.int = ...,
         fold: Global___FoldCommand | None = ...,
+        ids_purged_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fold", b"fold", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "message_ids", b"message_ids", "next_offset", b"next_offset", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "message_ids", b"message_ids", "next_offset", b"next_offset", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1858,6 +1862,10 @@ class QueueGroupSet(_message.Message):
     PRIORITY_TURNS_FIELD_NUMBER: _builtins.int
     SINGLE_ACTIVE_WORKER_FIELD_NUMBER: _builtins.int
     LATE_ACKS_FIELD_NUMBER: _builtins.int
+    DELAY_MS_FIELD_NUMBER: _builtins.int
+    DEPTH_VALUES_ONLY_FIELD_NUMBER: _builtins.int
+    EARLY_KEY_RETRIES_FIELD_NUMBER: _builtins.int
+    DEAD_LETTER_ON_RECEIVE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
@@ -1892,6 +1900,11 @@ class QueueGroupSet(_message.Message):
     priority_turns: _builtins.int
     single_active_worker: _builtins.bool
     late_acks: _builtins.bool
+    delay_ms: _builtins.int
+    """Since cluster version 13."""
+    depth_values_only: _builtins.bool
+    early_key_retries: _builtins.bool
+    dead_letter_on_receive: _builtins.bool
     @_builtins.property
     def depth(self) -> Global___DepthLimit:
         """Unset: without limit. Since cluster version 5."""
@@ -1933,10 +1946,14 @@ class QueueGroupSet(_message.Message):
         priority_turns: _builtins.int | None = ...,
         single_active_worker: _builtins.bool | None = ...,
         late_acks: _builtins.bool | None = ...,
+        delay_ms: _builtins.int | None = ...,
+        depth_values_only: _builtins.bool | None = ...,
+        early_key_retries: _builtins.bool | None = ...,
+        dead_letter_on_receive: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry", "_at_overflow", b"_at_overflow", "_dead_letter_exchange", b"_dead_letter_exchange", "_dead_letter_routing_key", b"_dead_letter_routing_key", "_deliveries_max", b"_deliveries_max", "_depth_counts_leased", b"_depth_counts_leased", "_late_acks", b"_late_acks", "_message_ttl_ms", b"_message_ttl_ms", "_priority_turns", b"_priority_turns", "_single_active_worker", b"_single_active_worker", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_routing_key", b"dead_letter_routing_key", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "late_acks", b"late_acks", "message_ttl_ms", b"message_ttl_ms", "priority_turns", b"priority_turns", "single_active_worker", b"single_active_worker"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry", "_at_overflow", b"_at_overflow", "_dead_letter_exchange", b"_dead_letter_exchange", "_dead_letter_on_receive", b"_dead_letter_on_receive", "_dead_letter_routing_key", b"_dead_letter_routing_key", "_delay_ms", b"_delay_ms", "_deliveries_max", b"_deliveries_max", "_depth_counts_leased", b"_depth_counts_leased", "_depth_values_only", b"_depth_values_only", "_early_key_retries", b"_early_key_retries", "_late_acks", b"_late_acks", "_message_ttl_ms", b"_message_ttl_ms", "_priority_turns", b"_priority_turns", "_single_active_worker", b"_single_active_worker", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_on_receive", b"dead_letter_on_receive", "dead_letter_routing_key", b"dead_letter_routing_key", "delay_ms", b"delay_ms", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "depth_values_only", b"depth_values_only", "early_key_retries", b"early_key_retries", "late_acks", b"late_acks", "message_ttl_ms", b"message_ttl_ms", "priority_turns", b"priority_turns", "single_active_worker", b"single_active_worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry", "_at_overflow", b"_at_overflow", "_dead_letter_exchange", b"_dead_letter_exchange", "_dead_letter_routing_key", b"_dead_letter_routing_key", "_deliveries_max", b"_deliveries_max", "_depth_counts_leased", b"_depth_counts_leased", "_late_acks", b"_late_acks", "_message_ttl_ms", b"_message_ttl_ms", "_priority_turns", b"_priority_turns", "_single_active_worker", b"_single_active_worker", "at_end", b"at_end", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_remove", b"dead_letter_remove", "dead_letter_routing_key", b"dead_letter_routing_key", "dead_letter_topic", b"dead_letter_topic", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "drain_per_s", b"drain_per_s", "expiry_is_failure", b"expiry_is_failure", "fair_by", b"fair_by", "id", b"id", "late_acks", b"late_acks", "lease_ms", b"lease_ms", "message_ttl_ms", b"message_ttl_ms", "name", b"name", "ordering", b"ordering", "paused", b"paused", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "single_active_worker", b"single_active_worker", "start", b"start", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry", "_at_overflow", b"_at_overflow", "_dead_letter_exchange", b"_dead_letter_exchange", "_dead_letter_on_receive", b"_dead_letter_on_receive", "_dead_letter_routing_key", b"_dead_letter_routing_key", "_delay_ms", b"_delay_ms", "_deliveries_max", b"_deliveries_max", "_depth_counts_leased", b"_depth_counts_leased", "_depth_values_only", b"_depth_values_only", "_early_key_retries", b"_early_key_retries", "_late_acks", b"_late_acks", "_message_ttl_ms", b"_message_ttl_ms", "_priority_turns", b"_priority_turns", "_single_active_worker", b"_single_active_worker", "at_end", b"at_end", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_on_receive", b"dead_letter_on_receive", "dead_letter_remove", b"dead_letter_remove", "dead_letter_routing_key", b"dead_letter_routing_key", "dead_letter_topic", b"dead_letter_topic", "delay_ms", b"delay_ms", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "depth_values_only", b"depth_values_only", "drain_per_s", b"drain_per_s", "early_key_retries", b"early_key_retries", "expiry_is_failure", b"expiry_is_failure", "fair_by", b"fair_by", "id", b"id", "late_acks", b"late_acks", "lease_ms", b"lease_ms", "message_ttl_ms", b"message_ttl_ms", "name", b"name", "ordering", b"ordering", "paused", b"paused", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "single_active_worker", b"single_active_worker", "start", b"start", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__at_expiry: _TypeAlias = _typing.Literal["at_expiry"]  # noqa: Y015
     _WhichOneofArgType__at_expiry: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry"]  # noqa: Y015
@@ -1944,12 +1961,20 @@ class QueueGroupSet(_message.Message):
     _WhichOneofArgType__at_overflow: _TypeAlias = _typing.Literal["_at_overflow", b"_at_overflow"]  # noqa: Y015
     _WhichOneofReturnType__dead_letter_exchange: _TypeAlias = _typing.Literal["dead_letter_exchange"]  # noqa: Y015
     _WhichOneofArgType__dead_letter_exchange: _TypeAlias = _typing.Literal["_dead_letter_exchange", b"_dead_letter_exchange"]  # noqa: Y015
+    _WhichOneofReturnType__dead_letter_on_receive: _TypeAlias = _typing.Literal["dead_letter_on_receive"]  # noqa: Y015
+    _WhichOneofArgType__dead_letter_on_receive: _TypeAlias = _typing.Literal["_dead_letter_on_receive", b"_dead_letter_on_receive"]  # noqa: Y015
     _WhichOneofReturnType__dead_letter_routing_key: _TypeAlias = _typing.Literal["dead_letter_routing_key"]  # noqa: Y015
     _WhichOneofArgType__dead_letter_routing_key: _TypeAlias = _typing.Literal["_dead_letter_routing_key", b"_dead_letter_routing_key"]  # noqa: Y015
+    _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
+    _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015
     _WhichOneofReturnType__deliveries_max: _TypeAlias = _typing.Literal["deliveries_max"]  # noqa: Y015
     _WhichOneofArgType__deliveries_max: _TypeAlias = _typing.Literal["_deliveries_max", b"_deliveries_max"]  # noqa: Y015
     _WhichOneofReturnType__depth_counts_leased: _TypeAlias = _typing.Literal["depth_counts_leased"]  # noqa: Y015
     _WhichOneofArgType__depth_counts_leased: _TypeAlias = _typing.Literal["_depth_counts_leased", b"_depth_counts_leased"]  # noqa: Y015
+    _WhichOneofReturnType__depth_values_only: _TypeAlias = _typing.Literal["depth_values_only"]  # noqa: Y015
+    _WhichOneofArgType__depth_values_only: _TypeAlias = _typing.Literal["_depth_values_only", b"_depth_values_only"]  # noqa: Y015
+    _WhichOneofReturnType__early_key_retries: _TypeAlias = _typing.Literal["early_key_retries"]  # noqa: Y015
+    _WhichOneofArgType__early_key_retries: _TypeAlias = _typing.Literal["_early_key_retries", b"_early_key_retries"]  # noqa: Y015
     _WhichOneofReturnType__late_acks: _TypeAlias = _typing.Literal["late_acks"]  # noqa: Y015
     _WhichOneofArgType__late_acks: _TypeAlias = _typing.Literal["_late_acks", b"_late_acks"]  # noqa: Y015
     _WhichOneofReturnType__message_ttl_ms: _TypeAlias = _typing.Literal["message_ttl_ms"]  # noqa: Y015
@@ -1965,11 +1990,19 @@ class QueueGroupSet(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__dead_letter_exchange) -> _WhichOneofReturnType__dead_letter_exchange | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__dead_letter_on_receive) -> _WhichOneofReturnType__dead_letter_on_receive | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__dead_letter_routing_key) -> _WhichOneofReturnType__dead_letter_routing_key | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__delay_ms) -> _WhichOneofReturnType__delay_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__deliveries_max) -> _WhichOneofReturnType__deliveries_max | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__depth_counts_leased) -> _WhichOneofReturnType__depth_counts_leased | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__depth_values_only) -> _WhichOneofReturnType__depth_values_only | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__early_key_retries) -> _WhichOneofReturnType__early_key_retries | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__late_acks) -> _WhichOneofReturnType__late_acks | None: ...
     @_typing.overload

@@ -229,6 +229,8 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
         check_message_id(request.message_id, "message_id")
     if request.record_ids:
         _check_named(request)
+    if request.former_record_ids:
+        check_record_ids(request.former_record_ids, len(request.record_ids), "former_record_ids")
     if request.HasField("transaction"):
         check_transaction(request.transaction)
     if request.HasField("expected_offset"):
@@ -277,7 +279,9 @@ def _batch_of(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> Checked
             check_keys(request.batch, "batch.records")
         return checked
     if request.record_ids:
-        return named_batch(request.records, request.record_ids, topic.settings.max_batch_bytes)
+        return named_batch(
+            request.records, request.record_ids, topic.settings.max_batch_bytes, request.former_record_ids
+        )
     made = make_batch(request.records, message_id=request.message_id, field="records")
     batch = check_batch(made, max_batch_bytes=topic.settings.max_batch_bytes, field="records")
     return batch if transaction is None else in_transaction(batch, transaction)

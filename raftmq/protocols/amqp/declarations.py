@@ -33,6 +33,8 @@ MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 """The largest message in a durable queue, which is the largest that a topic accepts."""
 AT_ONCE_MS = 1_000
 """The TTL that replaces 0 in a durable queue with a consumer, because the message must be written to disk first."""
+QUORUM_DELIVERY_LIMIT = 20
+"""The ``x-delivery-limit`` of a quorum queue that sets none, as in RabbitMQ 4."""
 DEFAULT_EXCHANGE = "amq.default"
 """The name of the default (nameless) exchange in settings and ACLs."""
 BUILT_IN = {
@@ -91,13 +93,23 @@ class Declaration:
     def kind(self) -> ExchangeKind:
         return _KINDS[self.arguments["x-delayed-type"] if self.type == DELAYED else self.type]
 
-    def priority(self, requested: int) -> int:
-        """Map a message priority to a record priority.
+    @property
+    def has_zero_length(self) -> bool:
+        """Whether a length limit of 0 forbids any backlog."""
+        return 0 in (self.arguments.get("x-max-length"), self.arguments.get("x-max-length-bytes"))
 
-        If the queue has more levels than records do, they are spread evenly, and 0 stays below all others.
+    @property
+    def is_immediate(self) -> bool:
+        """Whether a message is lost unless a consumer takes it at once."""
+        return self.has_zero_length or self.arguments.get("x-message-ttl") == 0
+
+    def priority(self, requested: int, highest: int = PRIORITY_MAX) -> int:
+        """Map a message priority to a record priority of at most `highest`.
+
+        If the queue has more levels than that, they are spread evenly, and 0 stays below all others.
         """
         most: int = self.arguments.get("x-max-priority", 0)
-        return min(requested, most) if most <= PRIORITY_MAX else -(-min(requested, most) * PRIORITY_MAX // most)
+        return min(requested, most) if most <= highest else -(-min(requested, most) * highest // most)
 
 
 @lru_cache(4_096)
@@ -181,9 +193,6 @@ def declared_queue(name: str, durable: bool, exclusive: bool, auto_delete: bool,
         raise precondition_failed(
             f"invalid property for {queue}: a quorum queue is durable, not exclusive or auto-delete"
         )
-    for limit in ("x-max-length", "x-max-length-bytes"):
-        if declared.is_durable and given.get(limit) == 0:
-            raise precondition_failed(f"invalid arg '{limit}' for {queue}: it is at least 1 for a durable queue")
     return declared
 
 
@@ -231,25 +240,33 @@ def _shown(value: Any) -> str:
 
 
 def group_settings(declared: Declaration) -> QueueSettings:
-    """Return the queue group settings that make a topic behave like the declared queue."""
+    """Return the queue group settings that make a topic behave like the declared queue.
+
+    A message that exceeds the delivery limit is parked even without a dead-letter exchange. RabbitMQ would drop it,
+    although no client has asked for that.
+    """
     given = declared.arguments
     exchange, ttl_ms = given.get("x-dead-letter-exchange"), given.get("x-message-ttl")
     fate: Any = "drop" if exchange is None else "park"
     is_limited = "x-max-length" in given or "x-max-length-bytes" in given
+    returns_max = given.get("x-delivery-limit", QUORUM_DELIVERY_LIMIT if given.get("x-queue-type") == "quorum" else -1)
+    if declared.is_immediate:
+        ttl_ms = min(ttl_ms or AT_ONCE_MS, AT_ONCE_MS)
     return QueueSettings(
         lease_ms=LEASE_MS,
         attempts_max=0,
         expiry_is_failure=False,
         retention="delete_on_ack",
-        at_end=fate,
+        at_end="park" if returns_max >= 0 else fate,
         at_expiry=fate,
         at_overflow=fate,
-        message_ttl_ms=0 if ttl_ms is None else ttl_ms or AT_ONCE_MS,
-        deliveries_max=given.get("x-delivery-limit", -1) + 1,
+        message_ttl_ms=ttl_ms or 0,
+        deliveries_max=returns_max + 1,
         max_depth_records=min(given.get("x-max-length", 0), _DEPTH_MAX),
         max_depth_bytes=min(given.get("x-max-length-bytes", 0), _DEPTH_MAX),
         overflow="drop_oldest" if is_limited and given.get("x-overflow") != "reject-publish" else "reject",
         depth_counts_leased=False,
+        depth_values_only=bool(given.get("x-max-length-bytes")),
         single_active_worker=given.get("x-single-active-consumer", False),
         dead_letter_exchange="" if exchange is None else own_name(exchange or DEFAULT_EXCHANGE),
         dead_letter_routing_key=given.get("x-dead-letter-routing-key", ""),

@@ -14,8 +14,9 @@ from itertools import count
 from typing import Any
 
 from raftmq.common.ids import GroupId
+from raftmq.core.metadata.features import DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
-from raftmq.core.records.batch import HEADER_BYTES_MAX, PRIORITY_MAX, seal_batch
+from raftmq.core.records.batch import BASIC_PRIORITY_MAX, HEADER_BYTES_MAX, PRIORITY_MAX, seal_batch
 from raftmq.errors import (
     MessageTooLarge,
     Outcome,
@@ -65,7 +66,9 @@ class Topic(Outbox[_Item]):
         self._name = record.name
         self._broker = context.elevated(grants.AMQP_DURABLE_QUEUE)
         self._is_foreign = not record.settings.amqp_settings
-        self._expires_at_once = self.declared.arguments.get("x-message-ttl") == 0
+        self._expires_at_once = self.declared.is_immediate
+        overflow = self.declared.arguments.get("x-overflow", "drop-head")
+        self._is_always_full = self.declared.has_zero_length and overflow != "drop-head"
         self._has_consumers = has_consumers
         self._producer = 0
         self._sequences: dict[int, int] = {}
@@ -87,7 +90,8 @@ class Topic(Outbox[_Item]):
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
         priority = deliver_at_ms = expires_at_ms = 0
         if requested := envelope.priority:
-            priority = min(requested, PRIORITY_MAX) if self._is_foreign else self.declared.priority(requested)
+            highest = PRIORITY_MAX if self._context.cluster.image.cluster_version >= DUE_TIMES else BASIC_PRIORITY_MAX
+            priority = min(requested, highest) if self._is_foreign else self.declared.priority(requested, highest)
         ttl_ms = 0 if self._expires_at_once else envelope.ttl_ms
         if delay_ms or ttl_ms is not None:
             due_ms = self._context.view.local_partitions.wall_ms() + delay_ms
@@ -110,6 +114,8 @@ class Topic(Outbox[_Item]):
         return most, free_bytes
 
     async def _send(self, items: list[_Item]) -> Sequence[RaftmqError | None]:
+        if self._is_always_full:
+            return [QueueFull(f"queue {self.declared.name!r} has a length limit of 0")] * len(items)
         try:
             await self._append(items)
         except QueueFull as error:
@@ -200,8 +206,13 @@ class Topic(Outbox[_Item]):
         return len((await self._call(rpc.RELEASE, request)).failures)
 
     def _keeps_dead_letters(self) -> bool:
+        """Return whether rejected messages are parked. A declared queue that parks only because of its delivery limit
+        drops them, as their consumer has asked."""
         settings = self._settings()
-        return settings is None or settings.at_end == "park" or bool(settings.dead_letter_exchange)
+        if settings is None or settings.dead_letter_exchange:
+            return True
+        is_for_limit = bool(settings.deliveries_max) and not self._is_foreign and not settings.dead_letter_topic
+        return settings.at_end == "park" and not is_for_limit
 
     async def extend(self, tokens: Sequence[bytes]) -> None:
         await self._call(rpc.EXTEND, queue_pb2.ExtendRequest(tokens=tokens, lease=_LEASE))

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from raftmq.common.auth.rules import Resource
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
+from raftmq.core.metadata.features import supported
 from raftmq.errors import AlreadyExists, NotFound, RaftmqError, UnknownBinding, UnknownExchange, UnknownTopic
 from raftmq.node.broker import rpc
 from raftmq.node.broker.exchanges import wire_binding
@@ -114,7 +115,8 @@ class Topology:
         request = admin_pb2.CreateTopicRequest(
             name=key, partitions=1, max_batch_bytes=MESSAGE_BYTES_MAX, amqp_settings=wanted.label
         )
-        request.queue_groups.add(name=GROUP, settings=settings_to_proto(declarations.group_settings(wanted)))
+        settings = supported(declarations.group_settings(wanted), self._cluster.image.cluster_version)
+        request.queue_groups.add(name=GROUP, settings=settings_to_proto(settings))
         if life_ms := wanted.arguments.get("x-expires"):
             request.unused.FromMilliseconds(life_ms)
         with suppress(AlreadyExists):  # then it is compared with what was declared

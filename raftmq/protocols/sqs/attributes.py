@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.common.frozen import frozen
+from raftmq.core.metadata.features import CLUSTER_VERSION, supported
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, find
 from raftmq.protocols.sqs.errors import SqsError, invalid, shown
@@ -42,7 +43,6 @@ _NUMBERS = {
     "KmsDataKeyReusePeriodSeconds": (60, 86_400),
 }
 _IN_LABEL = {
-    "DelaySeconds": "delay_s",
     "ReceiveMessageWaitTimeSeconds": "wait_s",
     "MaximumMessageSize": "message_bytes",
 }
@@ -122,6 +122,8 @@ def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
         ordered_by_key=is_fifo,
         attempts_max=0,
         late_acks=True,
+        early_key_retries=is_fifo,
+        dead_letter_on_receive=True,
         message_ttl_ms=4 * 86_400_000,
         retention="delete_on_ack" if is_own else "log",
     )
@@ -141,6 +143,7 @@ def describe(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -
     found = {name: str(getattr(label, field)) for name, field in _IN_LABEL.items()}
     found["VisibilityTimeout"] = str(_visibility_s(settings))
     found["MessageRetentionPeriod"] = str(-(-settings.message_ttl_ms // 1000) or RETENTION_S_MAX)
+    found["DelaySeconds"] = str(-(-settings.delay_ms // 1000) or label.delay_s)
     found["SqsManagedSseEnabled"] = "false"
     if settings.dead_letter_topic:
         count = settings.deliveries_max or settings.attempts_max
@@ -151,14 +154,20 @@ def describe(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -
     return found | {name: value for name, value in label.texts.items() if name in _OF_FIFO or name not in found}
 
 
-def changed(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> tuple[QueueSettings, Label]:
-    """Return the settings and the label with the attributes `given` applied. Raise SqsError if one is invalid."""
+def changed(
+    settings: QueueSettings, label: Label, given: Mapping[str, str], cluster_version: int = CLUSTER_VERSION
+) -> tuple[QueueSettings, Label]:
+    """Return the settings and the label with the attributes `given` applied, in the form that the cluster supports.
+    Raise SqsError if one is invalid."""
     for spelled, value in given.items():
         name = spelled.strip()
         if name == "VisibilityTimeout":
             settings = replace(settings, lease_ms=lease_ms_of(_number(name, value)))
         elif name == "MessageRetentionPeriod":
             settings = replace(settings, message_ttl_ms=_number(name, value) * 1000)
+        elif name == "DelaySeconds":
+            settings = supported(replace(settings, delay_ms=_number(name, value) * 1000), cluster_version)
+            label = label.model_copy(update={"delay_s": 0 if settings.delay_ms else _number(name, value)})
         elif name == "RedrivePolicy":
             settings = _with_redrive(settings, value)
         elif name in _IN_LABEL:
@@ -166,7 +175,9 @@ def changed(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> 
         else:
             texts = label.texts | {name: _text(name, value, is_fifo=settings.ordered_by_key)}
             label = label.model_copy(update={"texts": {name: text for name, text in texts.items() if text}})
-    return settings, label
+    if label.partitions > 1 and "DeduplicationScope" not in label.texts:
+        raise _bad("DeduplicationScope", "This queue spreads its message groups over several partitions.")
+    return supported(settings, cluster_version), label
 
 
 def _bad(name: str, reason: str = "") -> SqsError:

@@ -53,6 +53,9 @@ class Label(_Stored):
     created_s: Count = 0
     modified_s: Count = 0
     delay_s: Annotated[int, Field(ge=0, le=DELAY_S_MAX)] = 0
+    """The delay of a queue that got it before cluster version 13. Newer ones have the group's `delay_ms`."""
+    partitions: Annotated[int, Field(ge=1)] = 1
+    """The number of partitions over which a FIFO queue spreads its message groups."""
     wait_s: Annotated[int, Field(ge=0, le=WAIT_S_MAX)] = 0
     message_bytes: Annotated[int, Field(ge=1, le=MESSAGE_BYTES_MAX)] = MESSAGE_BYTES_MAX
     texts: dict[str, str] = {}

@@ -5,9 +5,11 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 
 from raftmq.common import grpc_status
 from raftmq.common.auth.rules import Resource
+from raftmq.core.metadata.features import DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import AlreadyExists, NotReady, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
 from raftmq.node.broker import rpc
@@ -30,6 +32,10 @@ PAGE_MAX = 1_000
 
 def _now_s(session: Session) -> int:
     return session.context.view.local_partitions.wall_ms() // 1000
+
+
+def _version(session: Session) -> int:
+    return session.context.cluster.image.cluster_version
 
 
 # -- creating and deleting ---------------------------------------------------------------------------------------------
@@ -67,7 +73,8 @@ def _first(
     if is_own and is_fifo != name.endswith(FIFO_SUFFIX):
         raise SqsError("InvalidParameterValue", f"The name of a FIFO queue, and of no other, ends with {FIFO_SUFFIX}.")
     label = attributes.with_tags(Label(is_own=is_own, created_s=now, modified_s=now), tags, name)
-    settings, label = attributes.changed(attributes.first_settings(is_fifo=is_fifo, is_own=is_own), label, given)
+    settings, version = attributes.first_settings(is_fifo=is_fifo, is_own=is_own), _version(session)
+    settings, label = attributes.changed(settings, label, given, version)
     _check_dead_letters(session, name, settings)
     return settings, label
 
@@ -109,6 +116,8 @@ async def _adopt(session: Session, topic: TopicRecord, settings: QueueSettings, 
             f"There is a topic of this name. To become a FIFO queue it has to remember ids as one does: give it "
             f"message_id_window_ms={DEDUPLICATION_MS} and message_id_window_count={DEDUPLICATION_IDS} first.",
         )
+    if "DeduplicationScope" in label.texts and _version(session) >= DUE_TIMES:
+        label = label.model_copy(update={"partitions": len(topic.partitions)})
     alter = admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text, expected_version=topic.version)
     await session.call(rpc.ALTER_TOPIC, alter, retry=True)
     await session.call(rpc.SET_GROUP, group, retry=True)
@@ -155,9 +164,11 @@ async def delete_queue(session: Session, params: Json) -> Json:
 
 
 async def purge_queue(session: Session, params: Json) -> Json:
-    """Purge by seeking to the end. Unlike raftmq's Purge, SQS's also removes the messages in flight."""
+    """Purge by seeking to the end. Unlike raftmq's Purge, SQS's also removes the messages in flight, and makes a
+    FIFO queue forget its deduplication ids."""
     queue = await session.queue(params)
     request = queue_pb2.SeekGroupRequest(topic=queue.name, group=GROUP, latest=True)
+    request.forget_record_ids = queue.is_fifo and _version(session) >= DUE_TIMES
     for partition in (await session.call(rpc.SEEK_GROUP, request, group=only_group(queue), retry=True)).partitions:
         if partition.HasField("error"):
             raise grpc_status.from_message(partition.error)
@@ -257,7 +268,8 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
     if not given:
         raise missing("Attributes")
     session.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
-    while (settings := attributes.changed(queue.group.settings, queue.label, given)[0]) != queue.group.settings:
+    changed = partial(attributes.changed, given=given, cluster_version=_version(session))
+    while (settings := changed(queue.group.settings, queue.label)[0]) != queue.group.settings:
         if settings.dead_letter_topic != queue.group.settings.dead_letter_topic:
             _check_dead_letters(session, queue.name, settings)
         try:
@@ -266,9 +278,7 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
         except UnexpectedVersion:
             queue = await session.again(queue)
     modified = {"modified_s": _now_s(session)}
-    await session.relabel(
-        queue, lambda label: attributes.changed(settings, label, given)[1].model_copy(update=modified)
-    )
+    await session.relabel(queue, lambda label: changed(settings, label)[1].model_copy(update=modified))
     await session.catch_up()
     return {}
 

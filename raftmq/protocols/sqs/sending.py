@@ -38,6 +38,8 @@ class OutgoingMessage:
     """The result for the sender, which is complete once the message is stored."""
     deduplication_id: str = ""
     """The id by which a FIFO queue deduplicates it."""
+    former_id: str = ""
+    """The id that it would have under the other DeduplicationScope, which the queue may have had until recently."""
 
 
 async def send_message(session: Session, params: Json) -> Json:
@@ -126,18 +128,24 @@ def outgoing(session: Session, queue: Queue, params: Json) -> OutgoingMessage:
         record.headers.add(
             name=records.ORIGIN, value=records.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id)
         )
-        is_by_group = "DeduplicationScope" in queue.label.texts
-        message.deduplication_id = (
-            sha256(f"{group} {deduplication_id}".encode()).hexdigest() if is_by_group else deduplication_id
-        )
+        ids = deduplication_id, sha256(f"{group} {deduplication_id}".encode()).hexdigest()
+        message.deduplication_id, message.former_id = ids[::-1] if "DeduplicationScope" in queue.label.texts else ids
     elif deduplication_id:
         raise invalid("MessageDeduplicationId", deduplication_id, _NOT_FOR_THIS_TYPE)
     else:
         message.result["MessageId"] = message_id = records.new_id()
         record.headers.add(name=records.ID, value=message_id.encode())
-    if delay_s := queue.label.delay_s if delay_s is None else delay_s:
-        record.deliver_at_ms = session.context.view.local_partitions.wall_ms() + delay_s * 1000
+    if delay_ms := _own_delay_ms(queue, delay_s):
+        record.deliver_at_ms = session.context.view.local_partitions.wall_ms() + delay_ms
     return message
+
+
+def _own_delay_ms(queue: Queue, delay_s: int | None) -> int:
+    """Return the delay to write into a record, or 0 to leave it to the group. A DelaySeconds of 0 overrides the group's
+    delay with a time in the past, so that the message is due at once even if the leader's clock is slightly behind."""
+    if not queue.group.settings.delay_ms:
+        return 1000 * (queue.label.delay_s if delay_s is None else delay_s)
+    return 0 if delay_s is None else 1000 * (delay_s or -1)
 
 
 async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMessage]) -> None:
@@ -150,6 +158,7 @@ async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMess
         if some[0].deduplication_id:
             request.records.extend(listed)
             request.record_ids.extend(message.deduplication_id for message in some)
+            request.former_record_ids.extend(message.former_id for message in some)
         else:
             raw = types_pb2.RecordSet(records=listed).SerializeToString()
             request.batch.CopyFrom(seal_batch(types_pb2.BatchHeader(count=len(listed)), raw))
@@ -171,11 +180,13 @@ def by_partition(queue: Queue, listed: Sequence[types_pb2.Record], ids: Sequence
     """Return the positions of the records for each partition.
 
     A queue has one partition, unless it was a topic before or was given more. A keyed record then goes where all
-    producers put that key, and any other by its id, so a retry reaches the same partition. A FIFO queue uses only its
-    first partition, because deduplication and ordering work within one partition.
+    producers put that key, and any other by its id, so a retry reaches the same partition. Deduplication works within
+    one partition, so a FIFO queue uses only its first, unless it has always deduplicated by message group.
     """
     count = len(queue.topic.partitions)
-    if count == 1 or queue.is_fifo:
+    if queue.is_fifo:
+        count = min(count, queue.label.partitions)
+    if count == 1:
         return {0: range(len(listed))}
     found: dict[int, list[int]] = {}
     for position, (record, message_id) in enumerate(zip(listed, ids, strict=True)):

@@ -321,6 +321,8 @@ def _limit_queues(seed: int, plan: Plan) -> None:
     plan.queues = [queueing.draw_losses(losses, queue, plan.election_ms) for queue in plan.queues]
     leases = Random(f"leases {seed}")
     plan.queues = [queueing.draw_leases(leases, queue) for queue in plan.queues]
+    timing = Random(f"timing {seed}")
+    plan.queues = [queueing.draw_timing(timing, queue, plan.election_ms) for queue in plan.queues]
 
 
 def _leave_alone(rng: Random, plan: Plan) -> None:

@@ -24,6 +24,7 @@ from raftmq.core.partition.queues.commands import (
     Cause,
     Done,
     Drop,
+    Enqueue,
     Grant,
     Granted,
     Hold,
@@ -41,7 +42,7 @@ from raftmq.core.partition.queues.commands import (
     Sweep,
     Swept,
 )
-from raftmq.core.partition.queues.group import QueueGroup
+from raftmq.core.partition.queues.group import QueueCounter, QueueGroup
 from raftmq.core.partition.queues.ops import TOO_MANY_DELIVERIES, UNWORKED
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import VERDICTS_VERSION
@@ -138,6 +139,20 @@ class Group:
     purged: set[int] = field(default_factory=set)
     aged: dict[int, int] = field(default_factory=dict)
     """The wall time of each expiry by age, keyed by the offset of the youngest expired record."""
+    due: dict[int, int] = field(default_factory=dict)
+    """The wall time at which each delayed message is due, as its leader enqueued it."""
+    first_granted: dict[int, int] = field(default_factory=dict)
+    """The wall time of each message's first grant, unless it had been redriven by then."""
+    closed_at: dict[int, int] = field(default_factory=dict)
+    """The wall time at which each message was last closed."""
+    expired_at: dict[int, int] = field(default_factory=dict)
+    """The wall time at which each message was last parked as expired."""
+    exhausted: dict[tuple[int, Life], int] = field(default_factory=dict)
+    """How many deliveries the log shows for each message that was parked because it had too many."""
+    sizes: dict[int, int] = field(default_factory=dict)
+    """The size of each message's value, as its leader enqueued it."""
+    kept_bytes: set[int] = field(default_factory=set)
+    """The total sizes of the values that were to remain after each overflow."""
     kept: set[int] = field(default_factory=set)
     """The numbers of messages that were to remain after each overflow."""
     beside: dict[int, set[str]] = field(default_factory=dict)
@@ -160,16 +175,24 @@ class Group:
         """Return the current life of a message."""
         return Life(self.seeks, self.drives[offset])
 
-    def granted(self, answer: Granted, term: Term) -> None:
+    def granted(self, answer: Granted, term: Term, wall_ms: int) -> None:
         if answer.lease:
             self.granted_in[answer.lease] = term
         for offset in answer.offsets:
+            if not self.drives[offset]:
+                self.first_granted.setdefault(offset, wall_ms)
             self._grants[offset] += 1
             self.attempts[answer.lease, offset] = self._grants[offset]
             self.lives[answer.lease, offset] = self.life(offset)
 
     def undelivered(self, offset: int) -> None:
         self._grants[offset] -= 1
+
+    def parked(self, offset: int, reason: str, wall_ms: int) -> None:
+        if reason == TOO_MANY_DELIVERIES:
+            self.exhausted[offset, self.life(offset)] = self._grants[offset]
+        elif reason == QueueCounter.EXPIRED.name:
+            self.expired_at[offset] = wall_ms
 
     def sought(self) -> None:
         self.seeks += 1
@@ -186,6 +209,8 @@ class QueueLog:
     """The scheduled delivery time of each record that has one, in wall milliseconds, by offset."""
     keys: dict[int, bytes] = field(default_factory=dict)
     """The keys of the records that have one, by offset."""
+    sizes: dict[int, int] = field(default_factory=dict)
+    """The size of each record's value, by offset."""
     appended: dict[int, int] = field(default_factory=dict)
     """The append time of each record, in wall milliseconds, by offset."""
     together: dict[int, tuple[int, Sequence[Settle]]] = field(default_factory=dict)
@@ -197,6 +222,10 @@ class QueueLog:
 
     Some may still be in the log, because a group needs an earlier one.
     """
+
+    def due_ms(self, offset: int, delay_ms: int) -> int:
+        """Return the wall time at which a record is due in a group with this delay, or 0 if it is not delayed."""
+        return self.scheduled.get(offset) or (delay_ms and self.appended[offset] + delay_ms)
 
 
 def replay(entries: Iterable[LogEntry]) -> QueueLog:
@@ -245,12 +274,15 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
                 acked = {at for of, at in said if of == queue_id}
                 _note_ends(truth, group, before.get(queue_id, (set(), set())), acked, entry.term)
                 _note_overtaken(truth, group, acked)
+                seen = before.get(queue_id, (set(),))[0] | set(range(frontiers.get(queue_id, 0), state.frontier))
+                group.closed_at.update(dict.fromkeys(seen - set(state.open), entry.wall_ms))
             group.state = state
     truth.gone_below = max(truth.gone_below, machine.log_start_offset)
     return truth
 
 
 def _note_record(truth: QueueLog, offset: int, record: types_pb2.Record) -> None:
+    truth.sizes[offset] = len(record.value)
     if record.expires_at_ms:
         truth.expires[offset] = record.expires_at_ms
     if record.deliver_at_ms:
@@ -288,6 +320,8 @@ def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answe
     if op.cause is Cause.OVERFLOWED:
         group.dropped |= before - set(group.state.open)
         group.kept.add(op.keep)
+        group.kept_bytes.add(op.keep_bytes)
+        truth.counts["messages swept for the size of their values"] += answer.records * bool(op.keep_bytes)
     elif op.cause is Cause.PURGED:
         group.purged |= before - set(group.state.open)
     elif before:
@@ -299,7 +333,7 @@ def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[in
     state = group.state
     gone = before - set(state.open) | set(range(state.frontier if frontier is None else frontier, state.frontier))
     for offset in gone - truth.expires.keys():
-        if truth.scheduled.get(offset, 0) > entry.wall_ms:
+        if max(truth.scheduled.get(offset, 0), group.due.get(offset, 0)) > entry.wall_ms:
             group.lost[offset] = "it was trimmed before its time had come"
 
 
@@ -327,18 +361,21 @@ def _note(
     group.holdings.note(op, answer, entry.log_tick, state.settings)
     match answer:
         case Granted():
-            group.granted(answer, entry.term)
+            group.granted(answer, entry.term, entry.wall_ms)
             keys = [truth.keys[offset] for offset in answer.offsets if offset in truth.keys]
             truth.counts["messages leased behind one of their key"] += state.is_ordered * (len(keys) - len(set(keys)))
         case Settled() if isinstance(op, Settle):
             _note_settlements(truth, group, entry, op, answer, said)
+        case Done() if isinstance(op, Enqueue):
+            group.due.update((options.offset, options.deliver_at_ms) for options in op.options if options.deliver_at_ms)
+            group.sizes.update((at, size) for at, size in enumerate(op.sizes, op.first) if at not in op.hidden)
         case Sought():
             group.sought()
             truth.counts["queues sought"] += 1
         case Done() if isinstance(op, Cancel):
             group.cancelled.add(op.offset)
             truth.counts["messages cancelled"] += 1
-            if truth.scheduled.get(op.offset, 0) <= entry.wall_ms:
+            if group.due.get(op.offset, 0) <= entry.wall_ms:
                 group.lost[op.offset] = "it was cancelled when its time had come"
         case Done() if isinstance(op, Routed):
             for offset in op.offsets:
@@ -406,6 +443,7 @@ def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]],
         truth.counts["messages parked"] += 1
         if (parked := group.state.parked.get(offset)) and parked.reason in (*UNWORKED, TOO_MANY_DELIVERIES):
             truth.counts[f"messages parked as {parked.reason}"] += 1
+            group.parked(offset, parked.reason, parked.wall_ms)
     for offset in sorted(before[0] - now[0] - acked):
         if offset in before[1] and offset in group.removed:
             continue  # it was parked, and is in the dead-letter topic

@@ -189,6 +189,22 @@ def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
     )
 
 
+def draw_timing(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
+    """Give half of the groups a delay, a limit on the size of their values, early retries within a key, or a delivery
+    limit that the next receive enforces."""
+    if rng.random() < 0.5:
+        return plan
+    settings = replace(
+        plan.settings,
+        delay_ms=int(election_ms * rng.choice((0, 0.05, 0.3))),
+        dead_letter_on_receive=rng.random() < 0.6,
+        early_key_retries=rng.random() < 0.5,
+    )
+    if settings.drops_exactly and rng.random() < 0.6:
+        settings = replace(settings, max_depth_bytes=rng.choice((60, 400)), depth_values_only=True)
+    return replace(plan, settings=settings)
+
+
 def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, schedules: bool) -> list[QueuePlan]:
     """Leave the groups without workers for the first part of the run, while scheduled records arrive."""
     idle_ms = int(length_ms * rng.uniform(0.3, 0.8))
@@ -216,7 +232,7 @@ def dressing(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
     if plan.special and rng.random() < plan.special:
         match rng.randrange(3):
             case 0:
-                dress["priority"] = rng.randint(1, 9)
+                dress["priority"] = rng.randint(1, 9) * 28
             case 1:
                 dress["deliver_at_ms"] = wall_ms + rng.randint(1, plan.ahead_ms)
             case _:

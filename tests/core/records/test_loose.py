@@ -53,5 +53,5 @@ def test_the_largest_header_takes_no_more_than_is_allowed_for_it() -> None:
 
 def test_a_record_that_breaks_a_limit_is_named() -> None:
     with pytest.raises(InvalidArgument) as refused:
-        plain_records([types_pb2.Record(), types_pb2.Record(priority=10)])
+        plain_records([types_pb2.Record(), types_pb2.Record(priority=256)])
     assert refused.value.field == "records[1].priority"

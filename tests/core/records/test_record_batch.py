@@ -233,7 +233,7 @@ def headers(*pairs: tuple[str, bytes]) -> types_pb2.Record:
         (record(deliver_at_ms=7, expires_at_ms=7), "expires_at_ms"),
         (record(deliver_at_ms=1_797_897_600), "deliver_at_ms"),
         (record(expires_at_ms=1_797_897_600), "expires_at_ms"),
-        (record(priority=10), "priority"),
+        (record(priority=256), "priority"),
         (record(offset_delta=0), "offset_delta"),
         (headers(*[("n", b"")] * 257), "headers"),
         (headers(("n", b""), ("", b"")), "headers[1].name"),
@@ -275,7 +275,7 @@ HEADER = types_pb2.Header(name="h", value=b"v")
         ({"timestamp_ms": 2**62}, "timestamp_ms"),
         ({"deliver_at_ms": 2_000_000_000}, "deliver_at_ms"),
         ({"expires_at_ms": -1}, "expires_at_ms"),
-        ({"priority": 10}, "priority"),
+        ({"priority": 256}, "priority"),
         ({"offset_delta": 0}, "offset_delta"),
     ],
 )

@@ -79,7 +79,7 @@ PRODUCE_REFUSED: list[tuple[str, Produce, type[RaftmqError], str]] = [
      MessageTooLarge, "records"),
     ("too many plain records", Produce(topic="orders", partition=0, records=[RECORD] * 10_001), InvalidArgument,
      "records"),
-    ("bad record", Produce(topic="orders", partition=0, records=[RECORD, types_pb2.Record(priority=10)]),
+    ("bad record", Produce(topic="orders", partition=0, records=[RECORD, types_pb2.Record(priority=256)]),
      InvalidArgument, "records[1].priority"),
     ("bad record among keys of several partitions", Produce(topic="orders", records=[
         types_pb2.Record(key=b"%d" % n, priority=n) for n in range(20)]), InvalidArgument, "records[10].priority"),

@@ -102,7 +102,8 @@ def test_the_time_of_the_first_delivery_is_kept(
     queues: Queues, has_times: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_times:
-        monkeypatch.setattr(settings, "FIRST_DELIVERIES", CLUSTER_VERSION + 1)
+        for feature in ("FIRST_DELIVERIES", "DUE_TIMES"):
+            monkeypatch.setattr(settings, feature, CLUSTER_VERSION + 1)
     queues.declare(lease_ms=1_000)
     queues.send(0, 1, 2, 3)
     queues.pass_time(2)

@@ -104,7 +104,7 @@ def test_messages_that_expired_by_themselves_are_not_counted(queues: Queues) -> 
     assert (counts.ready, counts.unseen, counts.expired) == (1, 0, 2)
 
 
-def test_a_backlog_expires_by_one_entry_and_unread(queues: Queues) -> None:
+def test_a_backlog_expires_in_few_entries(queues: Queues) -> None:
     queues.declare()
     for _ in range(3):
         queues.send(*range(5_000))
@@ -113,7 +113,7 @@ def test_a_backlog_expires_by_one_entry_and_unread(queues: Queues) -> None:
     index = queues.machine.applied_index
     queues.declare(message_ttl_ms=900)
     queues.pass_time(ON_TIME_S)
-    assert queues.machine.applied_index == index + 2, "the settings, and the sweep"
+    assert queues.machine.applied_index == index + 3, "the settings, one enqueue and the sweep"
     assert (queues.counts().expired, values(queues.take())) == (15_000, [7])
 
 
@@ -129,7 +129,8 @@ def test_a_message_beside_the_log_has_its_own_age(queues: Queues) -> None:
     """The log's start says nothing of it."""
     queues.declare(message_ttl_ms=12_000, at_expiry="park", retention="delete_on_ack")
     for value in range(2):
-        queues.send(value, deliver_at_ms=queues.wall_ms + 60_000)
+        queues.send(value)
+        queues.settle_all("Retry", queues.take(), delay=milliseconds(60_000))
         queues.pass_time(1)
     queues.until(lambda: queues.machine.log_start_offset == 2, seconds=9)
     queues.until(lambda: bool(queues.parked()))

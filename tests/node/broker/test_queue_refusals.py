@@ -130,7 +130,7 @@ ANYTHING = {
     "Peek": {"no_forward"},
     "CancelScheduled": {"no_forward", "topic_id"},
     "Redrive": {"rate_per_s", "dry_run", "topic_id"},
-    "SeekGroup": {"topic_id"},
+    "SeekGroup": {"topic_id", "forget_record_ids"},
 }
 """Fields of which every value makes sense."""
 

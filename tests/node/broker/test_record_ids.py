@@ -14,6 +14,7 @@ from raftmq.node.broker import produce
 from raftmq.node.broker.dispatch.fields import milliseconds
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
+from tests.states import restarted
 
 
 @pytest.fixture
@@ -80,3 +81,27 @@ def test_older_nodes_are_not_sent_such_batches(queues: Queues, monkeypatch: pyte
     monkeypatch.setattr(produce, "RECORD_IDS", CLUSTER_VERSION + 1)
     with pytest.raises(ClusterTooOld):
         queues.call("Broker/Produce", named("a"))
+
+
+def test_a_seek_can_forget_the_ids_of_records_but_not_those_of_batches(queues: Queues) -> None:
+    batch = broker_pb2.ProduceRequest(topic="orders", records=[types_pb2.Record(value=b"7")], message_id="m")
+    queues.call("Broker/Produce", batch)
+    queues.call("Broker/Produce", named("ab"))
+    queues.ask("SeekGroup", latest=True)
+    assert places(queues.call("Broker/Produce", named("a"))) == [(1, True)]
+    queues.ask("SeekGroup", offset=2, forget_record_ids=True)
+    assert places(queues.call("Broker/Produce", named("ab"))) == [(3, False), (2, True)]
+    assert queues.call("Broker/Produce", batch).receipt.duplicate
+    machine = restarted(queues.machine, queues.machine.all_rows())
+    assert machine.message_ids.purged_below == 2
+    assert [named.base_offset for named in machine.message_ids.forget(2**40)] == [0, 1, 2, 3]
+    queues.stop(queues.lead)
+    assert places(queues.call("Broker/Produce", named("a"))) == [(3, True)]
+
+
+def test_a_former_id_is_looked_up_but_not_stored(queues: Queues) -> None:
+    queues.call("Broker/Produce", named("a"))
+    request = named("xy")
+    request.former_record_ids.extend("ab")
+    assert places(queues.call("Broker/Produce", request)) == [(0, True), (1, False)]
+    assert places(queues.call("Broker/Produce", named("by"))) == [(2, False), (1, True)]

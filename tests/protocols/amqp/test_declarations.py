@@ -48,7 +48,7 @@ def test_a_topic_whose_name_begins_with_two_underscores_is_the_queue_of_that_nam
 @pytest.mark.parametrize(
     "arguments",
     [
-        {"x_message_ttl": -1}, {"x_message_ttl": "5"}, {"x_expires": 0}, {"x_max_length": True}, {"x_max_length": 0},
+        {"x_message_ttl": -1}, {"x_message_ttl": "5"}, {"x_expires": 0}, {"x_max_length": True}, {"x_max_length": -1},
         {"x_queue_type": "stream"}, {"x_overflow": "reject-publish-dlx"}, {"x_dead_letter_routing_key": "k"},
         {"x_max_age": "7D"}, {"x_consumer_timeout": 5}, {"x_dead_letter_exchange": ["a"]},
     ],
@@ -90,7 +90,9 @@ def test_a_declaration_has_to_agree_but_for_what_makes_no_difference() -> None:
 
 @pytest.mark.parametrize("most", [0, 1, 5, 9, 10, 255])
 def test_priorities_keep_their_order(most: int) -> None:
-    priorities = [lasting(x_max_priority=most).priority(asked) for asked in range(256)]
+    declared = lasting(x_max_priority=most)
+    assert [declared.priority(asked) for asked in range(256)] == [min(asked, most) for asked in range(256)]
+    priorities = [declared.priority(asked, highest=9) for asked in range(256)]  # before cluster version 13
     assert priorities == sorted(priorities)
     assert (priorities[0], priorities[1], priorities[-1]) == (0, min(most, 1), min(most, 9))
 

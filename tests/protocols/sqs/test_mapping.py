@@ -16,6 +16,7 @@ from raftmq.core.records.batch import check_records
 from raftmq.protocols.sqs import attributes, fields, records
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.label import Label, label_of
+from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.v1 import types_pb2
 from tests.protocols.sqs.speaker import arn, redrive
 
@@ -77,6 +78,16 @@ def test_what_a_queue_tells_can_be_set_again(name: str, value: str, is_fifo: boo
     except SqsError:
         return
     assert with_attributes(told, is_fifo=is_fifo) == told
+
+
+def test_a_delay_moves_from_the_label_to_the_group_once_the_cluster_supports_that() -> None:
+    first = attributes.first_settings(is_fifo=True, is_own=True)
+    settings, label = attributes.changed(first, Label(), {"DelaySeconds": "5"}, cluster_version=12)
+    assert (QUEUE_GROUP_SETTINGS.since(settings), label.delay_s) == (11, 5)
+    settings, label = attributes.changed(settings, label, {"VisibilityTimeout": "9"})
+    assert attributes.describe(settings, label, arn)["DelaySeconds"] == "5"
+    settings, label = attributes.changed(settings, label, {"DelaySeconds": "5"})
+    assert (settings.delay_ms, label.delay_s) == (5_000, 0)
 
 
 @given(ANY_JSON)

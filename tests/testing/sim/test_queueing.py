@@ -29,6 +29,7 @@ from tests.mutants.queues import (
     expired_not_parked,
     expired_too_young,
     first_delivery_forgotten,
+    group_delay_ignored,
     key_order_ignored,
     key_run_goes_on_after_failure,
     known_work_published_again,
@@ -43,6 +44,7 @@ from tests.mutants.queues import (
     refused_records_not_counted,
     releases_without_limit,
     retry_not_counted,
+    ttl_runs_during_the_delay,
     unseen_delivery_counted,
     verdicts_told_taken,
 )
@@ -216,6 +218,23 @@ def test_messages_end_without_a_worker_as_their_group_says() -> None:
     )
 
 
+def delaying(seed: int) -> Plan:
+    """Return a plan like ``losing``, with a delay that is longer than the TTL and a limit on the size of values."""
+    plan = losing(seed)
+    changes: dict[str, Any] = {"delay_ms": 200, "max_depth_bytes": 40, "depth_values_only": True}
+    changes |= {"dead_letter_on_receive": True, "early_key_retries": True, "late_acks": True}
+    return replace(plan, queues=[replace(queue, settings=replace(queue.settings, **changes)) for queue in plan.queues])
+
+
+def test_delayed_messages_are_delivered_and_expire_on_time() -> None:
+    expect_clean(
+        [run_plan(delaying(0))],
+        "messages parked as EXPIRED",
+        "messages parked as TOO_MANY_DELIVERIES",
+        "messages swept for the size of their values",
+    )
+
+
 def leasing(seed: int, *, runs: bool = False, late_acks: bool = True) -> Plan:
     """A dense plan of a queue whose leases differ by message, and hold several of a key."""
     plan = dense(seed, late_acks=late_acks, attempts_max=8)
@@ -271,7 +290,9 @@ BUGS: list[tuple[Callable[[Patch], None], Callable[[int], Plan], str]] = [
     (letters_taken_for_sent, partial(lettered, remove=False), "Q9"),
     (letters_sent_under_new_ids, partial(lettered, remove=False), "Q9"),
     (expired_not_parked, losing, "Q3"),
-    (unseen_delivery_counted, losing, "Q"),
+    (unseen_delivery_counted, losing, "Q11"),
+    (ttl_runs_during_the_delay, delaying, "Q11"),
+    (group_delay_ignored, delaying, "Q11"),
     (expired_too_young, losing, "Q11"),
     (releases_without_limit, losing, "Q11"),
     (active_worker_forgotten, losing, "Q12"),

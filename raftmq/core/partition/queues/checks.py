@@ -34,7 +34,8 @@ def _check_states(group: QueueGroup) -> None:
         assert group.start <= offset < group.frontier, f"offset {offset} was never enqueued"
         assert states.pop(offset, None), f"offset {offset} is open and in no state"
     for offset in group.idle(0, group.expired_below):
-        assert group.records.redrives[offset], f"offset {offset} is too old, and has not expired"
+        is_exempt = group.records.redrives[offset] or group.scheduled_ms(offset)
+        assert is_exempt, f"offset {offset} is too old, and has not expired"
     assert all(offset in group.parked.offsets for offset in group.parked.routed), "routed, and not parked"
     assert not states, f"closed records have a state: {sorted(states)[:5]}"
 
@@ -42,14 +43,12 @@ def _check_states(group: QueueGroup) -> None:
 def _check_index(group: QueueGroup, now: Now) -> None:
     """Compare the index with what ``reindex`` finds."""
     before: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
-    kept = (group.dispatch, group.waiting, group.delayed, group.keys, group.due_ticks, group.due_walls, group.expiries)
-    times = (group.next_tick(), group.next_wall())
+    kept = vars(group).copy()
+    times = (group.next_tick(), group.next_wall(), group.aging.next())
     group.reindex(now)
     after: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
-    times_after = (group.next_tick(), group.next_wall())
-    (
-        group.dispatch, group.waiting, group.delayed, group.keys, group.due_ticks, group.due_walls, group.expiries,
-    ) = kept  # fmt: skip
+    times_after = (group.next_tick(), group.next_wall(), group.aging.next())
+    vars(group).update(kept)
     for name, was, found in zip(("ready", "waiting", "delayed"), before, after, strict=True):
         assert was == found, f"{name} is {list(was)[:9]}, what is stored says {list(found)[:9]}"
     assert times == times_after, f"the next change is at {times}, what is stored says {times_after}"

@@ -94,8 +94,8 @@ def _op_to_proto(op: QueueOp) -> queues_pb2.QueueOp:
         case Retime(group, lease, secret, offsets, lease_ms):
             retime = queues_pb2.QueueRetime(lease=lease, secret=secret, offsets=offsets, lease_ms=lease_ms)
             return make(group=group, retime=retime)
-        case Seek(group, offset):
-            return make(group=group, seek=queues_pb2.QueueSeek(offset=offset))
+        case Seek(group, offset, forgets_ids):
+            return make(group=group, seek=queues_pb2.QueueSeek(offset=offset, forgets_ids=forgets_ids))
         case Resume(group):
             return make(group=group, resume=queues_pb2.QueueResume())
         case Redrive(group, offsets):
@@ -107,8 +107,9 @@ def _op_to_proto(op: QueueOp) -> queues_pb2.QueueOp:
             return make(group=group, cancel=queues_pb2.QueueCancel(offset=offset))
         case Drop(group, below, offsets):
             return make(group=group, drop=queues_pb2.QueueDrop(below=below, offsets=offsets))
-        case Sweep(group, cause, below, keep):
-            return make(group=group, sweep=queues_pb2.QueueSweep(cause=cause, below=below, keep=keep))
+        case Sweep(group, cause, below, keep, size, due_by_ms):
+            sweep = queues_pb2.QueueSweep(cause=cause, below=below, keep=keep, keep_bytes=size, due_by_ms=due_by_ms)
+            return make(group=group, sweep=sweep)
         case Hold(offset, record):
             return make(hold=queues_pb2.QueueHold(offset=offset, record=record))
 
@@ -129,6 +130,7 @@ def _enqueue_to_proto(op: Enqueue) -> queues_pb2.QueueIntroduce:
             for special in op.options
         ],
         hidden=op.hidden,
+        sizes=op.sizes,
     )
 
 
@@ -165,6 +167,7 @@ def _enqueue(group: QueueId, message: queues_pb2.QueueIntroduce) -> QueueOp:
     _require(count > 0, "an enqueue of no records")
     for hashes in (message.keys, message.lanes):
         _require(len(hashes) in (0, count), f"{len(hashes)} hashes for {count} records")
+    _require(len(message.sizes) in (0, count), f"{len(message.sizes)} sizes for {count} records")
     options: list[DeliveryOptions] = []
     last = message.first - 1
     for special in message.specials:
@@ -177,7 +180,8 @@ def _enqueue(group: QueueId, message: queues_pb2.QueueIntroduce) -> QueueOp:
         _require(list(hidden) == sorted(set(hidden)), "offsets without a message that do not ascend")
         _require(message.first <= hidden[0] and hidden[-1] < message.next, "offsets that are not enqueued")
         _require(not {special.offset for special in options} & set(hidden), "options where there is no message")
-    return Enqueue(group, Offset(message.first), Offset(message.next), keys, lanes, tuple(options), hidden)
+    first, following = Offset(message.first), Offset(message.next)
+    return Enqueue(group, first, following, keys, lanes, tuple(options), hidden, tuple(message.sizes))
 
 
 def _grant(group: QueueId, message: queues_pb2.QueueGrant) -> QueueOp:
@@ -227,12 +231,14 @@ _READERS: dict[str, Callable[[QueueId, Any], QueueOp]] = {
     "retime": lambda group, message: Retime(
         group, LeaseId(message.lease), message.secret, tuple(message.offsets), message.lease_ms
     ),
-    "seek": lambda group, message: Seek(group, Offset(message.offset)),
+    "seek": lambda group, message: Seek(group, Offset(message.offset), message.forgets_ids),
     "resume": lambda group, _: Resume(group),
     "redrive": lambda group, message: Redrive(group, tuple(message.offsets)),
     "routed": _routed,
     "cancel": lambda group, message: Cancel(group, Offset(message.offset)),
     "drop": lambda group, message: Drop(group, Offset(message.below), tuple(message.offsets)),
-    "sweep": lambda group, message: Sweep(group, Cause(message.cause), Offset(message.below), message.keep),
+    "sweep": lambda group, message: Sweep(
+        group, Cause(message.cause), Offset(message.below), message.keep, message.keep_bytes, message.due_by_ms
+    ),
     "hold": lambda _, message: Hold(Offset(message.offset), message.record),
 }

@@ -64,7 +64,7 @@ class DeliveryOptions:
 
     offset: Offset
     priority: int = 0
-    """0 to 9; the highest is delivered first."""
+    """0 to 255; the highest is delivered first."""
     deliver_at_ms: int = 0
     """The earliest delivery time, in wall-clock milliseconds. 0 means immediately."""
     expires_at_ms: int = 0
@@ -91,6 +91,8 @@ class Enqueue:
     """The offsets of transaction markers and aborted records, ascending. They hold no message and are closed at
     once.
     """
+    sizes: Sequence[int] = ()
+    """The size of each record's value. It is empty unless the group limits their total."""
 
 
 @frozen
@@ -178,6 +180,8 @@ class Seek:
 
     group: QueueId
     offset: Offset
+    forgets_ids: bool = False
+    """Whether the partition also forgets the ids of the records before the new position (see ``message_ids``)."""
 
 
 @frozen
@@ -240,7 +244,7 @@ class Cause(IntEnum):
     EXPIRED = 1
     """They are older than the group allows. Leased ones expire when they come back; redriven ones never do."""
     OVERFLOWED = 2
-    """The group is too deep. Only the newest ``keep`` ready and waiting records stay."""
+    """The group is too deep. Only the newest ready and waiting records stay, within ``keep`` and ``keep_bytes``."""
     PURGED = 3
 
 
@@ -249,13 +253,17 @@ class Sweep:
     """Close a limited number of the records before `below` that are neither leased nor parked.
 
     They are parked instead if the group's settings say so for this cause. Records that are not enqueued yet are taken
-    too if they are expired or purged, unless they would be parked. The result is Swept.
+    too if they are purged or, before DUE_RULES, if they are expired and would not be parked. The result is Swept.
     """
 
     group: QueueId
     cause: Cause
     below: Offset
     keep: int = 0
+    keep_bytes: int = 0
+    """For an overflow, the total size of the values that may stay. 0 means no limit."""
+    due_by_ms: int = 0
+    """For an expiry under DUE_RULES, the latest due time of the scheduled records that are taken."""
 
 
 @frozen
@@ -297,7 +305,7 @@ def bytes_at_most(op: QueueOp) -> int:
             texts = 4 * (len(op.reason) + len(op.error))
             return 64 + 10 * len(op.offsets) + texts + sum(len(key) + 3 for key in op.processed_keys)
         case Enqueue():
-            return 64 + 10 * (len(op.keys) + len(op.lanes) + len(op.hidden)) + 48 * len(op.options)
+            return 64 + 10 * (len(op.keys) + len(op.lanes) + len(op.hidden) + len(op.sizes)) + 48 * len(op.options)
         case Hold():
             return 32 + len(op.record)
         case Redrive() | Drop() | Reserve() | Retime():

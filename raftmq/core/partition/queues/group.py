@@ -26,7 +26,8 @@ from raftmq.core.partition.queues.leases import Breaker, Lease, Leases, Rate, To
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
 from raftmq.core.partition.queues.offset_set import OffsetSet, StoredOffsetSet, members
 from raftmq.core.partition.queues.records import SHIFT, WIDTH, HeldRecords, Parked, ParkedRecord, ProcessedKeys, Records
-from raftmq.core.partition.queues.settings import Ordering, QueueSettings
+from raftmq.core.partition.queues.settings import DUE_RULES, Ordering, QueueSettings
+from raftmq.core.partition.queues.sizes import SizeTotals
 
 
 class QueueCounter(IntEnum):
@@ -110,7 +111,8 @@ class QueueGroup:
         """Offsets in [start, frontier) that are final."""
         self.expired_below = 0
         """Records before this offset are older than the group allows. The log's times never go back, so one number says
-        it of any number of records; the leader, which can read those times, raises it."""
+        it of any number of records; the leader, which can read those times, raises it. Scheduled records are exempt,
+        and expire by way of `aging`."""
         self.next_lease = LeaseId(1)
         self.counters = [0] * len(QueueCounter)
         self.drain = TokenBucket()
@@ -121,6 +123,7 @@ class QueueGroup:
         self.parked = Parked()
         self.processed = ProcessedKeys()
         self.held = held
+        self._totals = SizeTotals(self.records.sizes)
         self._clear(lane_cursor=0)
 
     def _clear(self, lane_cursor: int) -> None:
@@ -132,6 +135,9 @@ class QueueGroup:
         self.due_ticks = Schedule(lambda offset, at: offset in self.delayed and self.records.due[offset] == 2 * at + 1)
         self.due_walls = Schedule(lambda offset, at: offset in self.delayed and self.records.due[offset] == 2 * at)
         self.expiries = Schedule(lambda offset, at: offset in self.open and self.records.expires[offset] == at)
+        self.aging = Schedule(lambda offset, at: self.is_idle(offset) and self.scheduled_ms(offset) == at)
+        """The idle scheduled records before `expired_below`, by due time. Only sweeps advance it. A record is added
+        whenever it becomes idle, so the valid timers follow from the stored state."""
 
     # -- what can be seen ------------------------------------------------------------------------------------------
 
@@ -190,6 +196,30 @@ class QueueGroup:
         """Ready, waiting and (`delayed`) delayed records in [first, below), ascending."""
         places = (self.dispatch.ready, self.waiting, *([self.delayed] if delayed else ()))
         return takewhile(below.__gt__, merge(*(place.offsets(first) for place in places if place)))
+
+    def scheduled_ms(self, offset: int) -> int:
+        """Return the due time from which the age of a scheduled record counts, or 0 if it counts from its append."""
+        if self.settings.rules < DUE_RULES:
+            return 0
+        due = self.records.due[offset]
+        return due >> 1 if due and not due & 1 else self.records.first_due[offset]
+
+    def is_exhausted(self, offset: int) -> bool:
+        """Return whether the record has had all the deliveries that the group allows."""
+        records, limit = self.records, self.settings.deliveries_max
+        return bool(limit) and records.deliveries[offset] >= limit * (1 + records.redrives[offset])
+
+    def value_bytes(self, below: int, *, leased: bool = False) -> int:
+        """Return the total size of the values of the ready, waiting and (`leased`) leased records before an offset."""
+
+        def backlog(page: int) -> int:
+            if leased:
+                bits = self.open.page(page) & ~self.parked.offsets.page(page) & ~self.delayed.page(page)
+            else:
+                bits = self.dispatch.ready.page(page) | self.waiting.page(page)
+            return bits if below >= (page + 1) * PAGE else bits & (1 << max(0, below - page * PAGE)) - 1
+
+        return self._totals.total((page, backlog(page)) for page in self.open.pages())
 
     def parks(self, how: QueueCounter) -> bool:
         """Whether idle records that are taken from the group in this way are parked, and not closed."""
@@ -277,6 +307,13 @@ class QueueGroup:
     def give_back(self, offset: int, now: Now) -> None:
         """A record whose lease was taken from it becomes ready, waiting or delayed."""
         self._place_idle(offset, self._key(offset), now)
+
+    def defer_expiry(self, offset: int) -> bool:
+        """Leave the expiry of a record before `expired_below` to a later sweep if it is scheduled, and return whether
+        it is."""
+        if due_ms := self.scheduled_ms(offset):
+            self.aging.add(due_ms, offset)
+        return bool(due_ms)
 
     def lease(self, offset: int) -> None:
         key = self._key(offset)
@@ -409,6 +446,8 @@ class QueueGroup:
         if plain:
             self.dispatch.ready = idle
             return
+        for offset in takewhile(self.expired_below.__gt__, idle):
+            self.defer_expiry(offset)
         for offset in leased:
             if key := self._key(offset):
                 self.keys.add(key, offset)
@@ -433,7 +472,8 @@ class QueueGroup:
 
     def _place_idle(self, offset: int, key: int, now: Now) -> None:
         expires = self.records.expires[offset]
-        if 0 < expires <= now.wall_ms or (offset < self.expired_below and not self.records.redrives[offset]):
+        is_too_old = offset < self.expired_below and not self.records.redrives[offset]
+        if 0 < expires <= now.wall_ms or (is_too_old and not self.defer_expiry(offset)):
             self.lose(offset, QueueCounter.EXPIRED, now)
         elif key:
             self.waiting.add(offset)
@@ -442,8 +482,8 @@ class QueueGroup:
             self._offer(offset, now)
 
     def _promote(self, key: int, now: Now) -> None:
-        """Let the first record of a key become ready or delayed, if none of the key is leased."""
-        if key not in self.keys.leased:
+        """Let the first record of a key become ready or delayed, unless it has to wait for the key's leases."""
+        if key not in self.keys.leased or self.settings.early_key_retries:
             head = self.keys.head(key)
             if head is not None and self.waiting.discard(head):
                 self._offer(head, now)
@@ -486,7 +526,7 @@ class QueueGroup:
     def _drop_page(self, page: int) -> None:
         if not self.open.part(page << SHIFT, WIDTH):
             self.records.drop(page)
-            for schedule in self.schedules:
+            for schedule in (*self.schedules, self.aging):
                 schedule.forget(page)
 
 

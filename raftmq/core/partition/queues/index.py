@@ -137,7 +137,7 @@ class KeyQueues(OffsetsByHash):
     """The open records of each key in a group that is ordered by key.
 
     Parked records are left out, because their key continues without them. Only the first record of a key may be
-    delivered, and only while no other record of that key is leased.
+    delivered, and only while no other record of that key is leased, unless the group has ``early_key_retries``.
     """
 
     def __init__(self) -> None:

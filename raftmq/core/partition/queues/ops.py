@@ -6,13 +6,14 @@ from array import array
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice, zip_longest
+from operator import attrgetter
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId
 from raftmq.core.partition.queues import commands
 from raftmq.core.partition.queues.commands import DONE, Cause, Done, Rejected, RejectReason, SettleKind, Status
 from raftmq.core.partition.queues.group import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import RESERVED, Lease
-from raftmq.core.partition.queues.settings import TIMED_RULES, AtEnd
+from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, AtEnd
 
 LEASE_EXPIRED = "LEASE_EXPIRED"
 """Why a record is parked whose last lease ran out."""
@@ -25,6 +26,8 @@ UNWORKED = frozenset({QueueCounter.EXPIRED.name, QueueCounter.OVERFLOWED.name})
 SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 2_000
 """Known records that one sweep closes, or parks. Never change them: all replicas must stop at the same record."""
 _EMPTY = commands.Granted(LeaseId(0), 0, (), {})
+_INDEXED_BY = attrgetter("ordering", "is_fair", "early_key_retries")
+"""The settings that decide which records are ready."""
 
 
 def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Rejected:
@@ -33,7 +36,7 @@ def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Rej
         return Rejected(RejectReason.STALE)
     group.settings = op.settings
     group.processed.trim(op.settings.processed_keys_max)
-    if (before.ordering, before.is_fair) != (op.settings.ordering, op.settings.is_fair):
+    if _INDEXED_BY(before) != _INDEXED_BY(op.settings):
         group.reindex(now)
     return DONE
 
@@ -46,8 +49,8 @@ def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now
     if op.hidden:
         group.close_many(op.hidden, QueueCounter.HIDDEN)
     records = group.records
-    for column, hashes in ((records.keys, op.keys), (records.lanes, op.lanes)):
-        for position, value in enumerate(hashes):
+    for column, values in ((records.keys, op.keys), (records.lanes, op.lanes), (records.sizes, op.sizes)):
+        for position, value in enumerate(values):
             if value:
                 records.set(column, op.first + position, value)
     for options in op.options:
@@ -77,8 +80,10 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     offsets = _take(group, count) if run_max == 1 else _take_runs(group, count, run_max, now)
     if group.expiries.late is not None:
         offsets = _in_time(group, offsets, now)
-        if not offsets:
-            return _EMPTY
+    if settings.dead_letter_on_receive and settings.deliveries_max and group.records.deliveries.pages:
+        offsets = _within_limit(group, offsets, now)
+    if not offsets:
+        return _EMPTY
     count = len(offsets)
     if settings.drain_per_s:
         group.drain.take(group.rate, now.log_tick, count)
@@ -108,7 +113,8 @@ def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[i
         for offset in islice(group.keys.behind_head(records.keys[taken[-1]]), min(run_max - 1, count - len(taken))):
             if not group.has_come(offset, now) or 0 < records.expires[offset] <= now.wall_ms:
                 break
-            group.waiting.discard(offset)
+            if not group.waiting.discard(offset):
+                break  # it is still leased (``early_key_retries``), and later records must not overtake it
             taken.append(offset)
     return taken
 
@@ -138,6 +144,17 @@ def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
         group.lose(offset, QueueCounter.EXPIRED, now)
     gone = set(late)
     return array("Q", [offset for offset in offsets if offset not in gone]) if late else offsets
+
+
+def _within_limit(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
+    """Return those of `offsets`, which were ready, that may be delivered once more, and park or drop the others."""
+    allowed = array("Q")
+    for offset in offsets:
+        if group.is_exhausted(offset):
+            _end(group, offset, TOO_MANY_DELIVERIES, "", now)
+        else:
+            allowed.append(offset)
+    return allowed
 
 
 def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled:
@@ -287,14 +304,14 @@ def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int
     if settings.attempts_max and failures >= settings.attempts_max:
         return _end(group, offset, reason, error, now)
     delay = settings.backoff_ms(failures, salt) if delay_ms is None else delay_ms
+    records.set(records.first_due, offset, group.scheduled_ms(offset))
     records.set(records.due, offset, 2 * (now.log_tick + delay) + 1 if delay else 0)
     return _come_back(group, offset, error, now)
 
 
 def _come_back(group: QueueGroup, offset: int, error: str, now: Now) -> Status:
     """A delivery has ended, and is counted: the record is idle again, unless that was its last one."""
-    records, limit = group.records, group.settings.deliveries_max
-    if limit and records.deliveries[offset] >= limit * (1 + records.redrives[offset]):
+    if group.is_exhausted(offset) and not group.settings.dead_letter_on_receive:
         return _end(group, offset, TOO_MANY_DELIVERIES, error, now)
     group.give_back(offset, now)
     return Status.OK
@@ -371,6 +388,7 @@ def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redri
             records.set(records.redrives, offset, records.redrives[offset] + 1)
             records.set(records.failures, offset, 0)
             records.set(records.due, offset, 0)
+            records.set(records.first_due, offset, 0)
             records.set(records.expires, offset, 0)  # a redriven record must be delivered, however late
             group.counters[QueueCounter.REDRIVEN] += 1
             group.admit(offset, now)
@@ -416,12 +434,10 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
     """Take idle records from the group, the oldest first."""
     how, most, below = QueueCounter[op.cause.name], swept_max(group, op.cause), min(op.below, committed)
     if op.cause is Cause.OVERFLOWED:
-        places = (group.dispatch.ready, group.waiting)
-        excess = max(0, sum(len(place) - place.count_from(below) for place in places) - op.keep)
-        idle = list(islice(group.idle(0, below, delayed=False), min(excess, most)))
-        return commands.Swept(pass_over(group, 0, idle, how, now), excess <= most)
-    if group.parks(how):
-        below = Offset(min(below, group.frontier))  # among unseen offsets may be some without a message
+        idle = excess(group, below, op.keep, op.keep_bytes, most + 1)
+        return commands.Swept(pass_over(group, 0, idle[:most], how, now), len(idle) <= most)
+    if sweeps_only_known(group, op.cause):
+        below = Offset(min(below, group.frontier))
     idle = list(islice(group.idle(group.expired_below if op.cause is Cause.EXPIRED else 0, below), most + 1))
     is_done = len(idle) <= most
     reached = below if is_done else idle.pop()
@@ -429,7 +445,31 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
         group.expired_below = max(group.expired_below, reached)
         if group.records.redrives.pages:
             idle = [offset for offset in idle if not group.records.redrives[offset]]
+        if group.settings.rules >= DUE_RULES:
+            count = pass_over(group, reached, [offset for offset in idle if not group.defer_expiry(offset)], how, now)
+            count += group.aging.pass_time(op.due_by_ms, most - count, lambda at: group.close_idle(at, how, now))
+            return commands.Swept(count, is_done and group.aging.late is None)
     return commands.Swept(pass_over(group, reached, idle, how, now), is_done)
+
+
+def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
+    """Return whether records must be enqueued before a sweep can take them. An unseen offset cannot be parked, because
+    it may hold no message, and it cannot expire, because it may be scheduled."""
+    return group.parks(QueueCounter[cause.name]) or (cause is Cause.EXPIRED and group.settings.rules >= DUE_RULES)
+
+
+def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int) -> list[int]:
+    """Return up to `most` of the oldest ready and waiting records before `below` that must go, so that at most `keep`
+    stay, with values of at most `keep_bytes` (0: any size)."""
+    count = sum(len(place) - place.count_from(below) for place in (group.dispatch.ready, group.waiting)) - keep
+    size = group.value_bytes(below) - keep_bytes if keep_bytes else 0
+    found: list[int] = []
+    for offset in islice(group.idle(0, below, delayed=False), most):
+        if len(found) >= count and size <= 0:
+            break
+        found.append(offset)
+        size -= group.records.sizes[offset]
+    return found
 
 
 def skip(group: QueueGroup, below: int, now: Now) -> int:

@@ -78,6 +78,10 @@ class Records:
         """The number of deliveries that ended without an acknowledgement."""
         self.first_delivered = Column("Q")
         """Wall milliseconds at which the first of those began; 0: unknown. Until it ends, its lease knows that."""
+        self.first_due = Column("Q")
+        """The wall milliseconds for which the record was scheduled, once a retry has overwritten `due`."""
+        self.sizes = Column("I")
+        """The size of the value, if the group limited the total when the record was enqueued."""
         self.failures = Column("I")
         self.redrives = Column("B")
         self.changed: set[int] = set()
@@ -92,6 +96,8 @@ class Records:
             "failures": self.failures,
             "redrives": self.redrives,
             "first_delivered": self.first_delivered,
+            "first_due": self.first_due,
+            "sizes": self.sizes,
         }
         """The columns, keyed by their fields in ``QueueRecordsRow``."""
 

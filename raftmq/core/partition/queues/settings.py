@@ -8,7 +8,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.internal.v1 import queues_pb2
 
-RULES, TIMED_RULES = 6, 12
+RULES, TIMED_RULES, DUE_RULES = 6, 12, 13
 """Cluster versions that brought other rules by which partitions decide; see `QueueSettings.rules`."""
 
 
@@ -84,7 +84,8 @@ class QueueSettings:
     rules: int = 0
     """0: as before cluster version 6. RULES: one entry applies at most ``DUE_MAX`` changes by time alone, and a waiting
     record counts as scheduled only until its time has come. TIMED_RULES: also, the time of each record's first delivery
-    is kept, and a late acknowledgement does not count before earlier records of its key. Grows within a version."""
+    is kept, and a late acknowledgement does not count before earlier records of its key. DUE_RULES: also, the age of a
+    scheduled record counts from its due time. Grows within a version."""
     parks_expired: bool = False
     """Records that expire are parked instead of closed."""
     parks_overflowed: bool = False
@@ -97,6 +98,11 @@ class QueueSettings:
     """One in this many deliveries takes the oldest ready record, whatever its priority and lane. 0: none."""
     late_acks: bool = False
     """An acknowledgement counts after its lease has ended, unless the record is leased again."""
+    early_key_retries: bool = False
+    """The first open record of a key does not wait for the leases of later ones. This needs DUE_RULES."""
+    dead_letter_on_receive: bool = False
+    """The next grant enforces `deliveries_max`, so that a late acknowledgement counts until then. This needs
+    DUE_RULES."""
 
     @property
     def needs_sweeps(self) -> bool:
@@ -131,7 +137,7 @@ class QueueSettings:
         """Decode the settings. Raises ValueError if a value is invalid."""
         if message.lease_ms == 0 or message.version == 0 or message.backoff_jitter_percent > 100:
             raise ValueError("settings of a queue group that mean nothing")
-        if message.rules not in (0, RULES, TIMED_RULES):
+        if message.rules not in (0, RULES, TIMED_RULES, DUE_RULES):
             raise ValueError(f"rules of cluster version {message.rules}")
         is_failure, parts = not message.expiry_is_no_failure, message.drain_parts or 1
         return from_message(cls, message, expiry_is_failure=is_failure, drain_parts=parts)

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from raftmq.common import grpc_status
 from raftmq.common.ids import Offset, QueueId
-from raftmq.core.metadata.features import PARKINGS_NAMED
+from raftmq.core.metadata.features import DUE_TIMES, PARKINGS_NAMED
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Rejected, Resume, Seek, Sought
@@ -259,7 +259,9 @@ class QueueAdminMethods:
 
     async def seek(self, request: queue_pb2.SeekGroupRequest, context: CallContext) -> queue_pb2.SeekGroupResponse:
         partition, record, group = await self._leader(request)
-        op = Seek(QueueId(record.id), await self._position(request, partition, context))
+        if request.forget_record_ids:
+            self._view.expect_version(DUE_TIMES)
+        op = Seek(QueueId(record.id), await self._position(request, partition, context), request.forget_record_ids)
         answer = await group.execute(op, context.within(LIMIT_MS))
         if not isinstance(answer, Sought):
             raise _deleted(record)

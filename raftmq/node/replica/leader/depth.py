@@ -17,7 +17,7 @@ after each entry.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from heapq import merge
@@ -34,17 +34,18 @@ from raftmq.core.partition.queues.group import QueueGroup
 from raftmq.core.partition.queues.machine import Queues
 from raftmq.core.partition.queues.offset_set import WIDTH, OffsetSet
 from raftmq.core.partition.queues.ops import SWEPT_TO_PARK_MAX
-from raftmq.core.records.batch import PRIORITY_MAX, CheckedBatch
+from raftmq.core.records.batch import BASIC_PRIORITY_MAX, CheckedBatch
 from raftmq.core.records.entry import ROW_BYTES
 from raftmq.errors import MessageTooLarge, OverflowDropped, QueueFull
 from raftmq.node.replica.leader.measuring import SPARE, Depth, measured, start_that_fits
+from raftmq.node.replica.leader.value_bytes import AppendedValues, value_bytes_of
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.replica import Replica
 from raftmq.settings import DepthLimit, Overflow
 
 RETRY_AFTER_MS = 100
-_SHARE_BASE, _SHARE_WHOLE = PRIORITY_MAX + 2, 2 * (PRIORITY_MAX + 1)
-"""Priority p is accepted up to (p + 11) / 20 of the limit, or up to the whole limit if the partition is empty."""
+_SHARE_BASE, _SHARE_WHOLE = BASIC_PRIORITY_MAX + 2, 2 * (BASIC_PRIORITY_MAX + 1)
+"""Priority p is accepted up to (p + 11) / 20 of the limit. From 9 on, or in an empty partition, all of it is used."""
 SAMPLED_UP_TO = 2
 """Samples are taken up to twice the limit."""
 
@@ -114,11 +115,16 @@ class DepthLimiter:
         self._start = Offset(0)
         """The latest log start set by a trim of this term, which may not be applied yet."""
         self._turn = 0
+        self._values = AppendedValues()
+        self._admitted: tuple[Offset, int] | None = None
+        """The offset and the value size of the batch that is being admitted, if a group counts values."""
 
     def appended(self, index: LogIndex, batch: CheckedBatch) -> None:
         """Record that `batch` was admitted and appended."""
         self._in_flight.append((index, _stored(batch)))
         self._in_flight_bytes += _stored(batch)
+        if self._admitted is not None:
+            self._values.add(self._admitted[0], batch.count, self._admitted[1])
 
     def admit(
         self,
@@ -140,11 +146,19 @@ class DepthLimiter:
             self._in_flight_bytes -= self._in_flight.popleft()[1]
         low = min(end, max(log_start, self._start, room.low or Offset(0)))
         size = _stored(batch)
+        frontiers = [group.state.frontier for group in room.groups if group.values_only]
+        values = value_bytes_of(batch) if frontiers else 0
+        self._values.forget(min(frontiers, default=end))
+        self._admitted = (end, values) if frontiers else None
         # Let work in progress finish. Otherwise a group that is over its limit (after a redrive or a seek) could stay
         # there forever, if its workers acknowledge messages only together with a result.
         for group in room.groups if batch.count > room.settled else ():
             before = group.depth(extents, end, self._in_flight_bytes, wall_ms)
-            if before.records and (excess := before.with_batch(batch.count, size).beyond(group.limit)):
+            after_batch = before.with_batch(batch.count, size)
+            if group.values_only:
+                noted_from, noted = self._values.since(group.state.frontier, end)
+                after_batch = replace(after_batch, bytes=group.value_bytes(extents, noted_from) + noted + values)
+            if before.records and (excess := after_batch.beyond(group.limit)):
                 room.overflows.refuse(self._group, group.limit.overflow, batch.count, group.name)
                 raise _group_full(group, excess)
         alone = Depth(batch.count, size, 0).beyond(limit)
@@ -181,10 +195,11 @@ class DepthLimiter:
     def _by_priority(self, batch: CheckedBatch, room: DepthContext, depth: Depth) -> None:
         # Without this, a batch larger than its share (with a small limit, even one record) would never be accepted.
         is_first = depth.records == batch.count
-        full = depth.beyond(room.limit, _SHARE_WHOLE if is_first else batch.priority + _SHARE_BASE, _SHARE_WHOLE)
+        share = _SHARE_WHOLE if is_first else min(_SHARE_WHOLE, batch.priority + _SHARE_BASE)
+        full = depth.beyond(room.limit, share, _SHARE_WHOLE)
         if full is None:
             return
-        if batch.priority == PRIORITY_MAX or not room.is_known:
+        if batch.priority >= BASIC_PRIORITY_MAX or not room.is_known:
             raise self._full(batch, room, full)
         raise self._dropped(batch, room, full, f"priority {batch.priority} is too low")
 
@@ -254,6 +269,8 @@ class QueueGroupDepth:
     """Number of records that are acknowledged in the same entry as the incoming batch."""
     counts_leased: bool = True
     """Whether leased records count towards the depth."""
+    values_only: bool = False
+    """Whether the depth in bytes is the size of the values, and not the size in the log."""
 
     @property
     def at_once(self) -> int:
@@ -282,7 +299,15 @@ class QueueGroupDepth:
         else:
             low = Offset(next(state.idle(0, state.frontier, delayed=False), state.frontier))
         there = measured(extents, low, end, in_flight, wall_ms)
+        if self.values_only:
+            return Depth(records, self.value_bytes(extents, end), there.age_ms)
         return Depth(records, there.bytes * min(records, there.records) // max(1, there.records), there.age_ms)
+
+    def value_bytes(self, extents: Extents, end: int) -> int:
+        """Return the size of the backlog's values before `end`. Unseen records are assumed to be like the others."""
+        state = self.state
+        size = state.value_bytes(state.frontier, leased=self.counts_leased)
+        return size + size * extents.hidden.visible(state.frontier, end) // max(1, self.known)
 
     def fitting(self, extents: Extents, end: Offset) -> int | None:
         """Return how many records fit within the count and size limits, with no headroom, or None if all of them do."""
@@ -317,12 +342,12 @@ class QueueGroupDepth:
         idle = islice(merge(state.dispatch.ready, state.waiting), CHOSEN_AMONG)
         if self.limit.overflow is Overflow.SAMPLE:
             return list(islice((at for at in idle if not _is_sampled(at, self.limit.sample_one_in)), count))
-        by_priority: list[list[int]] = [[] for _ in range(PRIORITY_MAX + 1)]
+        by_priority = defaultdict[int, list[int]](list)
         for offset in idle:
             by_priority[state.records.priorities[offset]].append(offset)
             if len(by_priority[0]) == count:
                 break
-        return sorted(islice(chain.from_iterable(by_priority), count))
+        return sorted(islice(chain.from_iterable(map(by_priority.__getitem__, sorted(by_priority))), count))
 
     def _idle(self, number: int) -> int:
         """Return the offset of the unleased record at zero-based position `number`."""
@@ -349,7 +374,8 @@ def rooms(
             limit = replace(limit, max_records=0, max_bytes=0)
         if limit and state is not None and limit.holds_back is not drops:
             acked = sum(len(settle.offsets) for settle in settles if settle.group == queue)
-            found.append(QueueGroupDepth(queue, group.name, limit, state, acked, group.settings.depth_counts_leased))
+            leased, values_only = group.settings.depth_counts_leased, bool(group.settings.max_value_bytes)
+            found.append(QueueGroupDepth(queue, group.name, limit, state, acked, leased, values_only))
     return found
 
 

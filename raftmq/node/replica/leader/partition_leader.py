@@ -277,7 +277,7 @@ class PartitionLeader:
         """Append the records whose ids are new. The originals of the others may be uncommitted, but they come before
         these in the log: so the request waits for one entry, its own or that of the newest original."""
         assert self._overlay is not None
-        originals, offset = self._overlay.originals(batch.record_ids, stamp[0]), self.group.end_offset
+        originals, offset = self._overlay.originals(batch.record_ids, stamp[0], batch.former_ids), self.group.end_offset
         places = _places(batch.record_ids, originals, offset, stamp[1])
         if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
             new = only(batch, positions)
@@ -359,7 +359,7 @@ class PartitionLeader:
         if self._overlay is None or not (batch.producer_id or batch.message_id or batch.record_ids):
             return False
         if batch.record_ids:
-            return all(self._overlay.originals(batch.record_ids, self.group.stamp(now, wall_ms)[0]))
+            return all(self._overlay.originals(batch.record_ids, self.group.stamp(now, wall_ms)[0], batch.former_ids))
         try:
             return isinstance(self._overlay.decide(batch, self.group.stamp(now, wall_ms)[0]), Duplicate)
         except RaftmqError:

@@ -121,14 +121,20 @@ class QueueGroupLeader:
     def is_watched(self) -> bool:
         """Whether timed events must be applied promptly instead of within a second, because a client may be waiting."""
         settings = self.record.settings
-        return bool(
-            settings.message_ttl_ms or settings.at_expiry == "park" or settings.drops_exactly
-            or settings.has_dead_letters or settings.single_active_worker
-        )  # fmt: skip
+        is_timed = bool(settings.message_ttl_ms) or self.reads_ahead or settings.drops_exactly
+        return is_timed or settings.has_dead_letters or settings.single_active_worker
+
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether records are enqueued as they arrive, to park them on time or to keep the group's depth accurate."""
+        settings = self.record.settings
+        return settings.at_expiry == "park" or bool(settings.delay_ms or settings.max_value_bytes)
 
     def update(self, record: QueueGroupRecord) -> None:
         """Take over the settings of `record`, if they are newer."""
         if record.version > self.record.version:
+            if record.settings.delay_ms != self.record.settings.delay_ms:
+                self.lookahead.keep_delay()
             self.record, self._closed = record, None
             if record.settings.paused:
                 self.close(self._paused())
@@ -381,7 +387,8 @@ class QueueGroupLeader:
         state, batch = self.state, await leader.records.attempt(offset)
         if state is None or offset in state.open or isinstance(batch, RaftmqError):
             return False
-        return batch.records[offset - batch.base_offset].deliver_at_ms > leader.stamp()[1]
+        own_ms = batch.records[offset - batch.base_offset].deliver_at_ms
+        return (own_ms or batch.wall_ms + self.lookahead.delay_at(offset)) > leader.stamp()[1]
 
     # -- serving pending calls ---------------------------------------------------------------------------------------
 

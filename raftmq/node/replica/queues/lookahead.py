@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import Enqueue, QueueAnswer
 from raftmq.core.partition.queues.group import QueueGroup
+from raftmq.core.partition.queues.settings import DUE_RULES
+from raftmq.core.records.batch import BASIC_PRIORITY_MAX, PRIORITY_MAX
 from raftmq.errors import DeadlineExceeded, Outcome, RaftmqError
 from raftmq.node.replica.queues.records import ENQUEUE_MAX, enqueue_op
 from raftmq.node.replica.reading import complete_future
@@ -54,6 +56,8 @@ class Lookahead:
         """The end offset of the enqueue in flight, or 0."""
         self._waiting: list[asyncio.Future[None]] = []
         """Futures that complete when the enqueue ends."""
+        self._former_delays: list[tuple[int, int]] = []
+        """The end of the log at each change of the group's delay in this term, and the delay until then."""
 
     @property
     def is_reading(self) -> bool:
@@ -63,6 +67,17 @@ class Lookahead:
     def covered(self, state: QueueGroup) -> int:
         """Return the offset below which an op submitted now will find the records enqueued."""
         return max(state.frontier, self._next)
+
+    def keep_delay(self) -> None:
+        """Keep the group's delay for the records that are already in the log. Call this before the setting changes."""
+        group, state = self._group, self._group.state
+        pending = [former for former in self._former_delays if state is None or former[0] > state.frontier]
+        self._former_delays = [*pending, (group.leader.machine.next_offset, group.record.settings.delay_ms)]
+
+    def delay_at(self, offset: int) -> int:
+        """Return the group's delay in milliseconds for the record at `offset`."""
+        former = (delay_ms for end, delay_ms in self._former_delays if offset < end)
+        return next(former, self._group.record.settings.delay_ms)
 
     def for_calls(self, state: QueueGroup, wanted: int, urgent: int) -> None:
         """Start an enqueue if calls for `wanted` messages would leave too few ready, or need the records before
@@ -108,7 +123,8 @@ class Lookahead:
     async def _op(self, first: Offset, count: int) -> Enqueue:
         group, leader = self._group, self._group.leader
         batches = await leader.records.batches(first, min(Offset(first + min(count, ENQUEUE_MAX)), leader.next_offset))
-        return enqueue_op(group.queue, group.record.settings, first, batches)
+        priority_max = PRIORITY_MAX if leader.settings_context().rules >= DUE_RULES else BASIC_PRIORITY_MAX
+        return enqueue_op(group.queue, group.record.settings, first, batches, priority_max, self.delay_at)
 
     def end(self, error: RaftmqError | None) -> None:
         """Wake the waiters, because the enqueue or the leadership has ended."""

@@ -244,10 +244,22 @@ def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
     return DecodedBatch(offset, [record], marked & ~_UNREADABLE, len(held), not marked & _UNREADABLE)
 
 
-def enqueue_op(queue: QueueId, settings: QueueSettings, first: Offset, batches: Sequence[DecodedBatch]) -> Enqueue:
-    """Return the op that enqueues the records of `batches` from `first` on, at most ENQUEUE_MAX of them."""
+def enqueue_op(
+    queue: QueueId,
+    settings: QueueSettings,
+    first: Offset,
+    batches: Sequence[DecodedBatch],
+    priority_max: int = PRIORITY_MAX,
+    delay_at: Callable[[int], int] = lambda _: 0,
+) -> Enqueue:
+    """Return the op that enqueues the records of `batches` from `first` on, at most ENQUEUE_MAX of them.
+
+    `priority_max` is the highest priority that all replicas understand. ``delay_at`` returns the group's delay in
+    milliseconds for the batch at an offset.
+    """
     records: list[types_pb2.Record] = []
     hidden: list[int] = []
+    options: list[DeliveryOptions] = []
     for batch in batches:
         # A batch may begin with records that were already taken: a held record is followed by the batch that it came
         # from.
@@ -255,28 +267,34 @@ def enqueue_op(queue: QueueId, settings: QueueSettings, first: Offset, batches: 
         records += batch.records[at - batch.base_offset : first + ENQUEUE_MAX - batch.base_offset]
         if batch.is_hidden:
             hidden += range(at, first + len(records))
+        else:
+            due_ms = batch.wall_ms + delay_ms if (delay_ms := delay_at(at)) else 0
+            options += [
+                delivery_options(Offset(offset), record, priority_max, due_ms)
+                for offset, record in enumerate(records[at - first :], at)
+                if due_ms or record.priority or record.deliver_at_ms or record.expires_at_ms
+            ]
         if len(records) == ENQUEUE_MAX:
             break
     keys = [key_hash(record) for record in records] if settings.ordered_by_key else ()
     lanes = [lane_hash(record, settings.fair_by) for record in records] if settings.fair_by else ()
-    options = [
-        delivery_options(Offset(offset), record)
-        for offset, record in enumerate(records, first)
-        if record.priority or record.deliver_at_ms or record.expires_at_ms
-    ]
+    sizes = [len(record.value) for record in records] if settings.max_value_bytes else ()
     following = Offset(first + len(records))
-    return Enqueue(queue, first, following, keys if any(keys) else (), lanes if any(lanes) else (), options, hidden)
+    return Enqueue(
+        queue, first, following, keys if any(keys) else (), lanes if any(lanes) else (), options, hidden, sizes
+    )
 
 
-def delivery_options(offset: Offset, record: types_pb2.Record) -> DeliveryOptions:
-    """Priority and times of a record.
+def delivery_options(
+    offset: Offset, record: types_pb2.Record, priority_max: int = PRIORITY_MAX, due_ms: int = 0
+) -> DeliveryOptions:
+    """Return the priority and times of a record. It is due at `due_ms` unless it has its own delivery time.
 
     The values are cut to the limits of the API: the records of a batch are not checked when it is appended, and an op
     beyond the limits would halt every replica.
     """
-    return DeliveryOptions(
-        offset, min(record.priority, PRIORITY_MAX), _time(record.deliver_at_ms), _time(record.expires_at_ms)
-    )  # fmt: skip
+    priority = min(record.priority, priority_max)
+    return DeliveryOptions(offset, priority, _time(record.deliver_at_ms or due_ms), _time(record.expires_at_ms))
 
 
 def _time(wall_ms: int) -> WallMs:

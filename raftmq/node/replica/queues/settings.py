@@ -5,9 +5,17 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any, NamedTuple
 
-from raftmq.core.metadata.features import DRAIN_SHARED, FIRST_DELIVERIES, QUEUE_RULES, SWEEPS
+from raftmq.core.metadata.features import DRAIN_SHARED, DUE_TIMES, FIRST_DELIVERIES, QUEUE_RULES, SWEEPS
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.queues.settings import RULES, TIMED_RULES, AtEnd, Ordering, QueueRetention, QueueSettings
+from raftmq.core.partition.queues.settings import (
+    DUE_RULES,
+    RULES,
+    TIMED_RULES,
+    AtEnd,
+    Ordering,
+    QueueRetention,
+    QueueSettings,
+)
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
 
@@ -34,6 +42,8 @@ class SettingsContext(NamedTuple):
     @property
     def rules(self) -> int:
         """The newest rules that all nodes support. See ``QueueSettings.rules``."""
+        if self.cluster_version >= DUE_TIMES:
+            return DUE_RULES
         if self.cluster_version >= FIRST_DELIVERIES:
             return TIMED_RULES
         return RULES if self.cluster_version >= QUEUE_RULES else 0

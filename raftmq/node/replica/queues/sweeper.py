@@ -5,7 +5,8 @@ when its call arrived. Calls that were already waiting get new records first. Wi
 sweeps when they are due, at most once every REST_S, so a group with nothing due costs nothing.
 
 Expiry (``message_ttl_ms``) needs no per-record state. Log times never decrease, so the leader looks up the first offset
-that is young enough, and only once the oldest record that it knows of has expired.
+that is young enough, and only once the oldest record that it knows of has expired. The age of a scheduled record
+counts from its due time, so the group sets such records aside (``QueueGroup.aging``) for a later sweep.
 """
 
 from __future__ import annotations
@@ -17,15 +18,17 @@ from math import ceil, inf
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import Offset
+from raftmq.common.schema import NUMBER_MAX
 from raftmq.core.partition.queues.commands import Cause, QueueAnswer, Sweep, Swept
 from raftmq.core.partition.queues.group import Now, QueueGroup
 from raftmq.core.partition.queues.machine import Due
-from raftmq.core.partition.queues.ops import swept_max
+from raftmq.core.partition.queues.ops import excess, sweeps_only_known, swept_max
+from raftmq.core.partition.queues.settings import DUE_RULES
 from raftmq.errors import DeadlineExceeded, NotReady, RaftmqError
 from raftmq.node.replica.leader.depth import QueueGroupDepth
 from raftmq.node.replica.queues.lookahead import STEP_AHEAD, has_room, idle_count
 from raftmq.node.replica.queues.pending_receives import PendingReceive
-from raftmq.node.replica.queues.records import held_wall_ms
+from raftmq.node.replica.queues.records import ENQUEUE_MAX, held_wall_ms
 from raftmq.settings import Overflow
 
 if TYPE_CHECKING:
@@ -65,19 +68,17 @@ class Sweeper:
 
     def urgent_below(self, state: QueueGroup) -> int:
         """Return the offset below which records must be enqueued before a grant, because one has a priority or the
-        group is over its limit."""
+        group may be over its limit."""
         leader = self._leader
-        is_over = self._kept(state) is not None
+        is_over = self._limits_values or self._kept(state) is not None
         below = leader.next_offset if is_over else min(leader.machine.prioritized_below, leader.next_offset)
         return below if state.frontier < below and has_room(state) else 0
 
     def holds_back(self, state: QueueGroup, call: PendingReceive) -> bool:
         """Return whether a sweep must run before the grant for `call`, and start it if so."""
-        is_too_old = self._may_be_too_old(state, call.wall_ms, call.horizon)
-        if not is_too_old:
-            kept, known = self._kept(state), state.ready + len(state.waiting) + self._group.lookahead.arriving
-            if kept is None or known - kept <= swept_max(state, Cause.OVERFLOWED):
-                return False
+        is_too_old = self._may_be_too_old(state, call.wall_ms, call.horizon) or self._has_aged(state, call.wall_ms)
+        if not is_too_old and self._fits_one_sweep(state):
+            return False
         self._begin(0)
         return True
 
@@ -133,6 +134,8 @@ class Sweeper:
             wait = min((at - now for at, now in moments if at is not None), default=inf)
             if ttl_ms and _first_mortal(state) < self._leader.next_offset:
                 wait = min(wait, self._oldest(state) + ttl_ms + GRACE_MS - wall_ms)
+            if ttl_ms and (due_ms := state.aging.next_time()) is not None:
+                wait = min(wait, due_ms + ttl_ms + GRACE_MS - wall_ms)
         rest_ms = (self._rests_until - asyncio.get_running_loop().time()) * 1000
         return None if wait == inf else ceil(max(0, wait, rest_ms))
 
@@ -157,7 +160,7 @@ class Sweeper:
         self._leader.wake()
 
     async def _round(self, grace_ms: int, wanted_below: Callable[[QueueGroup], int]) -> None:
-        """Sweep everything that is due now. Expiry comes first, so that expired unseen records need not be read."""
+        """Sweep everything that is due now. Expiry comes first, so that it frees space under the limit."""
         group, leader = self._group, self._leader
         end, now = leader.next_offset, Now(*leader.stamp())
         await self._expire(now.wall_ms - grace_ms, end)
@@ -165,6 +168,8 @@ class Sweeper:
             work: Awaitable[object]
             if (op := self._overflow_op(state, min(end, state.frontier))) is not None:
                 work = self._overflow(op)
+            elif self._has_aged(state, now.wall_ms - grace_ms):
+                work = leader.execute(self._expiry_op(state, state.expired_below, now.wall_ms - grace_ms))
             elif state.frontier < (below := min(end, wanted_below(state))):
                 work = group.lookahead.step(min(below, state.frontier + STEP_AHEAD))
             elif Due(state.next_tick(), state.next_wall()).is_over(now):
@@ -174,9 +179,8 @@ class Sweeper:
             await work
 
     def _wanted_below(self, state: QueueGroup) -> int:
-        """Return the offset up to which records must be enqueued even without calls, because any of them may expire
-        soon."""
-        if self._group.record.settings.at_expiry == "park" and has_room(state):
+        """Return the offset up to which records must be enqueued even without calls."""
+        if self._group.reads_ahead and has_room(state):
             return self._leader.next_offset
         return self.urgent_below(state)
 
@@ -185,11 +189,39 @@ class Sweeper:
 
     # -- too many ----------------------------------------------------------------------------------------------------
 
+    @property
+    def _limits_values(self) -> bool:
+        """Whether the group has an exactly enforced limit on the size of its values, which only enqueues reveal."""
+        settings = self._group.record.settings
+        return bool(settings.max_value_bytes) and settings.drops_exactly
+
+    def _fits_one_sweep(self, state: QueueGroup) -> bool:
+        """Return whether a single sweep is enough to bring the group within its limit."""
+        most = swept_max(state, Cause.OVERFLOWED) - self._group.lookahead.arriving
+        known = state.ready + len(state.waiting)
+        if self._limits_values and known > most:
+            op = self._values_op(state, state.frontier)
+            return most >= 0 and len(excess(state, op.below, op.keep, op.keep_bytes, most + 1)) <= most
+        kept = self._kept(state)
+        return kept is None or known - kept <= most
+
+    def _values_op(self, state: QueueGroup, horizon: int) -> Sweep:
+        """Return the sweep that enforces a limit on values. If the group cannot enqueue its unseen records, they are
+        assumed to be as large as the others."""
+        settings, leader = self._group.record.settings, self._leader
+        unseen = 0 if has_room(state) else leader.extents.hidden.visible(state.frontier, leader.next_offset)
+        known = state.ready + len(state.waiting)
+        keep = max(0, settings.max_depth_records - unseen) if settings.max_depth_records else NUMBER_MAX
+        keep_bytes = (
+            max(1, settings.max_value_bytes * known // (known + unseen)) if unseen else settings.max_value_bytes
+        )
+        return Sweep(self._group.queue, Cause.OVERFLOWED, Offset(horizon), keep, keep_bytes)
+
     def _kept(self, state: QueueGroup) -> int | None:
         """Return how many unleased records fit an exactly enforced limit, or None if there is none or it is not
         exceeded."""
         record, leader = self._group.record, self._leader
-        if not record.settings.drops_exactly:
+        if not record.settings.drops_exactly or self._limits_values:
             return None
         room = QueueGroupDepth(self._group.queue, record.name, record.settings.depth, state, counts_leased=False)
         return room.fitting(leader.extents, leader.next_offset)
@@ -197,12 +229,15 @@ class Sweeper:
     def _overflow_op(self, state: QueueGroup, horizon: int) -> Sweep | None:
         """Return the sweep of the excess records before `horizon`, or None. Unseen records count only if the group
         cannot enqueue them, because some may not be messages."""
+        arriving = max(0, min(horizon, self._group.lookahead.covered(state)) - state.frontier)
+        if self._limits_values:
+            op = self._values_op(state, horizon)
+            return op if arriving or excess(state, horizon, op.keep, op.keep_bytes, 1) else None
         kept = self._kept(state)
         if kept is None:
             return None
         if not has_room(state):
             kept = max(0, kept - self._leader.extents.hidden.visible(state.frontier, self._leader.next_offset))
-        arriving = max(0, min(horizon, self._group.lookahead.covered(state)) - state.frontier)
         places = (state.dispatch.ready, state.waiting)
         if arriving + sum(len(place) - place.count_from(horizon) for place in places) <= kept:
             return None
@@ -230,6 +265,17 @@ class Sweeper:
             return False
         return (wall_ms - ttl_ms > self._swept[0] or end > self._swept[1]) and _first_mortal(state) < end
 
+    def _has_aged(self, state: QueueGroup, wall_ms: int) -> bool:
+        """Return whether a scheduled record was too old at `wall_ms`, and has not expired."""
+        ttl_ms, due_ms = self._group.record.settings.message_ttl_ms, state.aging.next_time()
+        return bool(ttl_ms) and due_ms is not None and due_ms + ttl_ms <= wall_ms
+
+    def _expiry_op(self, state: QueueGroup, below: int, wall_ms: int) -> Sweep:
+        """Return the sweep of the records before `below`, and of the scheduled ones that were too old at `wall_ms`."""
+        ttl_ms = self._group.record.settings.message_ttl_ms
+        due_by_ms = max(0, wall_ms - ttl_ms) if ttl_ms and state.settings.rules >= DUE_RULES else 0
+        return Sweep(self._group.queue, Cause.EXPIRED, Offset(below), due_by_ms=due_by_ms)
+
     async def _expire(self, wall_ms: int, end: Offset) -> None:
         """Let the records before `end` expire that were too old at `wall_ms`."""
         group, leader, state = self._group, self._leader, self._group.state
@@ -244,9 +290,10 @@ class Sweeper:
         if batch.wall_ms <= until_ms:
             below = max(first + 1, min(end, await self._first_since(first, until_ms + 1)))
             while group.state is state and state.expired_below < below:
-                if state.settings.parks_expired and state.expired_below >= state.frontier:
-                    await group.lookahead.step(min(below, state.frontier + STEP_AHEAD))
-                elif not isinstance(await leader.execute(Sweep(group.queue, Cause.EXPIRED, Offset(below))), Swept):
+                if sweeps_only_known(state, Cause.EXPIRED) and state.expired_below >= state.frontier:
+                    step = STEP_AHEAD if state.settings.parks_expired else ENQUEUE_MAX
+                    await group.lookahead.step(min(below, state.frontier + step))
+                elif not isinstance(await leader.execute(self._expiry_op(state, below, wall_ms)), Swept):
                     return None
         if state is self._aged:
             self._oldest_ms, self._swept = max(self._oldest_ms, batch.wall_ms), max(self._swept, (until_ms, end))

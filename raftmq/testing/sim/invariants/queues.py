@@ -17,6 +17,7 @@ from raftmq.core.partition.queues.checks import check_numbers
 from raftmq.core.partition.queues.group import Now
 from raftmq.core.partition.queues.ops import UNWORKED
 from raftmq.node.replica.replica import Replica
+from raftmq.settings import QueueSettings
 from raftmq.testing.history.history import NEVER, Outcome, Value
 from raftmq.testing.history.properties.findings import Findings
 from raftmq.testing.history.properties.queues import (
@@ -107,7 +108,10 @@ class NoVanish(Invariant):
         for offset in offsets:
             if offset in done or offset in state.open:
                 continue  # what is open is parked, or waits for its time: see ``queue_workers``
-            settings, has_expired = judged.plan.settings, offset in truth.expires or offset < state.expired_below
+            settings, closed_ms = judged.plan.settings, group.closed_at.get(offset, NEVER)
+            has_expired = offset in truth.expires or (
+                offset < state.expired_below and _is_too_old(settings, truth, offset, closed_ms)
+            )
             self.require(
                 (has_expired and not group.drives[offset] and settings.at_expiry == "drop")
                 or settings.at_end == "drop"
@@ -120,6 +124,12 @@ class NoVanish(Invariant):
                 or (judged.can_skip and offset < truth.gone_below),
                 f"{judged.history.name}, {partition} offset {offset}: it is done, and no worker acknowledged it",
             )
+
+
+def _is_too_old(settings: QueueSettings, truth: QueueLog, offset: int, wall_ms: int) -> bool:
+    """Return whether a message has reached the group's TTL, which counts from its append or its later due time."""
+    since_ms = max(truth.appended[offset], truth.due_ms(offset, settings.delay_ms))
+    return 0 < settings.message_ttl_ms <= wall_ms - since_ms
 
 
 class Attempts(Invariant):
@@ -396,10 +406,12 @@ class DeadLetters(Invariant):
 
 
 class Limits(Invariant):
-    """Q11: a group drops only what its settings allow.
+    """Q11: a group delays and drops exactly what its settings say.
 
-    No message expires before it reaches the age limit by the log's timestamps. On overflow, as many messages stay as
-    the limit allows. No message exceeds the delivery limit between redrives. No exception.
+    By the log's timestamps, no message is delivered before it is due, or expires before it has been due for the whole
+    time to live. On overflow, as many messages or bytes of values stay as the limit allows. No message exceeds the
+    delivery limit between redrives, and none is parked for its deliveries before it reaches that limit. Exception: a
+    redriven message is due at once.
     """
 
     name = "Q11 limits of a group"
@@ -416,6 +428,21 @@ class Limits(Invariant):
             self.require(0 < settings.message_ttl_ms <= age_ms, f"{where} offset {offset}: it expired at {age_ms} ms")
         if not settings.max_depth_bytes:
             self.require(group.kept <= {settings.max_depth_records}, f"{where}: only {sorted(group.kept)} were kept")
+        self.require(group.kept_bytes <= {settings.max_value_bytes}, f"{where}: {sorted(group.kept_bytes)} bytes kept")
+        self.require(group.sizes.items() <= truth.sizes.items(), f"{where}: the sizes of its values are wrong")
+        for offset, wall_ms in group.first_granted.items():
+            early_ms = truth.due_ms(offset, settings.delay_ms) - wall_ms
+            self.require(early_ms <= 0, f"{where} offset {offset}: it was delivered {early_ms} ms before it was due")
+        for offset, wall_ms in group.expired_at.items():
+            self.require(
+                offset in truth.expires or _is_too_old(settings, truth, offset, wall_ms),
+                f"{where} offset {offset}: it was parked as expired before its time to live was over",
+            )
+        for (offset, life), deliveries in group.exhausted.items():
+            self.require(
+                deliveries >= settings.deliveries_max * (1 + life.drives),
+                f"{where} offset {offset}: it was parked for too many deliveries after {deliveries}",
+            )
         for (lease, offset), attempt in group.attempts.items() if settings.deliveries_max else ():
             self.require(
                 attempt <= settings.deliveries_max * (1 + group.lives[lease, offset].drives),

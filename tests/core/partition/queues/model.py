@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from raftmq.core.partition.queues.commands import Cause, SettleKind, Status
-from raftmq.core.partition.queues.settings import AtEnd, Ordering, QueueSettings
+from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, AtEnd, Ordering, QueueSettings
 
 OK, DUPLICATE, LATE = Status.OK, Status.DUPLICATE, Status.LEASE_EXPIRED
 
@@ -20,6 +20,8 @@ class Record:
     deliver_at: int = 0
     retry_at: int = 0
     expires: int = 0
+    size: int = 0
+    first_due: int = 0
     deliveries: int = 0
     failures: int = 0
     redrives: int = 0
@@ -70,9 +72,26 @@ class Model:
         if self.settings.ordering is Ordering.NONE or not key:
             return False
         same = [(at, record) for at, record in self.records.items() if record.key == key]
+        if self.settings.early_key_retries:
+            same = [(at, record) for at, record in same if at < offset]
         return any(
             record.place in ("leased", "too late") or (record.place == "idle" and at < offset) for at, record in same
         )
+
+    def scheduled(self, offset: int) -> int:
+        """Return the time from which a record's age counts, or 0 if it counts from its append."""
+        record = self.records[offset]
+        return record.deliver_at or record.first_due if self.settings.rules >= DUE_RULES else 0
+
+    def is_exhausted(self, offset: int) -> bool:
+        record, most = self.records[offset], self.settings.deliveries_max
+        return bool(most) and record.deliveries >= most + most * record.redrives
+
+    def overtakes(self, offset: int) -> bool:
+        key = self.records[offset].key
+        if self.settings.ordering is Ordering.NONE or self.settings.rules < TIMED_RULES or not key:
+            return False
+        return any(self.records[at].key == key and at < offset for at in (*self.at("idle"), *self.at("leased")))
 
     def has_come(self, which: str, time: int, offset: int) -> bool:
         late = self.late[which]
@@ -114,7 +133,9 @@ class Model:
 
     def run(self, first: int) -> list[int]:
         """A ready record, and those that may go along with it."""
-        behind = [at for at in self.waiting if self.records[at].key == self.records[first].key]
+        key = self.records[first].key
+        leased = min((at for at in self.at("leased") if self.records[at].key == key), default=self.frontier)
+        behind = [at for at in self.waiting if self.records[at].key == key and at < leased]
         return [first, *takewhile(lambda at: self.is_due(at) and not 0 < self.records[at].expires <= self.wall, behind)]
 
     def token(self, lease: int, offset: int) -> tuple[Lease, SettleKind | str | None] | None:
@@ -164,7 +185,7 @@ class Model:
 
     def expire(self, offset: int) -> None:
         record = self.records[offset]
-        is_too_old = offset < self.expired_below and not record.redrives
+        is_too_old = offset < self.expired_below and not record.redrives and not self.scheduled(offset)
         if record.place == "idle" and (0 < record.expires <= self.wall or is_too_old):
             self.lose(offset, "EXPIRED")
 
@@ -179,8 +200,7 @@ class Model:
 
     def limit(self, offset: int, error: str) -> Status:
         """It has come back, perhaps once too often."""
-        record, most = self.records[offset], self.settings.deliveries_max
-        if most and record.deliveries >= most + most * record.redrives:
+        if self.is_exhausted(offset) and not self.settings.dead_letter_on_receive:
             return self.give_up(offset, "TOO_MANY_DELIVERIES", error)
         return OK
 
@@ -203,7 +223,7 @@ class Model:
         if delay is None:
             delay = settings.backoff_ms(record.failures, salt)
         record.retry_at = self.tick + delay if delay else 0
-        record.deliver_at = 0
+        record.first_due, record.deliver_at = self.scheduled(offset), 0
         return self.limit(offset, error)
 
     def park(self, offset: int, reason: str, error: str) -> None:
@@ -231,6 +251,10 @@ class Model:
                 record.place = "leased"
         for offset in self.at("too late"):
             self.lose(offset, "EXPIRED")
+        for offset, _, _ in taken if settings.dead_letter_on_receive else ():
+            if self.is_exhausted(offset):
+                self.give_up(offset, "TOO_MANY_DELIVERIES", "")
+        taken = [one for one in taken if self.records[one[0]].place == "leased"]
         self.delivered += len(taken)
         if not taken:
             return 0, []
@@ -266,7 +290,7 @@ class Model:
             known = self.records.get(offset) if 0 < number < self.next_lease else None
             if known is None or verdict is not SettleKind.ACK or not self.settings.late_acks:
                 return LATE
-            if known.place in ("closed", "leased") or not known.deliveries:
+            if known.place in ("closed", "leased") or not known.deliveries or self.overtakes(offset):
                 return DUPLICATE if known.place == "closed" else LATE
         record = self.records[offset]
         if verdict is SettleKind.ACK:
@@ -342,7 +366,7 @@ class Model:
             limit = self.settings.redrives_max
             if record.place == "parked" and not (limit and record.redrives >= limit):
                 record.redrives += 1
-                record.failures = record.retry_at = record.deliver_at = record.expires = 0
+                record.failures = record.retry_at = record.deliver_at = record.first_due = record.expires = 0
                 self.back(offset)
                 driven.append(offset)
         return driven
@@ -369,27 +393,36 @@ class Model:
             self.lose(offset, "OVERFLOWED")
         return len(lost)
 
-    def sweep(self, cause: Cause, below: int, keep: int) -> tuple[int, bool]:
+    def sweep(self, cause: Cause, below: int, keep: int, keep_bytes: int, due_by: int) -> tuple[int, bool]:
         """Returns how many, and whether those are all."""
         parks = self.parks(cause.name)
         most, unseen = self.swept_to_park_max if parks else self.swept_max, 0
-        below = min(below, self.frontier) if parks or cause is Cause.OVERFLOWED else below
+        by_due_time = cause is Cause.EXPIRED and self.settings.rules >= DUE_RULES
+        below = min(below, self.frontier) if parks or by_due_time or cause is Cause.OVERFLOWED else below
         first = self.expired_below if cause is Cause.EXPIRED else 0
         found = [at for at in self.at("idle") if first <= at < below]
         if cause is Cause.OVERFLOWED:
             found = [at for at in found if at not in self.delayed]
-            found = found[: max(0, len(found) - keep)]
+            kept = found[max(0, len(found) - keep) :]
+            while keep_bytes and sum(self.records[at].size for at in kept) > keep_bytes:
+                del kept[0]
+            found = found[: len(found) - len(kept)]
         lost, reached = found[:most], found[most] if len(found) > most else below
         if cause is Cause.EXPIRED:
             self.expired_below = max(first, reached)
-            lost = [at for at in lost if not self.records[at].redrives]
+            lost = [at for at in lost if not self.records[at].redrives and not self.scheduled(at)]
         for offset in range(self.frontier, reached):
             self.records[offset] = Record(place="closed")
             unseen += 1
         self.frontier += unseen
         for offset in lost:
             self.lose(offset, cause.name)
-        return len(lost) + unseen, len(found) <= most
+        passed = [at for at in self.at("idle") if at < self.expired_below] if by_due_time else []
+        aged = sorted((self.scheduled(at), at) for at in passed if 0 < self.scheduled(at) <= due_by)
+        room = most - len(lost)
+        for _, offset in aged[:room]:
+            self.lose(offset, cause.name)
+        return len(lost) + unseen + len(aged[:room]), len(found) <= most and len(aged) <= room
 
     def needs(self, held: set[int]) -> set[int]:
         """What a trim must leave in the log: leased, delayed and parked records that are not held."""

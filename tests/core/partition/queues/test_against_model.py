@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.partition.queues import commands, machine, ops
 from raftmq.core.partition.queues.commands import DONE, SettleKind
-from raftmq.core.partition.queues.settings import RULES, AtEnd, Ordering, QueueRetention, QueueSettings
+from raftmq.core.partition.queues.settings import DUE_RULES, RULES, AtEnd, Ordering, QueueRetention, QueueSettings
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 from tests.core.partition.queues.model import Lease, Model, Record
 
@@ -32,9 +32,11 @@ SETTINGS = st.builds(
     breaker_failures=st.sampled_from([0, 0, 3]),
     breaker_pause_ms=st.just(25),
     redrives_max=st.sampled_from([0, 2]),
-    rules=st.sampled_from([RULES, RULES, 0]),
+    rules=st.sampled_from([DUE_RULES, DUE_RULES, RULES, 0]),
     retention=st.sampled_from([QueueRetention.KEEP, QueueRetention.KEEP, QueueRetention.DELETE_ON_ACK]),
     late_acks=st.booleans(),
+    early_key_retries=st.booleans(),
+    dead_letter_on_receive=st.booleans(),
     parks_expired=st.booleans(),
     parks_overflowed=st.booleans(),
     deliveries_max=st.sampled_from([0, 0, 1, 2]),
@@ -45,7 +47,7 @@ RECORDS = st.lists(
     st.tuples(
         st.integers(0, 3),  # key
         st.integers(0, 3),  # lane
-        st.sampled_from([0, 0, 0, 5, 9]),  # priority
+        st.sampled_from([0, 0, 0, 5, 255]),  # priority
         st.sampled_from([0, 0, 0, 10, 30]),  # deliver at, from now
         st.sampled_from([0, 0, 0, 15, 45]),  # expires at, from now
     ),
@@ -103,7 +105,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
             )
             if priority or due or expires:
                 specials.append(special)
-            model.records[offset] = _record(key, lane, special)
+            model.records[offset] = replace(_record(key, lane, special), size=offset % 4)
         gone = [first + at for at in sorted(hidden) if at < len(known)]
         for offset in range(first, model.frontier):
             model.expire(offset)
@@ -114,6 +116,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         op = commands.Enqueue(
             GROUP, Offset(first), Offset(model.frontier), tuple(keys), tuple(lanes), tuple(specials), tuple(gone)
         )
+        op = replace(op, sizes=tuple(offset % 4 for offset in range(first, model.frontier)))
         assert partition.ask(op, elapsed) == DONE
         assert partition.group.frontier == model.frontier
 
@@ -223,8 +226,9 @@ class QueueAgainstModel(RuleBasedStateMachine):
         end = self.partition.machine.next_offset
         below = data.draw(st.integers(0, end + 1))
         self._pass(0)
-        answer = self.partition.ask(commands.Sweep(GROUP, cause, Offset(below), keep))
-        assert answer == commands.Swept(*self.model.sweep(cause, min(below, end), keep))
+        keep_bytes, due_by = data.draw(st.integers(0, 4)), self.model.wall - data.draw(st.sampled_from([0, 20, 200]))
+        answer = self.partition.ask(commands.Sweep(GROUP, cause, Offset(below), keep, keep_bytes, due_by))
+        assert answer == commands.Swept(*self.model.sweep(cause, min(below, end), keep, keep_bytes, due_by))
 
     @rule(elapsed=st.integers(0, 70))
     def wait(self, elapsed: int) -> None:
@@ -240,6 +244,8 @@ class QueueAgainstModel(RuleBasedStateMachine):
     @rule(chosen=SETTINGS)
     def configure(self, chosen: QueueSettings) -> None:
         self._pass(0)
+        if self.model.settings.rules == DUE_RULES:
+            chosen = replace(chosen, rules=DUE_RULES)  # a cluster version never goes down
         self.model.settings = replace(chosen, version=self.model.settings.version + 1)
         self.model.processed = self.model.processed[-chosen.processed_keys_max :]
         assert self.partition.ask(commands.Configure(GROUP, self.model.settings, Offset(0))) == DONE
@@ -300,6 +306,8 @@ class QueueAgainstModel(RuleBasedStateMachine):
         assert list(group.delayed) == model.delayed
         assert list(group.parked.offsets) == model.at("parked")
         assert group.leases.outstanding == len(model.at("leased"))
+        backlog = [*model.ready, *model.waiting, *model.at("leased")]
+        assert group.value_bytes(group.frontier, leased=True) == sum(model.records[at].size for at in backlog)
         assert list(group.leases.holders) == (["w"] if model.at("leased") else [])
         assert (group.start, group.frontier, group.closed) == (model.start, model.frontier, len(model.at("closed")))
         assert [key for _, key in group.processed.items()] == model.processed

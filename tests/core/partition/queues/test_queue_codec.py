@@ -130,7 +130,7 @@ def poisonous() -> list[queues_pb2.QueueOp]:
         op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=3)),
         op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=5, keys=[1])),
         op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=5, specials=[queues_pb2.QueueSpecial(offset=5)])),
-        op(group=5, introduce=queues_pb2.QueueIntroduce(next=5, specials=[queues_pb2.QueueSpecial(priority=10)])),
+        op(group=5, introduce=queues_pb2.QueueIntroduce(next=5, specials=[queues_pb2.QueueSpecial(priority=256)])),
         op(group=5, introduce=queues_pb2.QueueIntroduce(next=5, specials=[queues_pb2.QueueSpecial(offset=1)] * 2)),
         op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=5, hidden=[2])),
         op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=5, hidden=[5])),

@@ -1,0 +1,40 @@
+"""The total size of the values in a queue group's backlog, for depth limits that count only values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
+from raftmq.core.partition.queues.offset_set import members
+from raftmq.core.partition.queues.records import WIDTH, Column
+
+_PARTS = PAGE // WIDTH
+_PART_MASK = (1 << WIDTH) - 1
+
+
+class SizeTotals:
+    """Adds up the sizes of a set of records that changes little between calls.
+
+    It caches the total of every 256 offsets, and recomputes those whose members have changed. State transitions
+    therefore need no bookkeeping, and groups without such a limit pay nothing. The size of an open record never
+    changes, so the result does not depend on the cache, and is the same on every replica.
+    """
+
+    def __init__(self, sizes: Column) -> None:
+        self._sizes = sizes
+        self._pages: dict[int, tuple[int, list[int]]] = {}
+        """The members of each page at the last call, and the totals of its parts."""
+
+    def total(self, pages: Iterable[tuple[int, int]]) -> int:
+        """Return the total size of the open records in `pages`, which are pairs of a page number and its bitmap."""
+        self._pages = {page: (bits, self._parts(page, bits)) for page, bits in pages if bits}
+        return sum(sum(parts) for _, parts in self._pages.values())
+
+    def _parts(self, page: int, bits: int) -> list[int]:
+        before, parts = self._pages.get(page) or (0, [0] * _PARTS)
+        changed = before ^ bits
+        for part in range(_PARTS) if changed else ():
+            mask = _PART_MASK << part * WIDTH
+            if changed & mask:
+                parts[part] = sum(map(self._sizes.__getitem__, members(page, bits & mask)))
+        return parts

@@ -1,0 +1,60 @@
+"""Measures the values of appended batches, for queue groups whose depth limit counts only values. This module is pure.
+
+A group knows the sizes of the records that it has enqueued. A limit that rejects producers must also count the newest
+batches, which it has not, so the leader notes their sizes when it admits them.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import NamedTuple
+
+from raftmq.core.records.batch import CheckedBatch, open_records
+from raftmq.errors import CorruptBatch
+from raftmq.v1 import types_pb2
+
+
+def value_bytes_of(batch: CheckedBatch) -> int:
+    """Return the total size of the values in `batch`, or the size of its payload if it cannot be decoded."""
+    try:
+        records = open_records(types_pb2.BatchHeader.FromString(batch.header_bytes), batch.payload)
+    except CorruptBatch:
+        return len(batch.payload)
+    return sum(len(record.value) for record in records)
+
+
+class _Batch(NamedTuple):
+    first: int
+    end: int
+    size: int
+    total: int
+    """The size of this batch and of all that were noted before it."""
+
+
+class AppendedValues:
+    """The value sizes of the batches that a leader has appended, and that some group has not enqueued yet."""
+
+    def __init__(self) -> None:
+        self._batches: list[_Batch] = []
+
+    def add(self, first: int, count: int, size: int) -> None:
+        total = self._batches[-1].total if self._batches else 0
+        self._batches.append(_Batch(first, first + count, size, total + size))
+
+    def forget(self, below: int) -> None:
+        """Forget the batches that end at or before `below`."""
+        del self._batches[: self._position(below)]
+
+    def since(self, offset: int, end: int) -> tuple[int, int]:
+        """Return the first offset from `offset` on that is in a noted batch, or else `end`, and the size of the values
+        from there on. A partly included batch counts in proportion."""
+        at = self._position(offset)
+        if at == len(self._batches):
+            return end, 0
+        batch = self._batches[at]
+        first = max(offset, batch.first)
+        part = batch.size * (batch.end - first) // (batch.end - batch.first)
+        return first, part + self._batches[-1].total - batch.total
+
+    def _position(self, offset: int) -> int:
+        return bisect_right(self._batches, offset, key=lambda batch: batch.end)

@@ -1,0 +1,145 @@
+"""Delays, limits on values, priorities and retries of queue groups since cluster version 13, on simulated nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftmq.core.metadata.features import CLUSTER_VERSION, DUE_TIMES, supported
+from raftmq.core.partition import commands
+from raftmq.errors import ClusterTooOld, QueueFull
+from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.queues import admin
+from raftmq.node.replica.queues import settings
+from raftmq.settings import QueueSettings
+from raftmq.v1 import types_pb2
+from tests.node.broker.queue_nodes import Queues, running, values
+
+PADDING = [types_pb2.Header(name="trace", value=bytes(200))]
+VALUES_ONLY = {"max_depth_bytes": 10, "depth_values_only": True, "depth_counts_leased": False}
+
+
+@pytest.fixture
+def queues() -> Iterator[Queues]:
+    with running() as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("at_expiry", ["drop", "park"])
+def test_the_ttl_of_a_delayed_message_runs_from_its_due_time(queues: Queues, at_expiry: str) -> None:
+    queues.declare(message_ttl_ms=1_000, at_expiry=at_expiry)
+    due_ms = queues.wall_ms + 6_000
+    queues.send(0, 1, deliver_at_ms=due_ms)
+    queues.send(2)
+    queues.pass_time(1.2)
+    queues.stop(queues.lead)
+    queues.until(lambda: queues.wall_ms >= due_ms + 700)
+    assert queues.counts().expired == 1
+    queues.settle_all("Retry", queues.take(1), delay=milliseconds(1))
+    queues.pass_time(0.1)
+    assert queues.counts().ready == 2, "a retry does not make it older"
+    queues.pass_time(0.4)
+    (group,) = queues.machine.queues.groups.values()
+    assert group.ready == 0, "nor younger, and it expires without a call"
+    assert queues.counts().expired == 3
+
+
+def test_a_new_ttl_applies_to_delayed_messages_too(queues: Queues) -> None:
+    queues.declare(message_ttl_ms=200)
+    queues.send(0, deliver_at_ms=queues.wall_ms + 1_000)
+    queues.pass_time(0.5)
+    queues.declare(message_ttl_ms=2_000)
+    queues.pass_time(2)
+    assert queues.counts().ready == 1
+    queues.pass_time(1)
+    assert queues.take() == []
+
+
+def test_a_groups_delay_applies_unless_a_message_has_its_own_time(queues: Queues) -> None:
+    queues.declare()
+    queues.send(0)
+    queues.declare(delay_ms=1_000)
+    queues.send(1)
+    queues.send(2, deliver_at_ms=queues.wall_ms)
+    queues.send(3, deliver_at_ms=queues.wall_ms + 2_000)
+    queues.send(4)
+    queues.declare()
+    queues.send(5)
+    assert queues.ask("CancelScheduled", partition=0, offset=4).cancelled
+    for expected in ([0, 2, 5], [1], [3]):
+        assert values(queues.take()) == expected
+        queues.pass_time(1)
+
+
+def test_a_limit_on_values_drops_exactly_what_does_not_fit(queues: Queues) -> None:
+    queues.declare(**VALUES_ONLY, overflow="drop_oldest")
+    queues.send(1_000_000, 1, 2, 3, headers=PADDING)
+    assert queues.counts().ready == 4
+    queues.send(4, 5, 6, 7, 8, 9, headers=PADDING)
+    assert values(queues.take(1)) == [1]
+    queues.stop(queues.lead)
+    queues.send(12_345, headers=PADDING)
+    assert values(queues.take()) == [5, 6, 7, 8, 9, 12_345]
+
+
+def test_a_limit_on_values_rejects_exactly_what_does_not_fit(queues: Queues) -> None:
+    queues.declare(**VALUES_ONLY)
+    queues.pass_time(0.1)
+    for value in (1_000_000, 1, 2):
+        queues.send(value, headers=PADDING)
+    with pytest.raises(QueueFull, match="11 bytes"):
+        queues.send(10)
+    queues.send(3, headers=PADDING)
+    queues.take(1)
+    queues.send(7_654_321, headers=PADDING)
+    with pytest.raises(QueueFull, match="11 bytes"):
+        queues.send(4)
+
+
+def test_every_priority_is_a_level_of_its_own(queues: Queues) -> None:
+    queues.declare()
+    for priority in (9, 254, 0, 10, 255):
+        queues.send(priority, priority=priority)
+    assert values(queues.take()) == [255, 254, 10, 9, 0]
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+def test_the_first_message_of_a_key_may_return_before_later_ones(queues: Queues, is_early: bool) -> None:
+    queues.declare(ordered_by_key=True, early_key_retries=is_early)
+    queues.send(0, 1, 2, 3, key=b"k")
+    first, _, third = queues.take(3, key_run_max=3)
+    queues.settle_all("Extend", [first, third], lease=milliseconds(0), alone=True)
+    assert values(queues.take(key_run_max=10)) == [0] * is_early, "nothing overtakes the one that is still leased"
+
+
+def test_a_late_acknowledgement_counts_until_a_receive_parks_the_message(queues: Queues) -> None:
+    queues.declare(deliveries_max=1, dead_letter_on_receive=True, late_acks=True, lease_ms=100)
+    queues.send(0, 1, 2)
+    late, _ = queues.take(2)
+    queues.pass_time(1.5)
+    assert (queues.counts().ready, queues.parked()) == (3, {})
+    queues.settle_all("Ack", [late])
+    assert values(queues.take(1)) == [2]
+    assert queues.parked() == {1: "TOO_MANY_DELIVERIES"}
+
+
+def test_nodes_of_version_12_get_only_what_they_understand(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (admin, settings):
+        monkeypatch.setattr(module, "DUE_TIMES", CLUSTER_VERSION + 1)
+    monkeypatch.setattr(commands, "NEWEST_VERSION", commands.TIMED_VERSION)
+    queues.declare(message_ttl_ms=500)
+    for priority in (8, 9, 255):
+        queues.send(priority, priority=priority)
+    assert values(queues.take()) == [9, 255, 8]
+    queues.send(0, deliver_at_ms=queues.wall_ms + 5_000)
+    queues.pass_time(0.6)
+    assert queues.counts().expired == 1
+    with pytest.raises(ClusterTooOld):
+        queues.ask("SeekGroup", latest=True, forget_record_ids=True)
+
+
+def test_front_ends_leave_out_the_settings_that_an_older_cluster_lacks() -> None:
+    wanted = QueueSettings(late_acks=True, delay_ms=5, dead_letter_on_receive=True)
+    assert supported(wanted, DUE_TIMES) == wanted
+    assert supported(wanted, DUE_TIMES - 1) == QueueSettings(late_acks=True)
