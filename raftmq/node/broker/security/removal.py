@@ -86,6 +86,8 @@ def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
         getattr(wanted, name) == "drop" != getattr(present, name) for name in ("at_end", "at_expiry", "at_overflow")
     ):
         return True
+    if present.depth_values_only != wanted.depth_values_only and wanted.max_depth_bytes and not wanted.depth.holds_back:
+        return True  # either way of counting can be the larger one, because of compression
     limits = ("message_ttl_ms", "deliveries_max") if wanted.at_end == "drop" else ("message_ttl_ms",)
     return any((getattr(wanted, name) or inf) < (getattr(present, name) or inf) for name in limits)
 
