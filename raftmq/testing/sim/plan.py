@@ -322,7 +322,8 @@ def _limit_queues(seed: int, plan: Plan) -> None:
     leases = Random(f"leases {seed}")
     plan.queues = [queueing.draw_leases(leases, queue) for queue in plan.queues]
     timing = Random(f"timing {seed}")
-    plan.queues = [queueing.draw_timing(timing, queue, plan.election_ms) for queue in plan.queues]
+    may_delay = plan.depth is None and not any(queue.settings.depth.holds_back for queue in plan.queues)
+    plan.queues = [queueing.draw_timing(timing, queue, plan.election_ms, may_delay=may_delay) for queue in plan.queues]
 
 
 def _leave_alone(rng: Random, plan: Plan) -> None:

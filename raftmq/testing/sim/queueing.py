@@ -189,14 +189,18 @@ def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
     )
 
 
-def draw_timing(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
+def draw_timing(rng: Random, plan: QueuePlan, election_ms: int, *, may_delay: bool) -> QueuePlan:
     """Give half of the groups a delay, a limit on the size of their values, early retries within a key, or a delivery
-    limit that the next receive enforces."""
+    limit that the next receive enforces.
+
+    `may_delay` is False if a depth limit can hold producers back. After a wall clock jumps backwards, delayed messages
+    wait until it has caught up, and could keep the partition full beyond the end of the run.
+    """
     if rng.random() < 0.5:
         return plan
     settings = replace(
         plan.settings,
-        delay_ms=int(election_ms * rng.choice((0, 0.05, 0.3))),
+        delay_ms=int(election_ms * rng.choice((0, 0.05, 0.3))) * may_delay,
         dead_letter_on_receive=rng.random() < 0.6,
         early_key_retries=rng.random() < 0.5,
     )

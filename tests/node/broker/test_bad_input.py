@@ -82,7 +82,7 @@ PRODUCE_REFUSED: list[tuple[str, Produce, type[RaftmqError], str]] = [
     ("bad record", Produce(topic="orders", partition=0, records=[RECORD, types_pb2.Record(priority=256)]),
      InvalidArgument, "records[1].priority"),
     ("bad record among keys of several partitions", Produce(topic="orders", records=[
-        types_pb2.Record(key=b"%d" % n, priority=n) for n in range(20)]), InvalidArgument, "records[10].priority"),
+        types_pb2.Record(key=b"%d" % n, priority=26 * n) for n in range(20)]), InvalidArgument, "records[10].priority"),
     ("offset expected nowhere", Produce(topic="orders", records=[RECORD], expected_offset=0), InvalidArgument,
      "partition"),
     ("offset that no record has", Produce(topic="orders", partition=0, records=[RECORD], expected_offset=2**63),

@@ -155,14 +155,14 @@ async def test_parkings_are_named_once_all_nodes_understand_it() -> None:
 
 
 async def test_a_record_that_breaks_limits_is_copied_within_them() -> None:
-    wild = types_pb2.Record(timestamp_ms=-1, priority=200, deliver_at_ms=-1, expires_at_ms=-1)
+    wild = types_pb2.Record(timestamp_ms=-1, priority=300, deliver_at_ms=-1, expires_at_ms=-1)
     wild.headers.add(value=b"without a name")
     wild.headers.add(name="large", value=bytes(1 << 17))
     wild.headers.extend([types_pb2.Header(name="x")] * 300)
     node = Node([letter(0, record=wild)])
     await node.look()
     (record,) = node.requests[0].records
-    assert (record.timestamp_ms, record.priority, record.deliver_at_ms, len(record.headers)) == (0, 9, 0, 256)
+    assert (record.timestamp_ms, record.priority, record.deliver_at_ms, len(record.headers)) == (0, 255, 0, 256)
     assert not record.HasField("key")
     check_records([record])
 
