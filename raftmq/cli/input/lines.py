@@ -26,7 +26,9 @@ Unreadable = (OSError, EOFError, zlib.error)
 Item = bytes | Exception | None
 
 
-async def read_lines(files: Sequence[Path], reading: ReadOptions | None = None) -> AsyncIterator[list[bytes]]:
+async def read_lines(
+    files: Sequence[Path], reading: ReadOptions | None = None, *, quiet: bool = False
+) -> AsyncIterator[list[bytes]]:
     """Yield lines without their ends, those of a chunk at a time. Raises CommandError, also for a line that is too long
     for any topic: a file without line ends must not fill the memory."""
     reading = reading or ReadOptions()
@@ -35,12 +37,12 @@ async def read_lines(files: Sequence[Path], reading: ReadOptions | None = None) 
         unpacks = not reading.exact and (is_known_text or file.suffix.lower() == ".gz")
         if is_known_text and file != STDIN and file.is_file():
             await _check_encoding(file, reading, unpacks=unpacks)
-        note = noting(file)
+        note = noting(file, quiet=quiet)
         lines = Lines(reading, note, is_stream=file == STDIN)
         try:
             async for chunk in _chunks(file, unpacks=unpacks, note=note):
                 if not (unpacks or reading.exact) and lines.is_new and chunk.startswith(_GZIP):
-                    note("this begins as gzip does, and is sent as it is; gunzip -c unpacks it")
+                    note("the input looks like gzip, but is sent unchanged; decompress it with gunzip -c")
                 for found in lines.feed(chunk):
                     yield found
             for found in lines.end():
@@ -65,9 +67,9 @@ async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) ->
         raise faulty(file, error) from None
 
 
-def noting(file: Path) -> Note:
-    """Return a function that prints notes about how a file is read."""
-    return lambda said: output.notice(f"{file}: {said}")
+def noting(file: Path, *, quiet: bool = False) -> Note:
+    """Return a function that prints notes about how a file is read, or that discards them if `quiet` is set."""
+    return lambda said: None if quiet else output.notice(f"{file}: {said}")
 
 
 def faulty(file: Path, error: RowError, line: int | None = None) -> CommandError:
@@ -87,7 +89,7 @@ def chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lambda _
     while unpacks and len(head) < len(_GZIP) and _GZIP.startswith(head) and (more := read(CHUNK_BYTES)):
         head += more
     if head.startswith(_GZIP):
-        note("it is packed, and read as what gzip unpacks")
+        note("decompressing it with gzip")
         with gzip.GzipFile(fileobj=_PrefixedStream(head, read)) as packed:
             while chunk := packed.read1(CHUNK_BYTES):
                 yield chunk

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import field
 from typing import Literal, NamedTuple
 
+from raftmq.cli.input.csv_quoting import Quoting
 from raftmq.cli.input.csv_reader import CsvTable
 from raftmq.cli.input.line_splitter import UTF8_MARK, Note, ReadOptions, RowError, bytes_of, shown, text_of
 from raftmq.common.frozen import frozen
@@ -39,6 +40,7 @@ class Input:
     reading: ReadOptions = field(default_factory=ReadOptions)
     deletes: bool = False
     """Each line of text is a key that is to be deleted."""
+    quoting: Quoting = "auto"
 
     def parser(self, note: Note = lambda _: None) -> Parser:
         """Make a parser for one file. `note` takes messages for the user."""
@@ -51,7 +53,7 @@ class Input:
             case "json":
                 return Parser(lambda line: _json_rows(line, self.key, exact=exact))
             case "csv":
-                table = CsvTable(self.key, self.delimiter, exact=exact, note=note)
+                table = CsvTable(self.key, self.delimiter, quoting=self.quoting, exact=exact, note=note)
                 return Parser(lambda line: _csv_rows(table, table.take(line)), lambda: _csv_rows(table, table.end()))
 
 
@@ -80,7 +82,7 @@ def json_fields(line: bytes) -> dict[str, object]:
         if line.startswith(b"["):
             raise _array() from None
         goes_on = line.startswith(b"{") and isinstance(error, json.JSONDecodeError) and error.pos >= len(error.doc) - 1
-        hint = "; the object must stand on one line: jq -c . FILE makes such lines" if goes_on else ""
+        hint = "; each object must be on one line: convert the file with jq -c . FILE" if goes_on else ""
         raise RowError(f"no JSON ({error}){hint}") from None
     if isinstance(fields, list):
         raise _array()
@@ -90,7 +92,7 @@ def json_fields(line: bytes) -> dict[str, object]:
 
 
 def _array() -> RowError:
-    return RowError("an array, and each line must be a JSON object: jq -c '.[]' FILE makes such lines")
+    return RowError("found an array, but each line must be a JSON object: convert the file with jq -c '.[]' FILE")
 
 
 def _key(value: object) -> bytes | None:
@@ -101,7 +103,7 @@ def _key(value: object) -> bytes | None:
     try:
         return text.encode()
     except UnicodeEncodeError:
-        raise RowError(f"the key {json.dumps(text)} is no text: a surrogate stands alone") from None
+        raise RowError(f"the key {json.dumps(text)} is not valid Unicode: it contains an unpaired surrogate") from None
 
 
 def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
