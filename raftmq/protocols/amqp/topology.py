@@ -175,7 +175,8 @@ class Topology:
     async def _set_group(self, session: Session, topic: TopicRecord, declared: Declaration) -> None:
         is_own = shared_queues.was_created_by(topic, GROUP)
         wanted = declarations.group_settings(declared) if is_own else QueueSettings()
-        settings = shared_queues.joining_settings(self._cluster.image, topic, GROUP, wanted)
+        image = self._cluster.image
+        settings = shared_queues.joining_settings(image, topic, GROUP, supported(wanted, image.cluster_version))
         request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
         await session.elevated(grants.AMQP_DECLARE_QUEUE).change(rpc.SET_GROUP, request)
 
