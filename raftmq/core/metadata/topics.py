@@ -30,7 +30,6 @@ from raftmq.core.metadata.events import (
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.placement import Candidate, eligible, led_by, place
 from raftmq.core.metadata.queue_groups import find, first_groups
-from raftmq.core.metadata.shared_queues import SQS
 from raftmq.core.raft.membership import majority
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownTopic
@@ -226,7 +225,7 @@ def _add_partitions(
         )
     if wanted == present:
         return []
-    if topic.settings.sqs_settings and (group := find(image, topic.topic_id, SQS)) and group.settings.ordered_by_key:
+    if topic.settings.sqs_settings and (group := find(image, topic.topic_id, "sqs")) and group.settings.ordered_by_key:
         raise PreconditionFailed(
             f"topic {topic.name} is an SQS FIFO queue: with more partitions, the records of other producers could "
             "overtake earlier messages of their group",
