@@ -5,10 +5,12 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 
 from raftmq.common import grpc_status
 from raftmq.common.auth.rules import Resource
 from raftmq.core.metadata import shared_queues
+from raftmq.core.metadata.features import DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import AlreadyExists, NotReady, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
 from raftmq.node.broker import rpc
@@ -33,6 +35,10 @@ PAGE_MAX = 1_000
 
 def _now_s(session: Session) -> int:
     return session.context.view.local_partitions.wall_ms() // 1000
+
+
+def _version(session: Session) -> int:
+    return session.context.cluster.image.cluster_version
 
 
 # -- creating and deleting ---------------------------------------------------------------------------------------------
@@ -70,7 +76,7 @@ def _first(
     """Return the settings and the label of a new queue."""
     now = _now_s(session)
     label = attributes.with_tags(Label(created_s=now, modified_s=now), tags, name)
-    settings, label = attributes.changed(defaults, label, given)
+    settings, label = attributes.changed(defaults, label, given, _version(session))
     _check_dead_letters(session, name, settings)
     return settings, label
 
@@ -134,6 +140,8 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
             f"There is a topic of this name. To become a FIFO queue it has to remember ids as one does: give it "
             f"message_id_window_ms={DEDUPLICATION_MS} and message_id_window_count={DEDUPLICATION_IDS} first.",
         )
+    if "DeduplicationScope" in label.texts and _version(session) >= DUE_TIMES:
+        label = label.model_copy(update={"partitions": len(topic.partitions)})
     alter = admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text, expected_version=topic.version)
     await session.call(rpc.ALTER_TOPIC, alter, retry=True)
     await session.call(rpc.SET_GROUP, group, retry=True)
@@ -184,9 +192,11 @@ async def delete_queue(session: Session, params: Json) -> Json:
 
 
 async def purge_queue(session: Session, params: Json) -> Json:
-    """Purge by seeking to the end. Unlike raftmq's Purge, SQS's also removes the messages in flight."""
+    """Purge by seeking to the end. Unlike raftmq's Purge, SQS's also removes the messages in flight, and makes a
+    FIFO queue forget its deduplication ids."""
     queue = await session.queue(params)
     request = queue_pb2.SeekGroupRequest(topic=queue.name, group=GROUP, latest=True)
+    request.forget_record_ids = queue.is_fifo and _version(session) >= DUE_TIMES
     for partition in (await session.call(rpc.SEEK_GROUP, request, group=only_group(queue), retry=True)).partitions:
         if partition.HasField("error"):
             raise grpc_status.from_message(partition.error)
@@ -296,7 +306,8 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
     session.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
     attributes.check_topic_limits(queue.topic, queue.group.settings, given)
     had_dead_letters = bool(queue.group.settings.dead_letter_topic)
-    while (settings := attributes.changed(queue.group.settings, queue.label, given)[0]) != queue.group.settings:
+    changed = partial(attributes.changed, given=given, cluster_version=_version(session))
+    while (settings := changed(queue.group.settings, queue.label)[0]) != queue.group.settings:
         is_resumed = settings.deliveries_max and queue.label.suspended_receives
         if is_resumed or settings.dead_letter_topic != queue.group.settings.dead_letter_topic:
             _check_dead_letters(session, queue.name, settings)
@@ -306,9 +317,7 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
         except UnexpectedVersion:
             queue = await session.again(queue)
     modified = {"modified_s": _now_s(session)}
-    await session.relabel(
-        queue, lambda label: attributes.changed(settings, label, given)[1].model_copy(update=modified)
-    )
+    await session.relabel(queue, lambda label: changed(settings, label)[1].model_copy(update=modified))
     await session.catch_up()
     if had_dead_letters and not settings.dead_letter_topic:
         await _return_dead_letters(session, queue)
