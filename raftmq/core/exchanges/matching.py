@@ -3,7 +3,7 @@
     DIRECT    a dictionary by routing key
     FANOUT    no matching needed
     TOPIC     a trie of words, walked once with the set of trie nodes that the key has reached so far
-    HEADERS   each binding's headers, looked up in the record's
+    HEADERS   a dictionary by header, which yields the few bindings that are then tested
 
 The pattern of a topic exchange consists of words separated by dots. ``*`` matches one word, and ``#`` matches zero or
 more. The empty key has no words (AMQP 0-9-1, 3.1.3.3). The set of reached nodes is never larger than the trie, so no
@@ -33,6 +33,7 @@ class Matcher:
         self.exchange = exchange
         self._direct: dict[str, dict[Binding, None]] = {}
         self._root = _Place()
+        self._by_header = _HeaderIndex()
         self._positions = count()
         for binding in exchange.bindings:
             self._add(binding)
@@ -61,13 +62,15 @@ class Matcher:
             case ExchangeKind.TOPIC:
                 return [binding for _, binding in sorted(_led_to(self._root, words_of(routing_key)))]
             case ExchangeKind.HEADERS:
-                return [binding for binding in self.exchange.bindings if _has(headers, binding)]
+                return self._by_header.fitting(headers)
 
     def _add(self, binding: Binding) -> None:
         if self.exchange.kind is ExchangeKind.DIRECT:
             self._direct.setdefault(binding.routing_key, {})[binding] = None
         elif self.exchange.kind is ExchangeKind.TOPIC:
             self._root.add(binding, next(self._positions))
+        elif self.exchange.kind is ExchangeKind.HEADERS:
+            self._by_header.add(binding, next(self._positions))
 
     def _remove(self, binding: Binding) -> None:
         if self.exchange.kind is ExchangeKind.DIRECT:
@@ -76,6 +79,8 @@ class Matcher:
                 del self._direct[binding.routing_key]
         elif self.exchange.kind is ExchangeKind.TOPIC:
             self._root.remove(binding, words_of(binding.routing_key))
+        elif self.exchange.kind is ExchangeKind.HEADERS:
+            self._by_header.remove(binding)
 
 
 @dataclass(slots=True, eq=False)
@@ -130,6 +135,39 @@ def _with_none(places: dict[_Place, None]) -> dict[_Place, None]:
             places[behind] = None
             waiting.append(behind)
     return places
+
+
+class _HeaderIndex:
+    """The bindings of a headers exchange, by the name and value of a header that a matching record must have.
+
+    A binding that needs any of its headers is listed under each. One that needs all is listed under the one with the
+    fewest bindings so far, so that a header that all bindings share does not make each a candidate.
+    """
+
+    def __init__(self) -> None:
+        self._listed: dict[tuple[str, bytes] | None, dict[Binding, int]] = {}
+        """Bindings with their positions. Those without headers are under None."""
+
+    def add(self, binding: Binding, position: int) -> None:
+        keys: Sequence[tuple[str, bytes] | None] = binding.headers or (None,)
+        if not binding.any:
+            keys = [min(keys, key=lambda key: len(self._listed.get(key, ())))]
+        for key in keys:
+            self._listed.setdefault(key, {})[binding] = position
+
+    def remove(self, binding: Binding) -> None:
+        for key in binding.headers or (None,):
+            if (listed := self._listed.get(key)) is not None:
+                listed.pop(binding, None)
+                if not listed:
+                    del self._listed[key]
+
+    def fitting(self, headers: Headers) -> list[Binding]:
+        candidates = dict(self._listed.get(None, {}))
+        for name, values in headers.items():
+            for value in (b"", *values):
+                candidates.update(self._listed.get((name, value), ()))
+        return sorted((binding for binding in candidates if _has(headers, binding)), key=candidates.__getitem__)
 
 
 def _has(headers: Headers, binding: Binding) -> bool:

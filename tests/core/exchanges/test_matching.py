@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftmq.core.exchanges import matching
 from raftmq.core.exchanges.matching import Matcher, words_of
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 
@@ -122,3 +123,14 @@ def test_every_kind_agrees_with_the_plainest_matcher(
 ) -> None:
     expected = [binding.topic for binding in bindings if naive(kind, binding, key, given_headers)]
     assert fitting(kind, bindings, key, given_headers) == expected
+
+
+def test_a_headers_exchange_tests_only_the_bindings_that_name_a_header_of_the_record(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    shared = ("kind", b"order")
+    bindings = [Binding(topic=f"t{number}", headers=(shared, ("shop", b"%d" % number))) for number in range(5_000)]
+    tested, has = [], matching._has
+    monkeypatch.setattr(matching, "_has", lambda given, binding: tested.append(binding) or has(given, binding))
+    assert fitting(ExchangeKind.HEADERS, bindings, "", [shared, ("shop", b"77")]) == ["t77"]
+    assert len(tested) <= 2
