@@ -61,7 +61,7 @@ class CreateTopicRequest(_message.Message):
     min_in_sync_replicas: _builtins.int
     """Minimum ISR size, from a majority up to the replication factor. 0 uses the majority."""
     max_batch_bytes: _builtins.int
-    """Maximum batch size, at most 8 MiB. 0 uses the cluster's default. Note that gRPC clients accept
+    """Maximum batch size, at most 17 MiB. 0 uses the cluster's default. Note that gRPC clients accept
     responses of up to 4 MiB unless configured otherwise.
     """
     validate_only: _builtins.bool

@@ -1408,7 +1408,8 @@ class GetServerInfoResponse(_message.Message):
       and `reuse_attempt_id` of ReceiveRequest; `sqs_settings` of topics, `leader_node_id` and
       `despite_absent_nodes` of CreateTopicRequest; CreateAccessKey, DeleteAccessKey,
       ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
-    - 14: topics are created, and partitions added, while a minority of their replicas is down;
+    - 14: `worker_weight` and `worker_priority` of ReceiveRequest;
+      topics are created, and partitions added, while a minority of their replicas is down;
       `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
       CancelScheduledRequest.
     """

@@ -487,6 +487,8 @@ class ReceiveRequest(_message.Message):
     FILL_FIELD_NUMBER: _builtins.int
     ONLY_EXISTING_GROUP_FIELD_NUMBER: _builtins.int
     REUSE_ATTEMPT_ID_FIELD_NUMBER: _builtins.int
+    WORKER_WEIGHT_FIELD_NUMBER: _builtins.int
+    WORKER_PRIORITY_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
@@ -532,6 +534,14 @@ class ReceiveRequest(_message.Message):
     """If the earlier call with `attempt_id` has finished and has no messages still leased, treat this
     as a new call instead of returning empty.
     """
+    worker_weight: _builtins.int
+    """The number of consumers that this worker stands for, at most 10,000; 0 means 1. Waiting calls
+    share the ready messages in proportion to it.
+    """
+    worker_priority: _builtins.int
+    """Waiting calls with a higher priority get messages first. With `single_active_worker`, such a
+    worker becomes the active one once the current one has settled its messages.
+    """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
         """The lease duration, from 100 ms to 12 h. The default is the group's setting."""
@@ -567,10 +577,12 @@ class ReceiveRequest(_message.Message):
         fill: _builtins.bool = ...,
         only_existing_group: _builtins.bool = ...,
         reuse_attempt_id: _builtins.bool = ...,
+        worker_weight: _builtins.int = ...,
+        worker_priority: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "lease", b"lease", "max_wait", b"max_wait", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "fill", b"fill", "group", b"group", "key_run_max", b"key_run_max", "lease", b"lease", "leave", b"leave", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "only_existing_group", b"only_existing_group", "partition", b"partition", "reuse_attempt_id", b"reuse_attempt_id", "topic", b"topic", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "fill", b"fill", "group", b"group", "key_run_max", b"key_run_max", "lease", b"lease", "leave", b"leave", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "only_existing_group", b"only_existing_group", "partition", b"partition", "reuse_attempt_id", b"reuse_attempt_id", "topic", b"topic", "worker", b"worker", "worker_priority", b"worker_priority", "worker_weight", b"worker_weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015

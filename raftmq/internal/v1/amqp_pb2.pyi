@@ -241,6 +241,8 @@ class QueueCall(_message.Message):
     VERDICT_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     BINDING_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
     call: _builtins.int
     """A raftmq.protocols.amqp.transient.remote_client.Call."""
     queue: _builtins.str
@@ -255,6 +257,9 @@ class QueueCall(_message.Message):
     """The settlement, a raftmq.protocols.amqp.queue.Verdict."""
     binding: _builtins.str
     """To bind and unbind: as `QueueFact.detail`."""
+    weight: _builtins.int
+    """To take messages: as `worker_weight` and `worker_priority` in raftmq.v1.ReceiveRequest."""
+    priority: _builtins.int
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -270,10 +275,12 @@ class QueueCall(_message.Message):
         verdict: _builtins.int = ...,
         tokens: _abc.Iterable[_builtins.bytes] | None = ...,
         binding: _builtins.str = ...,
+        weight: _builtins.int = ...,
+        priority: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_id", b"attempt_id", "binding", b"binding", "born", b"born", "call", b"call", "count", b"count", "queue", b"queue", "tokens", b"tokens", "verdict", b"verdict", "wait_ms", b"wait_ms", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_id", b"attempt_id", "binding", b"binding", "born", b"born", "call", b"call", "count", b"count", "priority", b"priority", "queue", b"queue", "tokens", b"tokens", "verdict", b"verdict", "wait_ms", b"wait_ms", "weight", b"weight", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

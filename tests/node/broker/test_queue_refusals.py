@@ -58,6 +58,7 @@ BAD: list[tuple[str, str, dict[str, Any]]] = [
     ("Receive", "partition", {"partition": None, "no_forward": True}),
     ("Receive", "max_messages", {"max_messages": 10_001}),
     ("Receive", "key_run_max", {"key_run_max": 10_001}),
+    ("Receive", "worker_weight", {"worker_weight": 10_001}),
     ("Receive", "max_bytes", {"max_bytes": 4 * 2**20 + 1}),
     ("Receive", "lease", {"lease": Duration(nanos=99_000_000)}),
     ("Receive", "max_wait", {"max_wait": BACKWARDS}),
@@ -124,7 +125,7 @@ BAD: list[tuple[str, str, dict[str, Any]]] = [
     ("FindProcessedKeys", "partitions", {"partitions": [0] * 10_001}),
 ]
 ANYTHING = {
-    "Receive": {"no_forward", "leave", "fill", "only_existing_group", "reuse_attempt_id"},
+    "Receive": {"no_forward", "leave", "fill", "only_existing_group", "reuse_attempt_id", "worker_priority"},
     "Extend": {"alone"},
     "Release": {"undelivered"},
     "Peek": {"no_forward"},

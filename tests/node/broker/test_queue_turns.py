@@ -130,3 +130,39 @@ def test_a_worker_that_leaves_takes_nothing_along(queues: Queues) -> None:
     queues.pass_time(2)
     assert list(waiting.result().messages) == []
     assert [message.attempt for message in queues.take(worker="b")] == [1]
+
+
+def test_workers_share_messages_in_proportion_to_their_weights(queues: Queues) -> None:
+    queues.declare()
+    weights = {"one": 1, "four": 4}
+    calls = {name: queues.wait(100, worker=name, worker_weight=weight) for name, weight in weights.items()}
+    served = []
+    for number in range(10):
+        queues.send(number)
+        queues.pass_time(0.1)
+        (name,) = [name for name, call in calls.items() if call.done()]
+        served.append(name)
+        calls[name] = queues.wait(100, worker=name, worker_weight=weights[name])
+    assert served == ["one", "four", "four", "four", "four"] * 2
+    queues.send(*range(50))
+    queues.pass_time(0.1)
+    assert [len(call.result().messages) for call in calls.values()] == [10, 40]
+
+
+def test_a_waiting_worker_with_a_higher_priority_is_served_first(queues: Queues) -> None:
+    queues.declare()
+    low, high = queues.wait(5, worker="a"), queues.wait(3, worker="b", worker_priority=1)
+    queues.send(0, 1, 2, 3)
+    queues.pass_time(0.1)
+    assert (values(high.result().messages), values(low.result().messages)) == ([0, 1, 2], [3])
+
+
+def test_a_higher_priority_becomes_active_once_the_active_worker_has_settled(queues: Queues) -> None:
+    queues.declare(single_active_worker=True)
+    queues.send(0, 1, 2)
+    (held,) = queues.take(1, worker="a")
+    high = queues.wait(1, worker="b", worker_priority=1)
+    assert (queues.take(worker="a"), high.done()) == ([], False)
+    queues.ask("Ack", tokens=[held.token])
+    queues.pass_time(0.1)
+    assert (values(high.result().messages), queues.take(worker="a")) == ([1], [])

@@ -173,6 +173,8 @@ class ReceiveMethod:
             request.leave,
             request.key_run_max,
             request.reuse_attempt_id,
+            request.worker_weight or 1,
+            request.worker_priority,
         )
         leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
         statuses = None
@@ -390,6 +392,7 @@ def check(request: queue_pb2.ReceiveRequest) -> None:
     """Validate all fields except the topic, group and partition."""
     expect_at_most(MESSAGES_MAX, request.max_messages, "max_messages")
     expect_at_most(MESSAGES_MAX, request.key_run_max, "key_run_max")
+    expect_at_most(MESSAGES_MAX, request.worker_weight, "worker_weight")
     expect_at_most(BYTES_MAX, request.max_bytes, "max_bytes")
     if len(request.worker.encode()) > WORKER_BYTES_MAX:
         raise InvalidArgument(f"has more than {WORKER_BYTES_MAX} bytes", field="worker")

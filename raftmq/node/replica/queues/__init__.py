@@ -6,6 +6,7 @@
       │ ├ lookahead       enqueues new records into the group
       │ ├ sweeper         removes records that expire, overflow or are purged
       │ ├ worker_line     chooses the worker of a group with a single active worker
+      │ ├ worker_turns    divides messages among waiting calls by priority and weight
       │ ├ scope           ties delivery tokens to one group of one cluster
       │ ├ settling        transactional acknowledgements, lease extensions and statuses
       │ └ peek            inspects records, and redrives or drops parked ones

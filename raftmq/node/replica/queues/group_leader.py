@@ -68,6 +68,7 @@ from raftmq.node.replica.queues.scope import LeaseScope
 from raftmq.node.replica.queues.settings import age_of, settings_of
 from raftmq.node.replica.queues.sweeper import Sweeper
 from raftmq.node.replica.queues.worker_line import WorkerLine
+from raftmq.node.replica.queues.worker_turns import WorkerTurns, shares
 
 if TYPE_CHECKING:
     from raftmq.node.replica.queues.queue_leader import QueueLeader
@@ -102,6 +103,7 @@ class QueueGroupLeader:
         self.lookahead = Lookahead(self)
         self.sweeper = Sweeper(self)
         self._line: WorkerLine | None = None
+        self._turns = WorkerTurns()
         self._is_held = False
         """Whether the first call that could be served is waiting for an enqueue or a sweep."""
         self._told = (0, 0)
@@ -209,11 +211,11 @@ class QueueGroupLeader:
             receiving.cancel()
 
     def add_call(self, request: ReceiveRequest) -> PendingReceive:
-        """Queue a call behind the pending ones."""
+        """Queue a call among the pending ones."""
         loop, leader = asyncio.get_running_loop(), self.leader
         now = loop.time()
         pending = PendingReceive(request, loop.create_future(), now, leader.next_offset, leader.stamp()[1], now)
-        self._pending.append(pending)
+        self._turns.enqueue(self._pending, pending)
         self.leader.wake()
         return pending
 
@@ -410,10 +412,11 @@ class QueueGroupLeader:
         self._line = self._line or WorkerLine(state.leases)
         calling = [call.request.worker for call in (*self._granted, *self._pending) if not call.is_abandoned]
         self._line.update(calling, state.leases, asyncio.get_running_loop().time())
+        self._line.preempt([call.request for call in self._pending], state.leases, is_granting=bool(self._granted))
         return self._line
 
     def _is_served(self, call: PendingReceive) -> bool:
-        return self._line is None or call.request.worker == self._line.active
+        return self._line is None or self._line.serves(call.request.worker)
 
     def _served(self) -> list[PendingReceive]:
         """The pending calls that may get messages."""
@@ -426,7 +429,7 @@ class QueueGroupLeader:
         left = state.grantable(tick) + self.lookahead.arriving - self._granting
         if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
             left = wanted  # records that are due now are ready when the grants are applied
-        share = -(-left // len(calls)) if len(calls) > 1 else GRANT_MAX
+        share = shares(calls, left)
         for pending in calls:
             if left <= 0:
                 return
@@ -438,7 +441,7 @@ class QueueGroupLeader:
                 return
             fitting = max(1, pending.request.bytes // self.leader.records.mean_bytes)
             run_max = self._run_max(pending) or 1
-            count = min(pending.request.messages, fitting, share * run_max, GRANT_MAX)
+            count = min(pending.request.messages, fitting, share(pending.request) * run_max, GRANT_MAX)
             left -= -(-count // run_max)
             self._pending.remove(pending)
             self.sweeper.before_grant(state, pending)
@@ -485,6 +488,7 @@ class QueueGroupLeader:
                 if pending.is_abandoned:
                     self._release(answer, secret, answer.offsets)
                 else:
+                    self._turns.granted(pending.request, len(answer.offsets))
                     pending.answer.set_result((answer, secret))
             elif self._closed is not None:
                 _fail(pending, self._closed.copy())

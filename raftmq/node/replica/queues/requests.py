@@ -39,6 +39,10 @@ class ReceiveRequest:
     """Maximum number of messages per key in a group ordered by key. 0 means one."""
     reuses_id: bool = False
     """Whether this counts as a new call if the earlier one with `attempt_id` has ended and left nothing to repeat."""
+    weight: int = 1
+    """The number of consumers that the worker stands for."""
+    priority: int = 0
+    """Waiting calls with a higher priority are served first."""
 
 
 class Delivery(NamedTuple):
