@@ -19,7 +19,8 @@ LEASE_MS_MIN, LEASE_MS_MAX = 100, 12 * 3_600_000
 DELAY_MS_MAX = 30 * 86_400_000
 _KEYS_MAX = 1_000_000
 _SAMPLE_MAX = 1_000_000
-_BATCH_BYTES_MIN, _BATCH_BYTES_MAX = 1024, 8 * 1024 * 1024
+_BATCH_BYTES_MIN, _BATCH_BYTES_MAX = 1024, 17 * 1024 * 1024
+"""The largest batch holds a message of 16 MiB, which RabbitMQ accepts by default, with its headers."""
 
 CleanupPolicy = Literal["delete", "compact", "compact_delete"]
 OverflowPolicy = Literal["reject", "block", "drop_oldest", "sample", "drop_lowest_priority"]

@@ -82,9 +82,13 @@ class ConnectionRegistry(Generic[ConnectionT]):
         """Iterate over a copy, so that connections can be closed in the loop."""
         return iter(tuple(self._open))
 
+    @property
+    def is_full(self) -> bool:
+        return len(self._open) >= self.limit
+
     def admit(self, connection: ConnectionT, host: str) -> bool:
         """Register a new connection from `host`, or abort it and return False."""
-        if len(self._open) >= self.limit:
+        if self.is_full:
             if not self._idle:
                 self.log_rejection(host)
                 connection.abort()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import struct
+import sys
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -74,8 +76,9 @@ REFUSED = {
     "another's user id": (PUBLISH + head(0, write_properties({"user_id": b"admin"})), 406),
     "copies that are no list": (PUBLISH + head(0, write_properties({"headers": table({"CC": "q"})})), 406),
     "an acknowledgement of nothing": (method("basic.ack", tag=9), 406),
-    "a pattern that raftmq does not take": (
-        method("queue.declare", exclusive=True) + method("queue.bind", source="amq.topic", key="a*"), 406,
+    "a binding with too many headers": (
+        method("queue.declare", exclusive=True)
+        + method("queue.bind", source="amq.match", arguments=dict.fromkeys("abcdefghijklmnopq", 1)), 406,
     ),
 }  # fmt: skip
 
@@ -101,6 +104,32 @@ async def test_an_unauthenticated_client_gets_no_large_frames_and_no_channel(nod
         async with dialled(node.config.nodes[0].amqp_port) as client:
             client.writer.write(methods.PROTOCOL + data)
             assert (await rejection(client.delivery())).code == code
+
+
+async def test_the_socket_stays_open_after_close_ok_until_the_client_closes_it(node: LocalCluster) -> None:
+    async with dialled(node.config.nodes[0].amqp_port) as client:
+        await client.open("guest", "guest")
+        await client.close()
+        await client.close()  # Only a socket that is still open can answer this.
+
+
+@pytest.mark.slow
+async def test_a_client_beyond_the_connection_limit_is_told_so(tmp_path: Path) -> None:
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nulimit -n 320\nexec "{sys.executable}" "$@"\n')
+    python.chmod(0o755)
+    *ports, amqp = free_ports(4)
+    config = ClusterConfig(cluster="one", nodes=(launcher.entry(1, tmp_path, tuple(ports), amqp_port=amqp),))
+    async with launcher.started(LocalCluster(config, python=str(python))) as small, AsyncExitStack() as clients:
+        admitted = []
+
+        async def connect_all() -> None:
+            while True:
+                admitted.append(await clients.enter_async_context(connected(small)))
+
+        refused = await rejection(connect_all())
+        assert (refused.code, f"connection limit ({len(admitted)})" in refused.text) == (530, True)
+        assert "connection rejected" in small.log_file(NodeId(1)).read_text()
 
 
 async def test_a_client_that_sends_no_heartbeats_is_hung_up_on(node: LocalCluster) -> None:

@@ -186,6 +186,14 @@ async def test_a_message_that_cannot_be_stored_is_not_lost_in_silence(cluster: L
         assert (await rejection(rabbit.delivery())).code == 404
 
 
+async def test_a_durable_queue_takes_a_message_of_16_mib(cluster: LocalCluster) -> None:
+    async with connected(cluster) as publisher, connected(cluster, 2) as consumer:
+        await publisher.declare("large")
+        await publisher.publish("large", body := bytes(16 * 2**20), headers={"note": "x" * 100_000})
+        assert (await consumer.get("large")).body == body
+        assert (await rejection(publisher.publish("large", body + b"x"))).code == 406
+
+
 async def test_a_program_that_ends_without_a_word_has_published_all(cluster: LocalCluster) -> None:
     async with connected(cluster, confirms=False) as hasty, connected(cluster, 2) as reader:
         hasty.send(Queue.Declare(queue="hasty", durable=True, nowait=True))
@@ -209,6 +217,33 @@ async def test_a_quota_slows_a_publisher_down(cluster: LocalCluster, whose: str)
         assert rabbit.confirmed == 1, "the second waits for a quarter of an hour"
         await client.admin.delete_quota(whose)
         await rabbit.until_confirmed()
+
+
+async def test_a_consumer_without_a_prefetch_limit_gets_no_more_than_its_quota_at_once(cluster: LocalCluster) -> None:
+    async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
+        await client.admin.set_quota("", fetch_bytes_per_s=3)
+        await rabbit.declare("metered")
+        await rabbit.publish("metered", *[bytes(1_000)] * 50)
+        await rabbit.consume("metered")
+        await rabbit.delivery()
+        assert (await rabbit.count("metered"), len(rabbit.unasked)) == (49, 0)
+        await client.admin.delete_quota("")
+        for _ in range(49):
+            await rabbit.delivery()
+
+
+@pytest.mark.parametrize("overflow", ["drop-head", "reject-publish"])
+async def test_a_burst_does_not_overflow_a_short_queue_whose_consumer_has_credit(
+    cluster: LocalCluster,
+    overflow: str,
+) -> None:
+    async with connected(cluster) as publisher, connected(cluster, 2) as consumer:
+        await consumer.declare("short", x_max_length=20, x_overflow=overflow)
+        await consumer.consume("short", no_ack=True)
+        await publisher.publish("short", *(b"%d" % number for number in range(100)))
+        assert publisher.refused == []
+        for number in range(100):
+            assert int((await consumer.delivery()).body) == number
 
 
 async def test_other_virtual_hosts_are_refused_clearly(cluster: LocalCluster) -> None:

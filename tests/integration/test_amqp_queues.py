@@ -260,3 +260,65 @@ async def test_nodes_that_declare_one_name_at_once_get_one_queue(place: Place) -
             await asyncio.gather(*(client.declare(name, lasts=place.lasts) for client in clients))
             await asyncio.gather(*(client.publish(name, b"x") for client in clients))
             assert [await client.count(name) for client in clients] == [3, 3, 3]
+
+
+async def test_a_message_that_is_published_again_with_its_history_is_not_taken_for_a_cycle(place: Place) -> None:
+    client, (lower, tasks) = place.client, await place.with_graves(x_message_ttl=1)
+    upper = await place.queue(x_message_ttl=1, x_dead_letter_exchange="", x_dead_letter_routing_key=lower)
+    await client.consume(tasks, no_ack=True)
+    headers = {}
+    for _ in range(2):
+        await client.publish(upper, b"task", headers=headers)
+        headers = (await client.delivery()).properties.headers
+        assert [(one["queue"], one["count"]) for one in headers["x-death"]] == [(lower, 1), (upper, 1)]
+        assert not [name for name in headers if "raftmq" in name]
+
+
+async def test_a_full_queue_can_also_dead_letter_what_it_rejects(place: Place) -> None:
+    client, (queue, graves) = place.client, await place.with_graves(x_max_length=1, x_overflow="reject-publish-dlx")
+    await client.consume(graves, no_ack=True)
+    await client.publish(queue, b"kept", b"too much")
+    letter = await client.delivery()
+    assert (client.refused, letter.body, letter.properties.headers["x-death"][0]["reason"]) == (
+        [2],
+        b"too much",
+        "maxlen",
+    )
+    assert await client.drain(queue) == [b"kept"]
+
+
+async def test_a_wildcard_within_a_word_of_a_binding_key_is_an_ordinary_character(place: Place) -> None:
+    client, queue = place.client, await place.queue()
+    await client.bind(queue, "amq.topic", "C#.*")
+    for key in ("C.jobs", "C#.jobs", "Cpp.jobs"):
+        await client.publish(key, key.encode(), exchange="amq.topic")
+    await client.call(Queue.Unbind(queue=queue, exchange="amq.topic", routing_key="C#.*"))
+    await client.publish("C#.jobs", b"unbound", exchange="amq.topic")
+    assert await client.drain(queue) == [b"C#.jobs"]
+
+
+async def test_a_transaction_routes_each_message_when_it_is_published(place: Place) -> None:
+    queue = await place.queue()
+    async with connected(place.cluster, confirms=False) as client:
+        await client.call(Tx.Select())
+        client.begin_publish(queue, b"before", "amq.direct")
+        await client.bind(queue, "amq.direct", queue)
+        client.begin_publish(queue, b"after", "amq.direct")
+        await client.call(Tx.Commit())
+        client.begin_publish(queue, b"", "missing")
+        assert (await rejection(client.count(queue))).code == 404
+    assert await place.client.drain(queue) == [b"after"]
+
+
+async def test_consumers_on_different_nodes_get_equal_shares(place: Place) -> None:
+    client, queue = place.client, await place.queue()
+    async with connected(place.cluster, 3) as other:
+        await client.consume(queue, no_ack=True)
+        for _ in range(4):
+            await other.consume(queue, no_ack=True)
+        for _ in range(20):
+            await place.maker.publish(queue, b"job")
+            for one in (client, other, client, other):  # After these round trips, both nodes wait for messages again.
+                await one.count(queue)
+    assert len(client.unasked) + len(other.unasked) == 20
+    assert len(client.unasked) < 8, "it would get 10 if the nodes took turns"

@@ -73,7 +73,7 @@ def test_all_that_is_left_out_is_named() -> None:
                 queue("amq.gen-1"), queue("a b"), queue("a_x20_b"),
             ],
             "exchanges": [exchange("ring", "x-consistent-hash"), exchange("in", "topic", {"x-what": 2})],
-            "bindings": [binding("in", "brief"), binding("ring", "odd", "1"), binding("in", "odd", "a." * 40)],
+            "bindings": [binding("in", "brief"), binding("ring", "odd", "1"), binding("in", "odd", "a." * 200)],
             "policies": [
                 policy("ha", "odd", {"ha-mode": "all", "federation-upstream": "up"}), policy("idle", "^$", {}),
                 policy("posix", "[[:digit:]]", {"max-length": 1}),
@@ -85,12 +85,12 @@ def test_all_that_is_left_out_is_named() -> None:
         ("arguments", "x-odd=1 of odd"), ("arguments", "x-queue-mode='lazy' of odd"), ("arguments", "x-what=2 of in"),
         ("arguments", "x-max-length=0 of odd"), ("queues", "brief"), ("queues", "amq.gen-1"), ("queues", "a_x20_b"),
         ("streams", "log"), ("exchanges", "ring"), ("bindings", "in -> brief"), ("bindings", "ring -> odd (1)"),
-        ("bindings", f"in -> odd ({'a.' * 40})"), ("keys of policies", "ha-mode='all' of ha"),
+        ("bindings", f"in -> odd ({'a.' * 200})"), ("keys of policies", "ha-mode='all' of ha"),
         ("keys of policies", "federation-upstream='up' of ha"), ("policies", "idle"), ("policies", "posix"),
         ("shovel parameters", "dig"), ("users", "ann"), ("permissions", "ann"), ("virtual hosts", "staging"),
     }  # fmt: skip
-    assert plan.queues["odd"].declared.arguments == {"x-overflow": "reject-publish"}
-    assert named(plan.changed) == {("arguments", "x-overflow='reject-publish-dlx' of odd")}
+    assert plan.queues["odd"].declared.arguments == {"x-overflow": "reject-publish-dlx"}
+    assert not plan.changed
     assert ([*plan.queues], [*plan.exchanges], plan.bindings) == (["odd", "a_x20_b"], ["in"], {})
 
 

@@ -421,8 +421,8 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
             f"{exchange.name} is of kind {kind.name.lower()}, which looks at no headers", field="binding.headers"
         )
     check_routing_key(binding.routing_key, "binding.routing_key")
-    if kind is ExchangeKind.TOPIC:
-        _check_pattern(binding.routing_key)
+    if kind is ExchangeKind.TOPIC and not binding.label:  # AMQP clients may bind any key, such as "C#.jobs"
+        check_pattern(binding.routing_key)
     if binding.any and not binding.headers:
         raise InvalidArgument("any of no headers fits nothing", field="binding.headers")
     _check_headers(binding)
@@ -442,7 +442,8 @@ def check_routing_key(routing_key: str, field: str) -> None:
         raise InvalidArgument(f"a routing key has at most {ROUTING_KEY_BYTES_MAX} bytes, not {size}", field=field)
 
 
-def _check_pattern(pattern: str) -> None:
+def check_pattern(pattern: str) -> None:
+    """Raise InvalidArgument if a pattern has too many words, or a wildcard within a word."""
     words = pattern.split(".")
     if len(words) > PATTERN_WORDS_MAX:
         raise InvalidArgument(

@@ -71,8 +71,12 @@ AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each oth
 FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep the time of each first delivery
 RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
 SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
+LARGE_BATCHES = 13  # a topic's `max_batch_bytes` may exceed ``SMALL_BATCH_BYTES``
+REJECT_PUBLISH_DLX = 13  # AMQP queues may be declared with this overflow policy, which older nodes cannot parse
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
+
+SMALL_BATCH_BYTES = 8 * 1024 * 1024
 
 
 def needed_for(event: Event) -> int:
@@ -93,6 +97,8 @@ def needed_for(event: Event) -> int:
         return USERS
     if isinstance(event, PartitionsAdded):
         return MORE_PARTITIONS
+    if isinstance(event, TopicCreated | TopicAltered) and event.settings.max_batch_bytes > SMALL_BATCH_BYTES:
+        return LARGE_BATCHES
     if isinstance(event, TopicCreated) and event.kind is not TopicKind.RECORDS:
         return 2 if event.kind is TopicKind.CONSUMER_GROUPS else TRANSACTIONS
     if isinstance(event, TopicCreated) and event.name.startswith("__"):

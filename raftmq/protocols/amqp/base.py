@@ -31,6 +31,8 @@ class BaseConnection(FlowControl, ABC):
         self.vhost = vhost
         self.frame_bytes = UNAUTHENTICATED_BYTES
         """The largest frame that either side may send."""
+        self.quota_credit = 1
+        """The number of messages that the client's quota allows now, judging by the size of the latest ones."""
 
     @abstractmethod
     def can(self, capability: str) -> bool:
@@ -45,8 +47,8 @@ class BaseConnection(FlowControl, ABC):
         """Handle a frame that has arrived for the channel `number`."""
 
     @abstractmethod
-    def write_message(self, frames: bytes) -> None:
-        """Send the frames of messages, and charge them to the client's quota."""
+    def write_message(self, frames: bytes, count: int = 1) -> None:
+        """Send the frames of `count` messages, and charge them to the client's quota."""
 
     @abstractmethod
     def has(self, channel: BaseChannel) -> bool:

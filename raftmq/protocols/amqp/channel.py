@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from raftmq.core.metadata import features
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations, methods, permissions
 from raftmq.protocols.amqp.base import BaseChannel, BaseConnection
@@ -272,6 +273,10 @@ class Channel(BaseChannel):
             wanted = declarations.declared_queue(
                 name, request.durable, request.exclusive, request.auto_delete, request.arguments
             )
+            if wanted.dead_letters_overflow:
+                self.connection.vhost.require_cluster_version(
+                    "reject-publish-dlx", features.REJECT_PUBLISH_DLX, Code.PRECONDITION_FAILED
+                )
             queue = await self._topology.declare_queue(self._session, wanted)
             if isinstance(queue, MemoryQueue) and queue.owner is self._session:
                 self.connection.own(queue)

@@ -18,10 +18,12 @@ from typing import TYPE_CHECKING, Any, cast
 import structlog
 
 from raftmq.common.auth.audit import client_address
+from raftmq.core.metadata import features
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import methods
 from raftmq.protocols.amqp.base import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.channel import Channel, closing_fields
+from raftmq.protocols.amqp.consuming import UNACKNOWLEDGED_MAX
 from raftmq.protocols.amqp.errors import AmqpError, Code, to_amqp_error
 from raftmq.protocols.amqp.flow import WRITE_BYTES
 from raftmq.protocols.amqp.methods import BODY, FRAME_END, FRAME_HEAD, FRAME_OVERHEAD, HEARTBEAT, METHOD, PROTOCOL
@@ -38,7 +40,7 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 CLOSE_S = 5.0
-"""The time that a client has to confirm that its connection is closed."""
+"""The time that a client has to confirm that its connection is closed, or to close the socket."""
 ARRIVAL_S = 60.0
 """The time in which a large message must arrive. Memory is reserved for it meanwhile."""
 FRAME_BYTES_MIN, FRAME_BYTES = 4_096, 128 * 1024
@@ -70,13 +72,20 @@ _CLOSE, _CLOSE_OK, _CHANNEL_OPEN, _CHANNEL_CLOSE_OK = (
 
 
 class Connection(BaseConnection):
-    """One client's connection. It parses frames, performs the handshake and owns the channels."""
+    """One client's connection. It parses frames, performs the handshake and owns the channels.
 
-    def __init__(self, vhost: VirtualHost, registry: ConnectionRegistry[Connection]) -> None:
+    If `registry` is full, it waits in `rejected` until the handshake has come far enough to tell the client why.
+    """
+
+    def __init__(
+        self, vhost: VirtualHost, registry: ConnectionRegistry[Connection], rejected: ConnectionRegistry[Connection]
+    ) -> None:
         super().__init__(vhost)
         self.channels: dict[int, Channel] = {}
         self.ending: asyncio.Task[None] | None = None
         self._registry = registry
+        self._rejected = rejected
+        self._is_rejected = False
         self._channels_max = CHANNELS_MAX
         self._variables = contextvars.Context()
         self._arrived = b""
@@ -95,7 +104,10 @@ class Connection(BaseConnection):
         self._variables.run(client_address.set, peer.host)  # for the audit log
         self.session = Session(self.context, peer.host, peer.caller, is_encrypted=peer.is_encrypted)
         self._transport.set_write_buffer_limits(WRITE_BYTES)
-        if self._registry.admit(self, peer.host):
+        self._is_rejected = self._registry.is_full and not self._rejected.is_full
+        if self._is_rejected:
+            self._registry.log_rejection(peer.host)
+        if (self._rejected if self._is_rejected else self._registry).admit(self, peer.host):
             self._after(HANDSHAKE_S, self.abort)
 
     def abort(self) -> None:
@@ -163,8 +175,10 @@ class Connection(BaseConnection):
         code = payload[:4] if kind == METHOD else b""
         try:
             if self._is_closing or self.ending is not None:
-                if not number and self._is_closing and code in (_CLOSE, _CLOSE_OK):
-                    self._close(answer=code == _CLOSE)
+                if not number and self._is_closing and code == _CLOSE:  # both sides closed at the same time
+                    self._confirm_close()
+                elif not number and self._is_closing and code == _CLOSE_OK:
+                    self._close()
             elif number and self._is_open:
                 self._on_channel(kind, number, payload)
             elif number or kind != METHOD:
@@ -250,9 +264,13 @@ class Connection(BaseConnection):
         self._heartbeat_s, self._expected = request.heartbeat_s, "connection.open"
 
     async def _open(self, request: requests.ConnectionOpen) -> None:
+        if self._is_rejected:
+            raise AmqpError(
+                Code.NOT_ALLOWED, f"connection refused: node connection limit ({self._registry.limit}) is reached"
+            )
         if request.vhost not in ("/", ""):
             raise AmqpError(Code.NOT_ALLOWED, f"vhost {request.vhost} not found: raftmq has the virtual host '/' alone")
-        self.vhost.require_cluster_version()
+        self.vhost.require_cluster_version("AMQP", features.AMQP, Code.NOT_ALLOWED)
         if self.ending is None:
             self._is_open = True
             self.flow_changed()
@@ -297,9 +315,13 @@ class Connection(BaseConnection):
         if not self._is_closing:
             self.write(methods.frame(METHOD, 0, methods.encode(name, **values)))
 
-    def write_message(self, frames: bytes) -> None:
+    def write_message(self, frames: bytes, count: int = 1) -> None:
         self.write(frames)
-        if self.context.calls.quotas.active and self.session.charge_delivery(len(frames)) and not self._is_throttled:
+        if not self.context.calls.quotas.active:
+            return
+        allowance = self.session.charge_delivery(len(frames))
+        self.quota_credit = 1 + int(min(max(0, allowance) * count / len(frames), UNACKNOWLEDGED_MAX))
+        if allowance <= 0 and not self._is_throttled:
             self._is_throttled = True
             self.flow_changed()
             self.spawn(self._throttle())
@@ -312,7 +334,7 @@ class Connection(BaseConnection):
     def flow_changed(self) -> None:
         self.takes_messages = self._is_open and not self._is_congested and not self._is_throttled
         for channel in self.channels.values() if self.takes_messages else ():
-            channel.subscriber.feed_soon()
+            channel.subscriber.resume_all()
 
     def notify_blocked(self, reason: str | None) -> None:
         if self._is_open and self.can("connection.blocked"):
@@ -339,9 +361,17 @@ class Connection(BaseConnection):
         self._end()
         self._after(0.1 if self._is_garbled else CLOSE_S, self._close)
 
-    def _close(self, *, answer: bool = False) -> None:
-        if answer:
-            self.write(methods.frame(METHOD, 0, methods.encode("connection.close_ok")))
+    def _confirm_close(self) -> None:
+        """Send ``connection.close-ok``, and leave it to the client to close the socket, as RabbitMQ does.
+
+        Some clients report a broken connection if they see the end of the stream before they have handled the reply.
+        """
+        self.write(methods.frame(METHOD, 0, methods.encode("connection.close_ok")))
+        if not self._is_closing:
+            self._is_closing = True
+            self._after(CLOSE_S, self._close)
+
+    def _close(self) -> None:
         self._flush()
         self._transport.close()
         self._after(CLOSE_S, self._transport.abort)  # a client that does not read would keep it open
@@ -351,7 +381,8 @@ class Connection(BaseConnection):
         self._after(0, None)
         self._end()
         assert self.ending is not None
-        self.ending.add_done_callback(lambda _: self._registry.discard(self))
+        registry = self._rejected if self._is_rejected else self._registry
+        self.ending.add_done_callback(lambda _: registry.discard(self))
 
     def _end(self, *, is_requested: bool = False) -> None:
         self._is_open = False
@@ -377,8 +408,10 @@ class Connection(BaseConnection):
             for queue in self._queues:
                 self.vhost.queues.delete_now(queue)
             self.channels.clear()
-        if is_requested:
-            self._close(answer=is_safe and not self._is_closing)
+        if is_requested and is_safe and not self._is_closing:
+            self._confirm_close()
+        elif is_requested:
+            self._close()
 
     async def _delete_queues(self) -> None:
         if self._queues:

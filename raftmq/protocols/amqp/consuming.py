@@ -11,7 +11,7 @@ from itertools import groupby, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from raftmq.protocols.amqp import fields, methods, permissions
+from raftmq.protocols.amqp import deaths, fields, methods, permissions
 from raftmq.protocols.amqp.base import BaseChannel
 from raftmq.protocols.amqp.declarations import Declaration, consumer_priority, own_name
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE
@@ -28,6 +28,8 @@ UNACKNOWLEDGED_MAX = 200_000
 CONSUMERS_MAX = 10_000
 """The maximum number of consumers per channel."""
 BUSY_FROM = 16
+PRUNE_FROM = 100
+"""A channel forgets deleted queues once it remembers more queues than this."""
 _DELIVER, _GET_OK = (methods.METHODS[name].code for name in ("basic.deliver", "basic.get_ok"))
 _QUEUE_AND_CONSUMER = itemgetter(0, 1)
 _TAG = struct.Struct(">Q?")
@@ -60,7 +62,8 @@ class Consumer:
         if not self.is_started or not subscriber.connection.takes_messages:
             return 0
         shared = subscriber.limit - subscriber.unsettled
-        return UNACKNOWLEDGED_MAX if self._no_ack and shared > 0 else min(self._limit - self.unsettled, shared)
+        credit = UNACKNOWLEDGED_MAX if self._no_ack and shared > 0 else min(self._limit - self.unsettled, shared)
+        return min(credit, subscriber.connection.quota_credit) if subscriber.quotas.active else credit
 
     def is_busy(self) -> bool:
         return self.unsettled >= max(BUSY_FROM, self.credit())
@@ -80,6 +83,7 @@ class ChannelSubscriber:
         self.connection = channel.connection
         self._vhost = channel.connection.vhost
         self._counts = self._vhost.context.messages
+        self.quotas = self._vhost.context.calls.quotas
         self.prefetch = 0
         """The prefetch limit of each new consumer, or 0 for no limit."""
         self.limit = UNACKNOWLEDGED_MAX
@@ -91,13 +95,15 @@ class ChannelSubscriber:
         """Settlements that wait for ``tx.commit``. It is None unless the channel is transactional."""
         self.touched: dict[Queue, None] = {}
         """Queues with settlements that may not be durable yet."""
+        self._touched_max = PRUNE_FROM
         self._dead_lettering: dict[Queue, None] = {}
         """Queues whose dead letters may still be in flight."""
         self._unacknowledged: OrderedDict[int, Unacknowledged] = OrderedDict()
         self._acknowledged: list[Unacknowledged] = []
         self._tag = 0
         self._turn = 0
-        self._is_feeding = False
+        self._to_feed: dict[Queue, None] = {}
+        """The queues of the consumers that have gained credit since the last round of deliveries."""
 
     # -- consumers ---------------------------------------------------------------------------------------------------
 
@@ -109,7 +115,8 @@ class ChannelSubscriber:
         else:
             self.prefetch = request.count
         self._channel.send("basic.qos_ok")
-        self.feed_soon()
+        if request.is_shared:
+            self.resume_all()
 
     async def consume(self, request: requests.BasicConsume) -> None:
         request.tag = request.tag or f"amq.ctag-{secrets.token_urlsafe(16)}"
@@ -135,6 +142,7 @@ class ChannelSubscriber:
             raise not_found("queue", request.name)
         self._channel.reply(request, "basic.consume_ok", tag=request.tag)
         consumer.is_started = True
+        queue.consumers.resume(consumer)
         queue.feed()
 
     async def _readable(self, name: str) -> Queue:
@@ -216,7 +224,7 @@ class ChannelSubscriber:
         waiting, too_late, tag, frames = self._unacknowledged, self._too_late, self._tag, []
         for message in messages:
             tag += 1
-            envelope, deliveries = message.envelope, message.deliveries
+            envelope, deliveries = deaths.for_client(message.envelope), message.deliveries
             if deliveries and queue.declared.arguments.get("x-queue-type") == "quorum":
                 envelope = envelope.changed(headers={"x-delivery-count": deliveries})
             method = b"".join((head, pack(tag, deliveries > 0), envelope.route, tail))
@@ -233,7 +241,7 @@ class ChannelSubscriber:
         elif consumer is not None:
             consumer.unsettled += len(messages)
             self.unsettled += len(messages)
-        self.connection.write_message(b"".join(frames))
+        self.connection.write_message(b"".join(frames), len(frames))
 
     def acknowledge(self, tag: int) -> None:
         """Acknowledge one message.
@@ -268,14 +276,20 @@ class ChannelSubscriber:
         for (queue, consumer), run in groupby(settled, _QUEUE_AND_CONSUMER):
             messages = [message for _, _, message in run]
             if consumer is not None:
+                if self.unsettled >= self.limit:
+                    self.resume_all()
                 consumer.unsettled -= len(messages)
                 self.unsettled -= len(messages)
+                self._resume(consumer)
             self._counts[_COUNTED[settlement]] += len(messages)
             self.touched[queue] = None
             if settlement is Settlement.REJECT and "x-dead-letter-exchange" in queue.declared.arguments:
                 self._dead_lettering[queue] = None
             queue.settle(settlement, messages)
-        self.feed_soon()
+        if len(self.touched) > self._touched_max:
+            self.touched = {queue: None for queue in self.touched if not queue.is_gone}
+            self._dead_lettering = {queue: None for queue in self._dead_lettering if not queue.is_gone}
+            self._touched_max = 2 * len(self.touched) + PRUNE_FROM
 
     def _too_late(self) -> None:
         """Close the connection, so that no later reply implies that all acknowledgements took effect.
@@ -286,20 +300,22 @@ class ChannelSubscriber:
             AmqpError(Code.CONNECTION_FORCED, "an acknowledgement came too late: the message comes again")
         )
 
-    def feed_soon(self) -> None:
-        """Schedule one round of deliveries for all frames that have arrived together."""
-        if not self._is_feeding and self.consumers:
-            self._is_feeding = True
+    def resume_all(self) -> None:
+        """Resume all consumers, after a limit of the channel or the connection has stopped them."""
+        for consumer in self.consumers.values():
+            self._resume(consumer)
+
+    def _resume(self, consumer: Consumer) -> None:
+        """Resume a consumer, and schedule one round of deliveries for all frames that have arrived together."""
+        consumer.queue.consumers.resume(consumer)
+        if not self._to_feed:
             asyncio.get_running_loop().call_soon(self._feed)
+        self._to_feed[consumer.queue] = None
 
     def _feed(self) -> None:
-        """Let each queue deliver. The first queue rotates, because it may use up all of the channel's credit."""
-        self._is_feeding = False
-        queues = list(dict.fromkeys(consumer.queue for consumer in self.consumers.values()))
-        if len(self.touched) > 2 * len(queues) + 100:
-            self.touched = {queue: None for queue in self.touched if not queue.is_gone}
-            self._dead_lettering = {queue: None for queue in self._dead_lettering if not queue.is_gone}
-        self._turn = (self._turn + 1) % (len(queues) or 1)
+        """Let the queues deliver. The first queue rotates, because it may use up all of the channel's credit."""
+        queues, self._to_feed = list(self._to_feed), {}
+        self._turn = (self._turn + 1) % len(queues)
         for queue in queues[self._turn :] + queues[: self._turn]:
             queue.feed()
 
@@ -338,7 +354,7 @@ class ChannelSubscriber:
 
     def end(self) -> None:
         self.pass_on()
-        queues = [consumer.queue for consumer in self.consumers.values()]
+        queues = dict.fromkeys(consumer.queue for consumer in self.consumers.values())
         while self.consumers:
             self._remove(next(reversed(self.consumers.values())))
         self.roll_back()

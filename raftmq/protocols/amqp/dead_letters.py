@@ -9,79 +9,27 @@ no binding is dropped like any other message. A transient queue cannot park mess
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import UnknownExchange
 from raftmq.node.broker.queues.dead_letters import Carrier, DeadLetter
 from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.deaths import REJECTED, closes_cycle, dead_letter_envelope, for_queue
 from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, Declaration, own_name
-from raftmq.protocols.amqp.envelopes import Envelope, route_of
+from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.fields import Timestamp
 from raftmq.protocols.amqp.queue import Message, Receipt
 from raftmq.protocols.amqp.records import envelope_of
-from raftmq.protocols.amqp.routing import Route, Routes
-from raftmq.protocols.amqp.topics import REJECTED, declared_of
+from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
+from raftmq.protocols.amqp.topics import declared_of
 
 _REASONS = {"EXPIRED": "expired", "OVERFLOWED": "maxlen", "TOO_MANY_DELIVERIES": "delivery_limit"}
 """The ``x-death`` reason for each reason of parking. Any other reason counts as "rejected"."""
-
-
-def dead_letter_envelope(
-    envelope: Envelope, queue: str, reason: str, exchange: str, key: str | None
-) -> tuple[Envelope, list[str]]:
-    """Return a dead letter's envelope and its additional routing keys. If `key` is None, it keeps its routing keys."""
-    copies = envelope.headers.get("CC")
-    keys = [one for one in copies if isinstance(one, str)] if isinstance(copies, list) else []
-    death: dict[str, Any] = {
-        "count": 1,
-        "reason": reason,
-        "queue": queue,
-        "time": Timestamp(time.time()),
-        "exchange": envelope.exchange,
-        "routing-keys": [envelope.key, *keys],
-    }
-    if (expiration := envelope.properties.get("expiration")) is not None:
-        death["original-expiration"] = expiration.decode()
-    others = []
-    for before in _deaths(envelope):
-        if (before.get("queue"), before.get("reason")) != (queue, reason):
-            others.append(before)
-        elif isinstance(count := before.get("count"), int) and 0 <= count < 2**62:
-            death = before | {"count": count + 1}
-    summary = {"reason": reason, "queue": queue, "exchange": envelope.exchange}
-    headers: dict[str, Any] = {"x-death": [death, *others]}
-    if "x-first-death-reason" not in envelope.headers:
-        headers |= {f"x-first-death-{name}": value for name, value in summary.items()}
-    headers |= {f"x-last-death-{name}": value for name, value in summary.items()}
-    if key is not None:
-        headers["CC"], keys = None, []
-    route = route_of(exchange, envelope.raw_key if key is None else key)
-    return envelope.changed(route, headers, expiration=None), keys
-
-
-def _deaths(envelope: Envelope) -> list[dict[str, Any]]:
-    """Return the entries of the ``x-death`` header, newest first."""
-    deaths = envelope.headers.get("x-death")
-    return [death for death in deaths if isinstance(death, dict)] if isinstance(deaths, list) else []
-
-
-def closes_circle(envelope: Envelope, queue: str) -> bool:
-    """Return whether delivery to `queue` would be a cycle: the message was dead-lettered there, and not rejected
-    since."""
-    for death in _deaths(envelope):
-        if death.get("reason") == REJECTED:
-            return False
-        if death.get("queue") == queue:
-            return True
-    return False
 
 
 class DeadLetterRoutes:
@@ -94,7 +42,7 @@ class DeadLetterRoutes:
         """Routing one dead letter can cause the next, through any number of queues. This queue avoids the recursion."""
 
     def route_dead_letter(self, declared: Declaration, message: Message, reason: str) -> None:
-        """Route a dead letter of a transient queue, or drop it if the queue has no dead-letter exchange."""
+        """Route a dead letter that cannot be parked, or drop it if its queue has no dead-letter exchange."""
         exchange = declared.arguments.get("x-dead-letter-exchange")
         if exchange is None:
             self._context.messages["dropped"] += 1
@@ -117,10 +65,11 @@ class DeadLetterRoutes:
         self._context.messages["dropped"] += receipt.error is not None
 
     def _put(self, route: Route, envelope: Envelope, body: bytes, receipt: Receipt) -> None:
-        targets = [target for target in route.targets if not closes_circle(envelope, target.declared.name)]
+        targets = [target for target in route.targets if not closes_cycle(envelope, target.declared.name)]
         self._context.messages["dead_lettered" if targets else "dropped"] += 1
         for target in targets:
-            target.put(envelope, body, receipt, route.delay_ms(envelope))
+            put = target.put_dead_letter if isinstance(target, DeadLettersOverflow) else target.put
+            put(for_queue(envelope, target.declared.name), body, receipt, route.delay_ms(envelope))
         receipt.done()
 
     def carrier(self, topic: TopicRecord, group: QueueGroupRecord) -> Carrier | None:

@@ -17,20 +17,20 @@ from typing import Any
 
 from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
-from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord
+from raftmq.core.metadata import features
+from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
 from raftmq.core.records.batch import PRIORITY_MAX
+from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.envelopes import TTL_MS_MAX
 from raftmq.protocols.amqp.errors import AmqpError, Code, precondition_failed, resource_name
 from raftmq.protocols.amqp.fields import Table
-from raftmq.settings import QueueSettings
+from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 
 GROUP = "amqp"
 """The queue group through which AMQP clients consume a topic."""
 LEASE_MS = 10_000
 """The lease time. After a node dies, its consumers' messages are redelivered when this has passed."""
-MESSAGE_BYTES_MAX = 8 * 1024 * 1024
-"""The largest message in a durable queue, which is the largest that a topic accepts."""
 AT_ONCE_MS = 1_000
 """The TTL that replaces 0 in a durable queue with a consumer, because the message must be written to disk first."""
 DEFAULT_EXCHANGE = "amq.default"
@@ -82,6 +82,16 @@ class Declaration:
         task.
         """
         return self.durable and not self.exclusive and not self.auto_delete
+
+    @property
+    def rejects_overflow(self) -> bool:
+        """Whether a full queue rejects new messages, instead of dropping its oldest ones."""
+        return self.arguments.get("x-overflow", "drop-head") != "drop-head"
+
+    @property
+    def dead_letters_overflow(self) -> bool:
+        """Whether the messages that a full queue rejects are also dead-lettered."""
+        return self.arguments.get("x-overflow") == "reject-publish-dlx"
 
     @property
     def label(self) -> str:
@@ -144,7 +154,7 @@ _OF_QUEUES: Mapping[str, Rule] = {
     "x-expires": _number(1, TTL_MS_MAX),
     "x-max-length": _number(0),
     "x-max-length-bytes": _number(0),
-    "x-overflow": _one_of("drop-head", "reject-publish"),
+    "x-overflow": _one_of("drop-head", "reject-publish", "reject-publish-dlx"),
     "x-max-priority": _number(0, 255),
     "x-delivery-limit": _number(-1, 9_999),
     "x-single-active-consumer": _is_flag,
@@ -162,11 +172,10 @@ WITHOUT_EFFECT = frozenset({
 
 
 def _checked(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
+    """Validate and return the arguments that have a rule. Like RabbitMQ, ignore all others."""
     for name, value in arguments.items():
         if name in rules and not rules[name](value):
             raise precondition_failed(f"invalid arg '{name}' for {of}: {value!r} is not supported")
-        if name.startswith("x-") and name not in rules and name not in WITHOUT_EFFECT:
-            raise precondition_failed(f"invalid arg '{name}' for {of}: raftmq does not support it")
     return {name: value for name, value in sorted(arguments.items()) if name in rules}
 
 
@@ -230,6 +239,13 @@ def _shown(value: Any) -> str:
     return "none" if value is None else f"'{str(value).lower() if isinstance(value, bool) else value}'"
 
 
+def batch_bytes(cluster_version: int) -> int:
+    """Return the `max_batch_bytes` of a new durable queue, which is the most that the cluster allows."""
+    if features.NEW_CLUSTER < cluster_version < features.LARGE_BATCHES:
+        return features.SMALL_BATCH_BYTES
+    return TOPIC_SETTINGS["max_batch_bytes"].high
+
+
 def group_settings(declared: Declaration) -> QueueSettings:
     """Return the queue group settings that make a topic behave like the declared queue."""
     given = declared.arguments
@@ -248,7 +264,7 @@ def group_settings(declared: Declaration) -> QueueSettings:
         deliveries_max=given.get("x-delivery-limit", -1) + 1,
         max_depth_records=min(given.get("x-max-length", 0), _DEPTH_MAX),
         max_depth_bytes=min(given.get("x-max-length-bytes", 0), _DEPTH_MAX),
-        overflow="drop_oldest" if is_limited and given.get("x-overflow") != "reject-publish" else "reject",
+        overflow="drop_oldest" if is_limited and not declared.rejects_overflow else "reject",
         depth_counts_leased=False,
         single_active_worker=given.get("x-single-active-consumer", False),
         dead_letter_exchange="" if exchange is None else own_name(exchange or DEFAULT_EXCHANGE),
@@ -280,10 +296,24 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
         arguments = {name: value for name, value in arguments.items() if name not in (*names, "x-match")}
     if kind in (ExchangeKind.FANOUT, ExchangeKind.HEADERS) and key:
         label["key"], key = key, ""
+    if kind is ExchangeKind.TOPIC and not _is_plain_pattern(key):
+        label["pattern"] = "unchecked"
     if arguments:
         label["arguments"] = arguments
     text = json.dumps(label, sort_keys=True, default=repr) if label else ""
     return Binding(topic, exchange, key, headers, match.startswith("any"), text)
+
+
+def _is_plain_pattern(key: str) -> bool:
+    """Return whether a binding without a label may have this key.
+
+    raftmq's own API takes a word such as ``C#`` for a mistake, whereas RabbitMQ matches it literally.
+    """
+    try:
+        check_pattern(key)
+    except InvalidArgument:
+        return False
+    return True
 
 
 def printable(name: str) -> str:

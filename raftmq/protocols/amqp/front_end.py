@@ -11,16 +11,21 @@ from raftmq.protocols.amqp.errors import AmqpError, Code
 from raftmq.protocols.amqp.vhost import VirtualHost
 from raftmq.protocols.listener import ConnectionRegistry, FrontEnd
 
+REJECTED_MAX = 16
+"""The sockets that are set aside to tell clients that the connection limit is reached. Further clients are reset."""
+
 
 class AmqpFrontEnd(FrontEnd):
     """Serves the AMQP clients of one node."""
 
     def __init__(self, context: AmqpContext, connections_max: int) -> None:
-        self.connections: ConnectionRegistry[Connection] = ConnectionRegistry("amqp", connections_max)
+        spare = min(REJECTED_MAX, connections_max // 8)
+        self.connections: ConnectionRegistry[Connection] = ConnectionRegistry("amqp", connections_max - spare)
+        self._rejected: ConnectionRegistry[Connection] = ConnectionRegistry("amqp", spare)
         self.vhost = VirtualHost(context, on_acl_change=self._reauthorize)
 
     def accept(self) -> asyncio.BaseProtocol:
-        return Connection(self.vhost, self.connections)
+        return Connection(self.vhost, self.connections, self._rejected)
 
     def _reauthorize(self) -> None:
         for connection in self.connections:

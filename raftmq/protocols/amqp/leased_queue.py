@@ -24,7 +24,8 @@ import structlog
 from raftmq.errors import NotFound, QueuePaused, RaftmqError
 from raftmq.protocols.amqp.context import PAUSE_MAX_S, PAUSE_S, AmqpContext, Progress
 from raftmq.protocols.amqp.declarations import LEASE_MS, Declaration
-from raftmq.protocols.amqp.queue import Message, Queue, QueueConsumer, Settlement
+from raftmq.protocols.amqp.queue import Message, Queue, Settlement
+from raftmq.protocols.amqp.rotation import Demand, QueueConsumer
 
 _log = structlog.get_logger(__name__)
 
@@ -58,7 +59,7 @@ class Source(Protocol):
         """A value that distinguishes this queue from an earlier or later one with the same name."""
 
     async def receive(
-        self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
+        self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
     ) -> ReceiveResult:
         """Acknowledge `acks`, and lease messages. Repeating an `attempt` returns the same messages."""
 
@@ -136,7 +137,7 @@ class LeasedQueue(Queue):
             count = min(len(self._surplus), consumer.credit() if len(self.consumers) == 1 else 1)
             consumer.deliver([self._surplus.popleft() for _ in range(count)])
             self._taken += count
-        if self._gathering is not None and not self._are_all_busy():
+        if self._gathering is not None and not self.consumers.are_busy():
             self._go_on()
         self._wanted.set()
         if self._pulling is None and self.consumers:
@@ -167,15 +168,12 @@ class LeasedQueue(Queue):
             self._send_settlements()
             self._give_back()
 
-    def _are_all_busy(self) -> bool:
-        return bool(self.consumers) and all(consumer.is_busy() for consumer in self.consumers)
-
     async def _gathered(self) -> None:
         """Delay the next call while all consumers are busy, so that settlements and leases form larger batches.
 
         Acknowledgements arrive one by one, and a call costs as much as a hundred messages within it.
         """
-        if self._gathering is None and self._are_all_busy():
+        if self._gathering is None and self.consumers.are_busy():
             self._gathering = asyncio.Event(), asyncio.get_running_loop().call_later(GATHER_S, self._go_on)
         if self._gathering is not None:
             await self._gathering[0].wait()
@@ -194,7 +192,7 @@ class LeasedQueue(Queue):
             self._give_back()
 
     async def _receive(self, credit: int) -> None:
-        call = partial(self.source.receive, self._worker, secrets.token_hex(8), credit)
+        call = partial(self.source.receive, self._worker, secrets.token_hex(8), self.consumers.demand(), credit)
         received = None
         if (
             self._has_backlog
@@ -393,7 +391,7 @@ class LeasedQueue(Queue):
 
         async def call() -> ReceiveResult | None:
             with suppress(QueuePaused):
-                return await self.source.receive(worker, attempt, 1, 0)
+                return await self.source.receive(worker, attempt, Demand(), 1, 0)
             return None
 
         received = await self._retry(call, lambda: not self.is_gone)

@@ -28,12 +28,14 @@ class Outbox(ABC, Generic[ItemT]):
     def __init__(self, context: AmqpContext) -> None:
         self._context = context
         self._waiting: deque[tuple[ItemT, int, Receipt]] = deque()
+        self._waiting_bytes = 0
         self._progress = Progress()
         self._sending: asyncio.Task[None] | None = None
 
     def _add(self, item: ItemT, size: int, receipt: Receipt) -> None:
         receipt.left += 1
         self._waiting.append((item, size, receipt))
+        self._waiting_bytes += size
         self._progress.begun += 1
         if self._sending is None:
             self._sending = self._context.spawn(self._run())
@@ -45,7 +47,9 @@ class Outbox(ABC, Generic[ItemT]):
     async def _run(self) -> None:
         try:
             while self._waiting:
-                items, receipts = self._take(*self._limits())
+                most, free_bytes = self._limits()
+                admitted = await self._admit(len(self._waiting), self._waiting_bytes)
+                items, receipts = self._take(min(most, admitted), free_bytes)
                 errors = await self._send(items)
                 for receipt, error in zip(receipts, errors or [None] * len(items), strict=True):
                     receipt.done(error)
@@ -62,6 +66,7 @@ class Outbox(ABC, Generic[ItemT]):
             items.append(item)
             receipts.append(receipt)
             free_bytes -= size
+            self._waiting_bytes -= size
         return items, receipts
 
     async def _pause(self, error: RaftmqError, tries: int) -> None:
@@ -75,6 +80,10 @@ class Outbox(ABC, Generic[ItemT]):
     def _limits(self) -> tuple[int, int]:
         """Return the maximum number of messages and of bytes in the next batch."""
         return BATCH_MAX, BATCH_BYTES
+
+    async def _admit(self, waiting: int, size: int) -> int:
+        """Return how many of the `waiting` messages, which have `size` bytes in total, may be sent now."""
+        return waiting
 
     @abstractmethod
     async def _send(self, items: list[ItemT]) -> Sequence[RaftmqError | None]:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Sequence
 
 from raftmq.errors import OverflowDropped, QueueFull, Unavailable, UnknownTopic
-from raftmq.protocols.amqp import methods, permissions
+from raftmq.protocols.amqp import deaths, methods, permissions
 from raftmq.protocols.amqp.base import BaseChannel
 from raftmq.protocols.amqp.context import PAUSE_S, Progress
 from raftmq.protocols.amqp.declarations import own_name
@@ -39,8 +39,8 @@ class ChannelPublisher:
         self._vhost = channel.connection.vhost
         self._context = self._vhost.context
         self.confirms = False
-        self.held: list[tuple[Envelope, Sequence[str], bytes, bool, int]] | None = None
-        """Messages that wait for ``tx.commit``. It is None unless the channel is transactional."""
+        self.held: list[tuple[Route, Envelope, bytes, bool, int]] | None = None
+        """Routed messages that wait for ``tx.commit``. It is None unless the channel is transactional."""
         self.arriving_since_s: float | None = None
         self._method = self._header = b""
         self._is_arriving = False
@@ -100,6 +100,7 @@ class ChannelPublisher:
             self._keys, self._allowed_in = keys, -1
         if "BCC" in envelope.headers:
             envelope = envelope.changed(headers={"BCC": None})
+        envelope = deaths.from_client(envelope)
         user, login = envelope.properties.get("user_id"), self._connection.session.login
         if user is not None and user != login.encode():
             shown = user.decode(errors="replace")
@@ -149,11 +150,7 @@ class ChannelPublisher:
         if self._allowed_in != self._context.cluster.image.version:
             self._authorize()
         size, self._size, self._is_arriving, self.arriving_since_s = self._size, 0, False, None
-        message = self._envelope, self._keys, body, self._is_mandatory, size
-        if self.held is not None:
-            self.held.append(message)
-            return None
-        return self._publish(*message)
+        return self._publish(self._envelope, self._keys, body, self._is_mandatory, size)
 
     def _authorize(self) -> None:
         envelope, session = self._envelope, self._connection.session
@@ -170,7 +167,7 @@ class ChannelPublisher:
         route = self._vhost.routes.at_once(envelope, keys)
         if route is None or self._context.calls.quotas.active or (route.fills_memory and self._context.is_memory_full):
             return self._publish_later(envelope, keys, body, is_mandatory, size)
-        self._put(route, envelope, body, is_mandatory, size)
+        self._routed(route, envelope, body, is_mandatory, size)
         return None
 
     async def _publish_later(
@@ -180,16 +177,21 @@ class ChannelPublisher:
         try:
             await self._connection.session.throttle_publish(envelope.size + len(body))
             route = routes.at_once(envelope, keys) or await routes.surely(envelope, keys)
-            if route.fills_memory and self._context.is_memory_full:
-                with self._connection.blocked("the queues in this node's memory are full"):
-                    while self._context.is_memory_full:  # noqa: ASYNC110  as above
-                        await asyncio.sleep(PAUSE_S)
+            if self.held is None:
+                await self._wait_for_room(route)
         except BaseException:
             self._connection.reserve(-size)
             raise
-        self._put(route, envelope, body, is_mandatory, size)
+        self._routed(route, envelope, body, is_mandatory, size)
 
-    def _put(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
+    async def _wait_for_room(self, route: Route) -> None:
+        if route.fills_memory and self._context.is_memory_full:
+            with self._connection.blocked("the queues in this node's memory are full"):
+                while self._context.is_memory_full:  # noqa: ASYNC110  as above
+                    await asyncio.sleep(PAUSE_S)
+
+    def _routed(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
+        """Send a message on its route. As in RabbitMQ, a transaction keeps the route of the time of publishing."""
         if route.is_internal:
             self._connection.reserve(-size)
             raise AmqpError(
@@ -198,6 +200,14 @@ class ChannelPublisher:
         if route.rejection:
             self._connection.reserve(-size)
             raise AmqpError(Code.PRECONDITION_FAILED, route.rejection)
+        if self.held is None:
+            self._put(route, envelope, body, is_mandatory, size)
+        elif self._channel.is_open:
+            self.held.append((route, envelope, body, is_mandatory, size))
+        else:
+            self._connection.reserve(-size)
+
+    def _put(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
         self._connection.send_on(size)
         receipt = Receipt(self._on_receipt, size)
         self._progress.begun += 1
@@ -210,7 +220,7 @@ class ChannelPublisher:
         if is_mandatory and not route.targets:
             code, exchange = Code.NO_ROUTE, envelope.route[1 : 1 + envelope.route[0]]
             why = methods.encode("basic.return", code=code, text=code.name, exchange=exchange, key=envelope.raw_key)
-            self._channel.send_content(why, envelope.written, body)
+            self._channel.send_content(why, deaths.for_client(envelope).written, body)
         receipt.done()
 
     # -- confirms ----------------------------------------------------------------------------------------------------
@@ -254,8 +264,9 @@ class ChannelPublisher:
         failures, held = self._failures, self.held
         held.reverse()
         while held:
-            if (waiting := self._publish(*held.pop())) is not None:
-                await waiting
+            await self._wait_for_room(held[-1][0])
+            if held:  # The channel may have closed meanwhile.
+                self._put(*held.pop())
         await self.flush()
         if self._failures > failures:
             raise precondition_failed("partial tx completion")

@@ -1,10 +1,9 @@
-"""The interface of all queues, and the types that they share: messages, settlements, receipts and consumers."""
+"""The interface of all queues, and the types that they share: messages, settlements and receipts."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Protocol
@@ -12,6 +11,7 @@ from typing import Any, Protocol
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.envelopes import Envelope
+from raftmq.protocols.amqp.rotation import ConsumerRotation, QueueConsumer, SingleActiveConsumer
 
 MESSAGE_BYTES = 400
 """The approximate memory overhead of a message, in addition to its body and envelope."""
@@ -75,77 +75,6 @@ class Target(Protocol):
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None: ...
 
 
-class QueueConsumer(Protocol):
-    """A consumer, as its queue sees it."""
-
-    priority: int
-    is_exclusive: bool
-
-    def credit(self) -> int:
-        """Return how many messages it can take now."""
-
-    def is_busy(self) -> bool:
-        """Return whether it has so many unacknowledged messages that it would not notice a short delay."""
-
-    def deliver(self, messages: Sequence[Message]) -> None: ...
-
-    def cancelled(self) -> None:
-        """Handle the deletion of its queue."""
-
-
-class ConsumerRotation:
-    """The consumers of a queue, in round-robin order within each priority.
-
-    Higher priorities are served first, up to their credit. With `one_at_a_time` (single active consumer), the oldest
-    consumer gets all messages.
-    """
-
-    def __init__(self, *, one_at_a_time: bool = False) -> None:
-        self._one_at_a_time = one_at_a_time
-        self._arrived: dict[QueueConsumer, None] = {}
-        self._levels: dict[int, deque[QueueConsumer]] = {}
-        """The consumers by priority, highest first."""
-
-    def __len__(self) -> int:
-        return len(self._arrived)
-
-    def __iter__(self) -> Iterator[QueueConsumer]:
-        return iter(self._arrived)
-
-    def add(self, consumer: QueueConsumer) -> None:
-        self._arrived[consumer] = None
-        if consumer.priority not in self._levels:
-            self._levels = dict(sorted({**self._levels, consumer.priority: deque()}.items(), reverse=True))
-        self._levels[consumer.priority].append(consumer)
-
-    def remove(self, consumer: QueueConsumer) -> None:
-        del self._arrived[consumer]
-        self._levels[consumer.priority].remove(consumer)
-        if not self._levels[consumer.priority]:
-            del self._levels[consumer.priority]
-
-    def next(self) -> QueueConsumer | None:
-        """Return the consumer for the next message, or None if none has credit."""
-        if self._one_at_a_time:
-            first = next(iter(self._arrived), None)
-            return first if first is not None and first.credit() > 0 else None
-        for level in self._levels.values():
-            for _ in range(len(level)):
-                level.rotate(-1)
-                if level[-1].credit() > 0:
-                    return level[-1]
-        return None
-
-    def credit(self, most: int) -> int:
-        """Return the total credit of the consumers, up to `most`."""
-        credit = 0
-        for consumer in self._arrived:
-            credit += max(0, consumer.credit())
-            if credit >= most or self._one_at_a_time:
-                break
-        return min(credit, most)
-
-
 ELSEWHERE = object()
 """The owner of an exclusive queue whose connection is on another node."""
 
@@ -162,7 +91,11 @@ class Queue(ABC):
         self.declared = declared
         self.owner: object | None = None
         """The session that owns an exclusive queue."""
-        self.consumers = ConsumerRotation(one_at_a_time=declared.arguments.get("x-single-active-consumer", False))
+        self.consumers = (
+            SingleActiveConsumer(preempts=declared.arguments.get("x-queue-type") == "quorum")
+            if declared.arguments.get("x-single-active-consumer")
+            else ConsumerRotation()
+        )
         self.is_gone = False
         self._changed = changed
 

@@ -78,7 +78,9 @@ class Queues:
         if record is not None and record.kind is TopicKind.RECORDS:
             topic = self._topics.get(key)
             if topic is None or topic.identity != record.topic_id:
-                topic = self._topics[key] = Topic(self._context, record, partial(self._has_consumers, key))
+                topic = self._topics[key] = Topic(
+                    self._context, record, partial(self._has_consumers, key), partial(self._may_have_credit, key)
+                )
             return topic
         if (queue := self.in_memory.get(key)) is not None:
             return queue
@@ -144,6 +146,11 @@ class Queues:
 
     def _has_consumers(self, key: str) -> bool:
         return self.consumers(key) > 0
+
+    def _may_have_credit(self, key: str) -> bool:
+        """Return whether a consumer on this node has credit, or there is one on another node."""
+        queue = self._leased.get(key)
+        return (queue is not None and queue.consumers.credit(1) > 0) or self._directory.consumers(key) > 0
 
     def is_in_exclusive_use(self, queue: Queue) -> bool:
         first = next(iter(queue.consumers), None)

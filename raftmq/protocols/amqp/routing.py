@@ -8,14 +8,15 @@ from collections.abc import Mapping, Sequence
 from raftmq.common.frozen import frozen
 from raftmq.core.exchanges.router import Router, Step
 from raftmq.core.metadata.exchanges import ExchangeKind, ExchangeRecord
+from raftmq.errors import QueueFull
 from raftmq.protocols.amqp.context import PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, comparable, exchange_of, own_name, printable
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import not_found
-from raftmq.protocols.amqp.queue import Target
+from raftmq.protocols.amqp.queue import Message, Receipt, Target
 from raftmq.protocols.amqp.queues import CATCH_UP_MS, Queues
 from raftmq.protocols.amqp.transient.directory import Directory, place_of
-from raftmq.protocols.amqp.transient.queue import MemoryQueue
+from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
 from raftmq.settings import DELAY_MS_MAX
 
 REMEMBERED_MAX = 10_000
@@ -37,10 +38,37 @@ class Route:
     """The reason why the router rejects the message, if it does."""
 
     def delay_ms(self, envelope: Envelope) -> int:
-        requested = envelope.headers.get("x-delay") if self.may_delay else 0
-        if isinstance(requested, str) and requested.isascii() and requested.isdecimal() and len(requested) < 20:
-            requested = int(requested)
-        return min(max(0, requested), DELAY_MS_MAX) if isinstance(requested, int) else 0
+        """Return the delay that the header ``x-delay`` asks for. It may be any kind of number, or one as text."""
+        requested = envelope.headers.get("x-delay", 0) if self.may_delay else 0
+        try:
+            return int(min(max(float(requested), 0), DELAY_MS_MAX))
+        except (TypeError, ValueError):
+            return 0
+
+
+class DeadLettersOverflow:
+    """Wraps a queue with the overflow policy ``reject-publish-dlx``, and dead-letters the messages that it rejects."""
+
+    def __init__(self, target: Target, route_dead_letter: DeadLetterHandler) -> None:
+        self.declared = target.declared
+        self._target = target
+        self._route_dead_letter = route_dead_letter
+
+    def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0, *, nacks: bool = True) -> None:
+        def ended(own: Receipt) -> None:
+            is_full = isinstance(own.error, QueueFull)
+            if is_full:
+                self._route_dead_letter(self.declared, Message(envelope, body), "maxlen")
+            receipt.done(None if is_full and not nacks else own.error)
+
+        receipt.left += 1
+        own = Receipt(ended)
+        self._target.put(envelope, body, own, delay_ms)
+        own.done()
+
+    def put_dead_letter(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
+        """Do not report a full queue, because each retry of the dead letter would be dead-lettered again."""
+        self.put(envelope, body, receipt, delay_ms, nacks=False)
 
 
 class _Router(Router):
@@ -135,5 +163,11 @@ class Routes:
         return self._to(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED), by_headers
 
     def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:
-        targets = tuple(target for key in dict.fromkeys(keys) if (target := self._queues.target(key)) is not None)
-        return Route(targets, is_internal, may_delay, any(isinstance(target, MemoryQueue) for target in targets))
+        queues = [queue for key in dict.fromkeys(keys) if (queue := self._queues.target(key)) is not None]
+        targets = tuple(
+            DeadLettersOverflow(queue, self._queues.route_dead_letter)
+            if queue.declared.dead_letters_overflow
+            else queue
+            for queue in queues
+        )
+        return Route(targets, is_internal, may_delay, any(isinstance(queue, MemoryQueue) for queue in queues))

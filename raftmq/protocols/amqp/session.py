@@ -125,10 +125,10 @@ class Session(ClientContext):
         """Wait until the client's quota allows it to publish `size` bytes."""
         await self.calls.quotas.until_admitted(self.quota_principal, rpc.PRODUCE.name, size)
 
-    def charge_delivery(self, size: int) -> bool:
-        """Charge a delivery to the client's quota, and return whether the quota is exceeded."""
+    def charge_delivery(self, size: int) -> float:
+        """Charge a delivery to the client's quota, and return how many more bytes it allows now."""
         self.calls.quotas.answered(self.quota_principal, rpc.RECEIVE.name, size)
-        return self.calls.quotas.is_throttled(self.quota_principal, rpc.RECEIVE.name)
+        return self.calls.quotas.fetch_allowance(self.quota_principal)
 
     async def wait_for_quota(self) -> None:
         await self.calls.quotas.wait_for_quota(self.quota_principal, rpc.RECEIVE.name)

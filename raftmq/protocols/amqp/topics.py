@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -31,18 +32,19 @@ from raftmq.node.broker.queues.receive import ACKS_MAX
 from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
 from raftmq.protocols import grants
 from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.deaths import REJECTED
 from raftmq.protocols.amqp.declarations import AT_ONCE_MS, GROUP, LEASE_MS, Declaration, from_label
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.leased_queue import ReceiveResult
 from raftmq.protocols.amqp.outbox import BATCH_BYTES, BATCH_MAX, Outbox
+from raftmq.protocols.amqp.pacing import BurstPacer
 from raftmq.protocols.amqp.queue import Message, Receipt, Settlement
 from raftmq.protocols.amqp.records import envelope_of, written_record
+from raftmq.protocols.amqp.rotation import Demand
 from raftmq.protocols.context import CALL_MS
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 
-REJECTED = "rejected"
-"""The reason with which a message is parked when a client rejects it."""
 _LEASE = milliseconds(LEASE_MS)
 _Item = tuple[bytes, int]
 """A serialized record and its priority."""
@@ -55,10 +57,17 @@ def declared_of(topic: TopicRecord) -> Declaration:
 class Topic(Outbox[_Item]):
     """The `Target` and `Source` of one topic.
 
-    A recreated topic gets a new instance. `has_consumers` returns whether the queue has a consumer on any node.
+    A recreated topic gets a new instance. `has_consumers` returns whether the queue has a consumer on any node, and
+    `may_have_credit` whether one may be able to take a message now.
     """
 
-    def __init__(self, context: AmqpContext, record: TopicRecord, has_consumers: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        context: AmqpContext,
+        record: TopicRecord,
+        has_consumers: Callable[[], bool],
+        may_have_credit: Callable[[], bool],
+    ) -> None:
         super().__init__(context)
         self.declared = declared_of(record)
         self.identity = record.topic_id
@@ -67,6 +76,7 @@ class Topic(Outbox[_Item]):
         self._is_foreign = not record.settings.amqp_settings
         self._expires_at_once = self.declared.arguments.get("x-message-ttl") == 0
         self._has_consumers = has_consumers
+        self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
         self._producer = 0
         self._sequences: dict[int, int] = {}
         self._turn = 0
@@ -108,6 +118,13 @@ class Topic(Outbox[_Item]):
                 free_bytes, settings.max_depth_bytes or free_bytes
             )
         return most, free_bytes
+
+    async def _admit(self, waiting: int, size: int) -> int:
+        settings = self._settings()
+        if settings is None or not (settings.max_depth_records or settings.max_depth_bytes):
+            return waiting
+        by_size = settings.max_depth_bytes and max(1, settings.max_depth_bytes * waiting // size)
+        return await self._pacer.admit(waiting, min(filter(None, (settings.max_depth_records, by_size))))
 
     async def _send(self, items: list[_Item]) -> Sequence[RaftmqError | None]:
         try:
@@ -172,9 +189,10 @@ class Topic(Outbox[_Item]):
         return await self._broker.call(method, request, CALL_MS + wait_ms, group=self._only_group())
 
     async def receive(
-        self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
+        self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
     ) -> ReceiveResult:
         request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE, fill=True)
+        request.worker_weight, request.worker_priority = demand
         request.max_wait.FromMilliseconds(wait_ms)
         if self._only_group() is not None:
             request.partition, request.attempt_id = 0, attempt

@@ -27,7 +27,6 @@ from raftmq.protocols.amqp.declarations import (
     BUILT_IN,
     DEFAULT_EXCHANGE,
     GROUP,
-    MESSAGE_BYTES_MAX,
     Declaration,
     exchange_of,
     own_name,
@@ -111,8 +110,9 @@ class Topology:
                 await asyncio.sleep(random.uniform(0.005, 0.05))  # a competing node may withdraw too
 
     async def _create_topic(self, session: Session, key: str, wanted: Declaration) -> None:
+        batch_bytes = declarations.batch_bytes(self._cluster.image.cluster_version)
         request = admin_pb2.CreateTopicRequest(
-            name=key, partitions=1, max_batch_bytes=MESSAGE_BYTES_MAX, amqp_settings=wanted.label
+            name=key, partitions=1, max_batch_bytes=batch_bytes, amqp_settings=wanted.label
         )
         request.queue_groups.add(name=GROUP, settings=settings_to_proto(declarations.group_settings(wanted)))
         if life_ms := wanted.arguments.get("x-expires"):

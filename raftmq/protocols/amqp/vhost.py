@@ -70,13 +70,12 @@ class VirtualHost:
         """Wait until this node knows the queues and exchanges that existed when it started."""
         await self._ready.wait()
 
-    def require_cluster_version(self) -> None:
-        """Raise AmqpError while nodes can still be rolled back to a release that cannot read AMQP declarations."""
+    def require_cluster_version(self, feature: str, needed: int, code: Code) -> None:
+        """Raise AmqpError while nodes can still be rolled back to a release that does not know `feature`."""
         version = self.context.cluster.image.cluster_version
-        if features.NEW_CLUSTER < version < features.AMQP:
+        if features.NEW_CLUSTER < version < needed:
             raise AmqpError(
-                Code.NOT_ALLOWED,
-                f"AMQP needs cluster version {features.AMQP}, not {version}: 'raftmq cluster upgrade' raises it",
+                code, f"{feature} needs cluster version {needed}, not {version}: 'raftmq cluster upgrade' raises it"
             )
 
     def _follow(self) -> None:

@@ -139,7 +139,7 @@ class TestCreateTopic:
             ({"partitions": -1}, "partitions"),
             ({"replication_factor": -1}, "replication_factor"),
             ({"max_batch_bytes": 1023}, "max_batch_bytes"),
-            ({"max_batch_bytes": 8 * 1024 * 1024 + 1}, "max_batch_bytes"),
+            ({"max_batch_bytes": 17 * 1024 * 1024 + 1}, "max_batch_bytes"),
             ({"retention_ms": -1}, "retention"),
             ({"retention_bytes": -1}, "retention_bytes"),
             ({"retention_bytes": 2**62 + 1}, "retention_bytes"),

@@ -94,10 +94,10 @@ class Client:
         if not isinstance(found, Basic.Deliver | Basic.GetOk | Basic.Return):
             return found
         head, data = await self._frame()
-        content = b""
+        content = bytearray()
         while len(content) < head.body_size:
             content += (await self._frame())[0].value
-        return Message(found, head.properties, data[19:-1], content)
+        return Message(found, head.properties, data[19:-1], bytes(content))
 
     async def expect(self, *kinds: type) -> Any:
         """The first method of one of these kinds; if it carries a message, that."""

@@ -14,7 +14,7 @@ from pamqp import commands, encode, frame, header
 
 from raftmq.core.records.batch import check_records
 from raftmq.protocols.amqp import fields, methods
-from raftmq.protocols.amqp.dead_letters import closes_circle, dead_letter_envelope
+from raftmq.protocols.amqp.deaths import closes_cycle, dead_letter_envelope
 from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.records import ENVELOPE, PROPERTIES_BYTES_MAX, envelope_of, written_record
@@ -131,7 +131,7 @@ def test_properties_that_are_taken_can_be_stored_delivered_and_dead_lettered(pro
     check_records([record])
     assert (envelope_of(record, "q").whole, record.value) == (envelope.whole, b"body")
     letter, _ = dead_letter_envelope(envelope, "q", "expired", "graves", None)
-    assert closes_circle(letter, "q")
+    assert closes_cycle(letter, "q")
 
 
 def test_a_change_leaves_all_other_headers_byte_for_byte() -> None:

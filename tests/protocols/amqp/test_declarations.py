@@ -12,7 +12,7 @@ from raftmq.core.metadata.checks import check_name
 from raftmq.core.metadata.exchanges import ExchangeKind
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.protocols.amqp import declarations
-from raftmq.protocols.amqp.dead_letters import closes_circle, dead_letter_envelope
+from raftmq.protocols.amqp.deaths import closes_cycle, dead_letter_envelope
 from raftmq.protocols.amqp.declarations import (
     Declaration,
     binding_of,
@@ -49,8 +49,8 @@ def test_a_topic_whose_name_begins_with_two_underscores_is_the_queue_of_that_nam
     "arguments",
     [
         {"x_message_ttl": -1}, {"x_message_ttl": "5"}, {"x_expires": 0}, {"x_max_length": True}, {"x_max_length": 0},
-        {"x_queue_type": "stream"}, {"x_overflow": "reject-publish-dlx"}, {"x_dead_letter_routing_key": "k"},
-        {"x_max_age": "7D"}, {"x_consumer_timeout": 5}, {"x_dead_letter_exchange": ["a"]},
+        {"x_queue_type": "stream"}, {"x_overflow": "spill"}, {"x_dead_letter_routing_key": "k"},
+        {"x_dead_letter_exchange": ["a"]},
     ],
 )  # fmt: skip
 def test_what_cannot_be_followed_is_refused_by_its_name(arguments: dict) -> None:
@@ -95,6 +95,18 @@ def test_priorities_keep_their_order(most: int) -> None:
     assert (priorities[0], priorities[1], priorities[-1]) == (0, min(most, 1), min(most, 9))
 
 
+@pytest.mark.parametrize(("cluster_version", "mib"), [(1, 17), (12, 8), (13, 17)])
+def test_a_new_queue_takes_the_largest_batches_that_the_cluster_version_allows(cluster_version: int, mib: int) -> None:
+    assert declarations.batch_bytes(cluster_version) == mib * 2**20
+
+
+def test_unknown_arguments_are_ignored() -> None:
+    unknown = {"x-consumer-timeout": 7_200_000, "x-description": "orders", "x-max-retries": 3}
+    assert declared_queue("q", True, False, False, unknown) == lasting()
+    assert declarations.declared_exchange("x", "topic", True, False, False, unknown).arguments == {}
+    assert declarations.consumer_priority(unknown, "q") == 0
+
+
 def test_bindings_differ_in_what_their_exchange_does_not_look_at() -> None:
     keyed = [binding_of(ExchangeKind.FANOUT, key, {}, topic="q") for key in ("", "a", "b")]
     assert len(set(keyed)) == 3
@@ -111,8 +123,8 @@ def test_a_dead_letter_counts_its_deaths_and_loses_its_expiration() -> None:
     assert letter.headers["x-death"][1]["original-expiration"] == "50"
     assert (letter.headers["x-first-death-queue"], letter.headers["x-last-death-queue"]) == ("work", "wait")
     assert (letter.exchange, letter.key, letter.ttl_ms) == ("shop", "again", None)
-    assert closes_circle(letter, "wait")
-    assert not closes_circle(letter, "work"), "somebody has rejected it there, and may stop doing so"
+    assert closes_cycle(letter, "wait")
+    assert not closes_cycle(letter, "work"), "somebody has rejected it there, and may stop doing so"
 
 
 def test_the_manual_names_every_argument() -> None:

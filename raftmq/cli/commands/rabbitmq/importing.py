@@ -21,11 +21,12 @@ from raftmq.client.admin import NewTopic
 from raftmq.client.exchanges import ExchangeDescription, ExchangeKindName
 from raftmq.common.health.types import TopicDescription
 from raftmq.core.metadata.exchanges import Binding, BindingHeader
-from raftmq.errors import Outcome, RaftmqError
+from raftmq.core.metadata.features import CLUSTER_VERSION, LARGE_BATCHES
+from raftmq.errors import ClusterTooOld, Outcome, RaftmqError
 from raftmq.protocols.amqp.declarations import (
     GROUP,
-    MESSAGE_BYTES_MAX,
     Declaration,
+    batch_bytes,
     expect_same,
     from_label,
     group_settings,
@@ -93,16 +94,19 @@ class _Import:
         client, outcome = self._client, self._outcome
         topics = {topic.name: topic for topic in await client.admin.list_topics()}
         groups = {group.topic: group.settings for group in await client.queues.list_groups() if group.group == GROUP}
-        new: list[NewTopic] = []
+        new: dict[str, Queue] = {}
         changes: list[Change] = []
         for key, queue in self._plan.queues.items():
             if (topic := topics.get(key)) is None:
-                new.append(_new_topic(key, queue))
+                new[key] = queue
             elif self._agrees("queues", key, from_label(topic.amqp_settings) or Declaration(key), queue.declared):
                 lacking = self._policies(topic, groups.get(key), queue)
                 (outcome.altered if lacking else outcome.present)["queues"] += 1
                 changes += lacking
-        await self._create(new)
+        try:
+            await self._create([_new_topic(key, queue, CLUSTER_VERSION) for key, queue in new.items()])
+        except ClusterTooOld:
+            await self._create([_new_topic(key, queue, LARGE_BATCHES - 1) for key, queue in new.items()])
         outcome.made["queues"] = len(new)
         await self._do(changes)
 
@@ -200,8 +204,8 @@ class _Import:
         )
 
 
-def _new_topic(key: str, queue: Queue) -> NewTopic:
-    settings: dict[str, Any] = {"max_batch_bytes": MESSAGE_BYTES_MAX, "amqp_settings": queue.declared.label}
+def _new_topic(key: str, queue: Queue, cluster_version: int) -> NewTopic:
+    settings: dict[str, Any] = {"max_batch_bytes": batch_bytes(cluster_version), "amqp_settings": queue.declared.label}
     if queue.unused_ms:
         settings["unused_ms"] = queue.unused_ms
     return NewTopic(key, partitions=1, settings=settings, queue_groups={GROUP: group_settings(queue.governed)})

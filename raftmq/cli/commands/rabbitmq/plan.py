@@ -180,7 +180,7 @@ class _Planner:
         for name, value in arguments.items():
             value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
             shown = f"{name.removeprefix('x-') if is_policy else name}={value!r} of {of}"
-            if (name, value) == ("x-overflow", "reject-publish-dlx"):  # without it the oldest would be dropped
+            if is_policy and (name, value) == ("x-overflow", "reject-publish-dlx"):  # no group setting says this
                 self._plan.changed.add(what, "taken as reject-publish: what is refused is no dead letter", shown)
                 value = "reject-publish"
             try:
@@ -223,8 +223,7 @@ class _Planner:
                 return
             for name, value in exchange.arguments.items():
                 if name not in arguments:
-                    why = UNKNOWN if name.startswith("x-") else NO_EQUAL
-                    self._leave_out("arguments", why, f"{name}={value!r} of {exchange.name}")
+                    self._leave_out("arguments", NO_EQUAL, f"{name}={value!r} of {exchange.name}")
 
     def _alternate(self, exchange: Declaration) -> str:
         """As its argument or its policy says."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from math import inf
 
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet, is_client_id
 from raftmq.errors import InvalidArgument, QuotaExceeded
@@ -67,6 +68,11 @@ class Bucket:
         self._at = now
         return 0.0 if self._tokens > 0 else max(0.001, -self._tokens / rate)
 
+    @property
+    def balance(self) -> float:
+        """The tokens as of the last ``wait_s``, less those taken since."""
+        return self._tokens
+
     def take(self, amount: float) -> None:
         """Take `amount` tokens, going into debt if necessary."""
         self._tokens -= amount
@@ -113,9 +119,12 @@ class Quotas:
         await self._wait_for_quota(client, method, _asked_of_request(method))
         self._take(client, method, size)
 
-    def is_throttled(self, client: str, method: str) -> bool:
-        """Whether ``wait_for_quota`` would wait."""
-        return method in FETCHING and self._worst(client, method, ("fetch_bytes_per_s",))[1] > 0
+    def fetch_allowance(self, client: str) -> float:
+        """Return the bytes that `client` may fetch now: 0 if it must wait, and infinity if nothing has limited it."""
+        quota = self._quota_of(client)
+        if quota is None or (bucket := self._buckets_of(client, quota).get("fetch_bytes_per_s")) is None:
+            return inf
+        return 0 if bucket.wait_s(quota.fetch_bytes_per_s * self._share(), self._now()) else bucket.balance
 
     async def wait_for_quota(self, client: str, method: str) -> None:
         """Return when `client` may be sent more of what `method` answers."""

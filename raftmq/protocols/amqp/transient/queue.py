@@ -69,7 +69,7 @@ class MemoryQueue(Queue):
         self._bytes_max: float = given.get("x-max-length-bytes", inf)
         self._priority_max: int = given.get("x-max-priority", 0)
         self._deliveries_max: float = given.get("x-delivery-limit", -1) + 1 or inf
-        self._rejects = given.get("x-overflow") == "reject-publish"
+        self._rejects = declared.rejects_overflow
         self._ready: list[tuple[_Place, Message]] = []
         """A heap, in which all positions are distinct."""
         self._ready_bytes = 0
@@ -96,9 +96,9 @@ class MemoryQueue(Queue):
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
         if self.is_gone:
             return
-        if self._rejects and (len(self._ready) >= self._length_max or self._ready_bytes + len(body) > self._bytes_max):
+        if self._rejects:
             self._expire()
-            if self._ready or not self.consumers.credit(1):
+            if len(self._ready) >= self._length_max or self._ready_bytes + len(body) > self._bytes_max:
                 receipt.error = QueueFull(f"queue {self.declared.name!r} is as long as it may be")
                 return
         message = Message(envelope, body)

@@ -15,6 +15,7 @@ from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.leased_queue import ReceiveResult
 from raftmq.protocols.amqp.outbox import Outbox
 from raftmq.protocols.amqp.queue import Message, Receipt, Settlement
+from raftmq.protocols.amqp.rotation import Demand
 from raftmq.protocols.amqp.transient.directory import Home
 
 PUT, CALL = "raftmq.amqp/Put", "raftmq.amqp/Call"
@@ -94,11 +95,11 @@ class RemoteQueue:
         return amqp_pb2.QueueCallResponse.FromString(response)
 
     async def receive(
-        self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
+        self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
     ) -> ReceiveResult:
         late = await self.settle(Settlement.ACK, acks) if acks else 0
         response = await self.call(
-            QueueOperation.RECEIVE, worker=worker, attempt_id=attempt, count=count, wait_ms=wait_ms
+            QueueOperation.RECEIVE, worker=worker, attempt_id=attempt, count=count, wait_ms=wait_ms, **demand._asdict()
         )
         taken = [
             Message(Envelope.parse(one.envelope), one.body, one.deliveries, one.token) for one in response.messages

@@ -19,6 +19,7 @@ from raftmq.protocols.amqp.envelopes import NO_ENVELOPE, Envelope
 from raftmq.protocols.amqp.outbox import BATCH_BYTES
 from raftmq.protocols.amqp.queue import Message, Receipt, Settlement
 from raftmq.protocols.amqp.queues import Queues
+from raftmq.protocols.amqp.rotation import Demand
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation
 
@@ -28,7 +29,6 @@ _NAME_BYTES = 8
 class _RemoteConsumer:
     """The consumers of one peer. A message's token is this object's `name` followed by a number."""
 
-    priority = 0
     is_exclusive = False
 
     def __init__(self, queue: MemoryQueue, worker: str) -> None:
@@ -37,6 +37,8 @@ class _RemoteConsumer:
         self.name = secrets.token_bytes(_NAME_BYTES)
         self.held: dict[bytes, Message] = {}
         self.is_consumer = False
+        self.priority = 0
+        self._weight = 1
         self.silence: asyncio.TimerHandle | None = None
         self._numbers = 0
         self._attempt = ""
@@ -44,6 +46,10 @@ class _RemoteConsumer:
         """The messages delivered to the latest attempt."""
         self._credit = self._credit_bytes = 0
         self._delivered = asyncio.Event()
+
+    @property
+    def unsettled(self) -> int:
+        return len(self.held)
 
     def credit(self) -> int:
         return self._credit if self._credit_bytes > 0 else 0
@@ -60,6 +66,19 @@ class _RemoteConsumer:
         self._taken += messages
         self._credit -= len(messages)
         self._delivered.set()
+        self._resume()
+
+    def _resume(self) -> None:
+        """Return to the rotation. A turn lasts for one message for each consumer that this one stands for."""
+        self.queue.consumers.resume(self, is_next=self._numbers % self._weight > 0)
+
+    def set_demand(self, demand: Demand) -> None:
+        self._weight = demand.weight
+        if demand.priority != self.priority and self.is_consumer:
+            self.queue.consumers.remove(self)
+            self.priority = demand.priority
+            self.queue.consumers.add(self)
+        self.priority = demand.priority
 
     def cancelled(self) -> None:
         self.is_consumer, self._credit = False, 0
@@ -74,6 +93,7 @@ class _RemoteConsumer:
         if not wait_ms:
             self._credit, self._credit_bytes = count, BATCH_BYTES
             if self.is_consumer:  # in its turn
+                self._resume()
                 self.queue.feed()
             elif (message := (await self.queue.get())[0]) is not None:
                 self.deliver([message])
@@ -86,6 +106,7 @@ class _RemoteConsumer:
             self.is_consumer = True
             self.queue.remote_consumers += 1
             self.queue.add(self)
+        self._resume()
         self.queue.feed()
         try:
             with suppress(TimeoutError):
@@ -162,6 +183,7 @@ class RemoteQueueServer:
                 consumer = self._by_worker.get(call.worker) or _RemoteConsumer(queue, call.worker)
                 self._by_worker[consumer.worker] = self._by_name[consumer.name] = consumer
                 self._renew_lease(consumer, call.wait_ms)
+                consumer.set_demand(Demand(call.weight or 1, call.priority))
                 for message in await consumer.receive(call.attempt_id, call.count, call.wait_ms):
                     response.messages.add(
                         envelope=message.envelope.whole,

@@ -1,0 +1,91 @@
+"""The dead-letter history of a message, which its ``x-death`` header holds. This does no IO.
+
+The history decides whether a dead letter is dropped as part of a cycle, so only the broker may write it. But clients
+often publish a message again with all its headers. As in RabbitMQ 4, such a header reaches consumers unchanged, and is
+replaced when the message is next dead-lettered.
+
+The internal header `VALID_IN` tells the two apart. It names the queue to which the broker has sent a dead letter, and
+the history counts only in that queue. Publishing overwrites it with an empty name, and a record that another protocol
+copies to a different queue names the wrong one. AMQP clients never see it. Dead letters that earlier releases stored do
+not have it, and keep their history.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from raftmq.protocols.amqp.declarations import own_name
+from raftmq.protocols.amqp.envelopes import Envelope, route_of
+from raftmq.protocols.amqp.fields import Timestamp
+
+REJECTED = "rejected"
+"""The reason of a message that a client has rejected."""
+VALID_IN = "x-raftmq-death-valid-in"
+
+
+def from_client(envelope: Envelope) -> Envelope:
+    """Return the envelope to store for a published message."""
+    if "x-death" in envelope.headers or VALID_IN in envelope.headers:
+        return envelope.changed(headers={VALID_IN: ""})
+    return envelope
+
+
+def for_client(envelope: Envelope) -> Envelope:
+    """Return the envelope that a client gets for a stored message."""
+    return envelope.changed(headers={VALID_IN: None}) if VALID_IN in envelope.headers else envelope
+
+
+def for_queue(dead_letter: Envelope, queue: str) -> Envelope:
+    """Return the envelope to store for a dead letter that the broker sends to `queue`."""
+    return dead_letter.changed(headers={VALID_IN: own_name(queue)})
+
+
+def dead_letter_envelope(
+    envelope: Envelope, queue: str, reason: str, exchange: str, key: str | None
+) -> tuple[Envelope, list[str]]:
+    """Return a dead letter's envelope and its additional routing keys. If `key` is None, it keeps its routing keys."""
+    copies = envelope.headers.get("CC")
+    keys = [one for one in copies if isinstance(one, str)] if isinstance(copies, list) else []
+    death: dict[str, Any] = {
+        "count": 1,
+        "reason": reason,
+        "queue": queue,
+        "time": Timestamp(time.time()),
+        "exchange": envelope.exchange,
+        "routing-keys": [envelope.key, *keys],
+    }
+    if (expiration := envelope.properties.get("expiration")) is not None:
+        death["original-expiration"] = expiration.decode()
+    is_trusted = envelope.headers.get(VALID_IN) in (None, own_name(queue))
+    history, others = _deaths(envelope) if is_trusted else [], []
+    for before in history:
+        if (before.get("queue"), before.get("reason")) != (queue, reason):
+            others.append(before)
+        elif isinstance(count := before.get("count"), int) and 0 <= count < 2**62:
+            death = before | {"count": count + 1}
+    summary = {"reason": reason, "queue": queue, "exchange": envelope.exchange}
+    headers: dict[str, Any] = {"x-death": [death, *others], VALID_IN: None}
+    if not history:
+        headers |= {f"x-first-death-{name}": value for name, value in summary.items()}
+    headers |= {f"x-last-death-{name}": value for name, value in summary.items()}
+    if key is not None:
+        headers["CC"], keys = None, []
+    route = route_of(exchange, envelope.raw_key if key is None else key)
+    return envelope.changed(route, headers, expiration=None), keys
+
+
+def _deaths(envelope: Envelope) -> list[dict[str, Any]]:
+    """Return the entries of the ``x-death`` header, newest first."""
+    deaths = envelope.headers.get("x-death")
+    return [death for death in deaths if isinstance(death, dict)] if isinstance(deaths, list) else []
+
+
+def closes_cycle(dead_letter: Envelope, queue: str) -> bool:
+    """Return whether a dead letter has left `queue` before, and no client has rejected it since."""
+    for death in _deaths(dead_letter):
+        if death.get("reason") == REJECTED:
+            return False
+        if death.get("queue") == queue:
+            return True
+    return False

@@ -1,0 +1,67 @@
+"""Keeps a burst of messages from overflowing a short durable queue whose consumers could take them all.
+
+RabbitMQ hands a message straight to a consumer with credit, so it never counts toward the length limit. Here a message
+is first appended and then leased, which takes a round trip. The publishing node therefore appends only as many messages
+as fit, and waits for the consumers to take them. It stops waiting, and lets the limit apply, when the consumers have no
+credit or fall behind. Each node paces only its own publishers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from math import inf
+
+from raftmq.errors import RaftmqError
+
+POLL_S = 0.005
+PATIENCE_S = 0.5
+"""Consumers that make no room within this time have fallen behind."""
+HOLD_S = 5.0
+"""The longest time for which messages are held back without a break."""
+
+
+class BurstPacer:
+    """Decides how many waiting messages one node appends to one queue next.
+
+    `count_ready` returns the queue's length. `may_have_credit` returns False if no consumer can take a message now.
+    """
+
+    def __init__(self, count_ready: Callable[[], Awaitable[int]], may_have_credit: Callable[[], bool]) -> None:
+        self._count_ready = count_ready
+        self._may_have_credit = may_have_credit
+        self._ready: float = inf
+        """The last count plus the messages admitted since. A queue with a generous limit is thus rarely counted."""
+        self._is_behind = False
+        """Whether the consumers have fallen behind. Nothing is held back until they have emptied the queue."""
+        self._hold_until_s = inf
+
+    async def admit(self, waiting: int, capacity: int) -> int:
+        """Return how many of `waiting` messages to append now to a queue that holds `capacity`, which is at least 1."""
+        admitted = waiting
+        if self._ready + waiting > capacity and self._may_have_credit():
+            try:
+                admitted = min(waiting, await self._wait_for_room(capacity) or waiting)
+            except RaftmqError:  # The append meets the same error, and retries or reports it.
+                self._ready = inf
+        self._ready += admitted
+        now = asyncio.get_running_loop().time()
+        self._hold_until_s = inf if admitted == waiting else min(self._hold_until_s, now + HOLD_S)
+        return admitted
+
+    async def _wait_for_room(self, capacity: int) -> int:
+        """Return the free room once there is some, or 0 if the consumers do not make any."""
+        loop = asyncio.get_running_loop()
+        until_s = min(loop.time() + PATIENCE_S, self._hold_until_s)
+        while True:
+            is_late = loop.time() >= until_s
+            self._ready = ready = await self._count_ready()
+            if loop.time() >= self._hold_until_s or (ready and self._is_behind) or (ready >= capacity and is_late):
+                self._is_behind = True
+                return 0
+            self._is_behind = False
+            if ready < capacity:
+                return capacity - ready
+            if not self._may_have_credit():
+                return 0
+            await asyncio.sleep(POLL_S)
