@@ -1,0 +1,149 @@
+"""Seeded random sequences of AMQP operations must have the same visible results in raftmq as in RabbitMQ 4.2.
+
+RAFTMQ_TEST_RABBITMQ is the HOST:PORT of a RabbitMQ that admits the user guest. The tests create queues and exchanges
+with random names there, and delete them. RAFTMQ_TEST_SEEDS selects seeds, such as "7,130-139".
+
+Each operation goes to both brokers. The test then compares the reply or error code, the confirms, the deliveries and
+returns with all their properties, and the message and consumer counts of all queues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from difflib import unified_diff
+from pprint import pformat
+
+import pytest
+import pytest_asyncio
+
+import raftmq
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.config import ClusterConfig
+from raftmq.errors import NotFound
+from raftmq.protocols.amqp.declarations import GROUP, own_name
+from raftmq.testing.history import launcher
+from tests.differential.rabbitmq_sequences import Generator
+from tests.differential.rabbitmq_session import Address, Call, Operation, Session, View
+from tests.integration.clusters import end, free_ports
+
+RABBITMQ = os.environ.get("RAFTMQ_TEST_RABBITMQ", "")
+SEEDS = [
+    seed
+    for first, _, last in (part.partition("-") for part in os.environ.get("RAFTMQ_TEST_SEEDS", "0-499").split(","))
+    for seed in range(int(first), int(last or first) + 1)
+]
+SEEDS_PER_TEST = 50
+CONCURRENCY = 8
+AGREE_S = 10
+"""The time in which both brokers must reach the same state after an operation."""
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.integration,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.skipif(not RABBITMQ, reason="RAFTMQ_TEST_RABBITMQ does not give the HOST:PORT of a RabbitMQ"),
+]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
+    *ports, amqp = free_ports(4)
+    entry = launcher.entry(1, tmp_path_factory.mktemp("differential"), tuple(ports), amqp_port=amqp)
+    running = LocalCluster(ClusterConfig(cluster="one", nodes=(entry,)))
+    try:
+        await running.start_all()
+        await running.wait_ready()
+        yield running
+        assert "bug" not in running.log_file(running.nodes[0]).read_text()
+    finally:
+        await end(running)
+
+
+class Comparison:
+    """Runs one sequence against both brokers in lockstep."""
+
+    def __init__(self, seed: int, rabbitmq: Address, ours: Address, client: raftmq.Client) -> None:
+        self._seed = seed
+        self._prefix = f"diff-{secrets.token_hex(4)}"
+        self._generator = Generator(seed, self._prefix)
+        self._sessions = [
+            Session(address, self._generator.queues, confirms=self._generator.confirms) for address in (rabbitmq, ours)
+        ]
+        self._client = client
+        self._steps: list[str] = []
+
+    async def difference(self) -> str | None:
+        """Return the operations up to the first difference, and both results. Return None if there is none."""
+        await asyncio.gather(*(session.open() for session in self._sessions))
+        try:
+            for operation in self._generator.set_up():
+                await self._perform(operation)
+            views = await self._settled_views()
+            operations = self._generator.operations(*self._sessions)
+            while views[0] == views[1] and (operation := next(operations, None)) is not None:
+                await self._perform(operation)
+                views = await self._settled_views()
+        finally:
+            await asyncio.gather(*(session.close(self._generator.clean_up()) for session in self._sessions))
+        if views[0] == views[1]:
+            return None
+        lines = (pformat(vars(view), width=160).splitlines() for view in views)
+        shown = unified_diff(*lines, "RabbitMQ", "raftmq", lineterm="")
+        return "\n".join([f"seed {self._seed}", *self._steps, *shown]).replace(f"{self._prefix}-", "")
+
+    async def _perform(self, operation: Operation) -> None:
+        await asyncio.gather(*(session.perform(operation) for session in self._sessions))
+        step = str(operation)
+        if isinstance(operation, Call):
+            step = f"{operation.method.name} { {name: value for name, value in operation.method if value} }"
+        self._steps.append(f"  {step}")
+
+    async def _settled_views(self) -> tuple[View, View]:
+        """Observe both brokers until they agree and nothing is in flight, or until the time is over."""
+        (rabbitmq, ours), queues, loop = self._sessions, self._generator.queues, asyncio.get_running_loop()
+        until_s, pause_s = loop.time() + AGREE_S, 0.002
+        before = await self._observe(rabbitmq)
+        while True:
+            is_idle = await self._has_routed_dead_letters()
+            actual = await self._observe(ours)
+            expected = await self._observe(rabbitmq)
+            will_expire = any(
+                self._generator.expires_soon(name) and (expected.queues[name] or (0,))[0] for name in queues
+            )
+            is_settled = is_idle and expected == before and not will_expire
+            if (is_settled and actual == expected) or actual.reply != expected.reply or loop.time() > until_s:
+                return expected, actual
+            before, pause_s = expected, min(2 * pause_s, 1)
+            await asyncio.sleep(pause_s)
+
+    async def _observe(self, session: Session) -> View:
+        return self._generator.comparable(await session.observe())
+
+    async def _has_routed_dead_letters(self) -> bool:
+        """A dead letter that replaces another in a full queue changes no count, so AMQP cannot show that it is late."""
+        for name in filter(self._generator.parks_dead_letters, self._generator.queues):
+            with suppress(NotFound):
+                _, (partition,) = await self._client.queues.describe_group(own_name(name), GROUP)
+                if partition.unrouted:
+                    return False
+        return True
+
+
+@pytest.mark.parametrize("first", range(0, len(SEEDS), SEEDS_PER_TEST))
+async def test_sequences_agree_with_rabbitmq(node: LocalCluster, first: int) -> None:
+    host, _, port = RABBITMQ.rpartition(":")
+    addresses = (host, int(port)), (launcher.HOST, node.config.nodes[0].amqp_port)
+    slots = asyncio.Semaphore(CONCURRENCY)
+
+    async def difference(seed: int) -> str | None:
+        async with slots:
+            return await Comparison(seed, *addresses, client).difference()
+
+    async with raftmq.connect(node.bootstrap) as client:
+        found = await asyncio.gather(*map(difference, SEEDS[first : first + SEEDS_PER_TEST]))
+    if differences := [text for text in found if text is not None]:
+        pytest.fail("\n\n".join(differences), pytrace=False)
