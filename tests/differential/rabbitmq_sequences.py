@@ -46,6 +46,14 @@ ODD_ARGUMENTS: tuple[dict[str, Any], ...] = (
 )
 
 
+def _is_limited(arguments: dict[str, Any]) -> bool:
+    return "x-max-length" in arguments or "x-max-length-bytes" in arguments
+
+
+def _drops_head(arguments: dict[str, Any]) -> bool:
+    return _is_limited(arguments) and arguments.get("x-overflow", "drop-head") == "drop-head"
+
+
 class Generator:
     """Chooses each operation by the seed and by what the clients have seen so far. Names begin with `prefix`."""
 
@@ -55,7 +63,9 @@ class Generator:
         self.queues = self._a, self._b, self._dead = [f"{prefix}-{name}" for name in ("a", "b@host", "dead")]
         self._exchanges = {f"{prefix}-x{n}": rng.choice(("direct", "topic", "fanout", "headers")) for n in range(2)}
         self._dead_exchange, self._missing = f"{prefix}-dlx", f"{prefix}-missing"
-        self._declarations = {name: self._queue_declaration(name) for name in self.queues}
+        self._declarations: dict[str, Queue.Declare] = {}
+        for name in self.queues:
+            self._declarations[name] = self._queue_declaration(name)
         self._exchange_declarations = {name: self._exchange_declaration(name) for name in self._exchanges}
         self._bindings: list[dict[str, Any]] = []
         self._consumers: dict[str, Basic.Consume] = {}
@@ -167,13 +177,16 @@ class Generator:
             if name != self._dead and kind != "quorum":
                 policies = ("drop-head", "reject-publish", "reject-publish-dlx")
                 arguments["x-overflow"] = rng.choice(policies)
+        if kind == "durable" and _drops_head(arguments):  # Documented: it drops its oldest message, of any priority.
+            arguments.pop("x-max-priority", None)
         if name == self._a and self._chance(0.7):
             by_name = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": self._dead}
             arguments |= by_name if self._chance(0.4) else {"x-dead-letter-exchange": self._dead_exchange}
-        if name == self._dead and self._chance(0.3):
+        # Documented: a dead letter does not keep the delivery count of a quorum queue.
+        if name == self._dead and self._chance(0.3) and not self._is_quorum(self._a):
             arguments |= {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": self._a}
         if self._chance(0.2):
-            is_short = name == self._a and not {"x-max-length", "x-max-length-bytes"} & arguments.keys()
+            is_short = name == self._a and not _is_limited(arguments)
             arguments["x-message-ttl"] = SHORT_TTL_MS if is_short else 600_000
         if self._chance(0.15):
             arguments["x-single-active-consumer"] = True
@@ -221,7 +234,9 @@ class Generator:
     def _purge(self) -> Operation:
         return Call(Queue.Purge(queue=self._rng.choice(self.queues)))
 
-    def _delete(self) -> Operation:
+    def _delete(self) -> Operation | None:
+        if self._uncommitted:  # Documented: a commit does not fail because a queue is gone.
+            return None
         if self._chance(0.3):
             return Call(Exchange.Delete(exchange=self._rng.choice(list(self._exchanges)), if_unused=self._chance(0.5)))
         queue = self._rng.choice(self.queues)
@@ -299,11 +314,19 @@ class Generator:
     def _is_single(self, queue: str) -> bool:
         return "x-single-active-consumer" in self._arguments(queue)
 
+    def _has_consumers(self, queue: str) -> bool:
+        return any(one.queue == queue for one in self._consumers.values())
+
+    def _may_requeue(self, queue: str) -> bool:
+        """Documented: a consumer with credit gets a requeued message before a length limit drops it."""
+        return not (self._has_consumers(queue) and _drops_head(self._arguments(queue)))
+
     def _get(self) -> Operation | None:
         view = self._sessions[0].view
         filled = [queue for queue in self.queues if (view.queues[queue] or (0, 0))[0]]
         queue = self._rng.choice(filled if filled and self._chance(0.9) else self.queues)
-        if self._is_quorum(queue) and self._is_single(queue):  # Documented: raftmq allows what RabbitMQ does not.
+        if self._is_single(queue) and (self._is_quorum(queue) or self._has_consumers(queue)):
+            # Documented: basic.get counts as a further consumer.
             return None
         return Call(Basic.Get(queue=queue, no_ack=self._uncommitted is None and self._chance(0.2)))
 
@@ -323,7 +346,9 @@ class Generator:
         exclusive = not self._is_quorum(queue) and not self._is_single(queue) and self._chance(0.1)
         return Call(Basic.Consume(0, queue, tag, no_ack=no_ack, exclusive=exclusive, arguments=arguments))
 
-    def _cancel(self) -> Operation:
+    def _cancel(self) -> Operation | None:
+        if self._uncommitted:  # It might delete an auto-delete queue.
+            return None
         return Call(Basic.Cancel(self._rng.choice([*self._consumers] or ["unknown"])))
 
     def _needs_ack(self, handle: Handle) -> bool:
@@ -341,7 +366,11 @@ class Generator:
             return None
         handle = rng.choice(sorted(ours))
         method = rng.choice((Basic.Ack, Basic.Nack, Basic.Nack, Basic.Reject))
-        flags = {} if method is Basic.Ack else {"requeue": self._chance(0.5)}
+        flags = (
+            {}
+            if method is Basic.Ack
+            else {"requeue": self._chance(0.5) and self._may_requeue(self._queue_of[handle[0]])}
+        )
         settled, is_multiple = ours[: ours.index(handle) + 1], self._chance(0.4)
         is_unambiguous = settled == theirs[: len(settled)] and len({source for source, _ in settled}) == 1
         if is_multiple and method is not Basic.Reject and is_unambiguous and not self._has_cycle():
@@ -350,7 +379,7 @@ class Generator:
         return Settle(method, handle, flags)
 
     def _recover(self) -> Operation | None:
-        if self._uncommitted is not None:
+        if self._uncommitted is not None or not all(map(self._may_requeue, self.queues)):
             return None
         self._settled.update(self._sessions[0].tags)
         return Call(Basic.Recover(requeue=True))

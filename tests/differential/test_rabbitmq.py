@@ -38,7 +38,7 @@ SEEDS = [
 ]
 SEEDS_PER_TEST = 50
 CONCURRENCY = 8
-AGREE_S = 10
+AGREE_S = 5
 """The time in which both brokers must reach the same state after an operation."""
 
 pytestmark = [

@@ -341,6 +341,30 @@ async def test_a_transaction_routes_each_message_when_it_is_published(place: Pla
     assert await place.client.drain(queue) == [b"after"]
 
 
+async def test_a_commit_reaches_a_queue_that_was_deleted_and_declared_again(place: Place) -> None:
+    queue = await place.queue()
+    async with connected(place.cluster, confirms=False) as client:
+        await client.call(Tx.Select())
+        client.begin_publish(queue, b"order")
+        await client.call(Queue.Delete(queue=queue))
+        await place.maker.declare(queue, lasts=place.lasts)
+        await client.call(Tx.Commit())
+    assert await place.client.drain(queue) == [b"order"]
+
+
+async def test_a_byte_limit_rejects_only_the_messages_that_do_not_fit(place: Place) -> None:
+    client, queue = place.client, await place.queue(x_max_length_bytes=1_000, x_overflow="reject-publish")
+    await client.publish(queue, *(bytes(size) for size in (1_001, 900, 200, 100, 1)))
+    assert (client.refused, [len(body) for body in await client.drain(queue)]) == ([1, 3, 5], [900, 100])
+
+
+async def test_a_length_limit_of_zero_is_the_reason_of_its_dead_letters(place: Place) -> None:
+    client, (queue, graves) = place.client, await place.with_graves(x_max_length=0)
+    await client.consume(graves, no_ack=True)
+    await client.publish(queue, b"nobody waits")
+    assert (await client.delivery()).properties.headers["x-first-death-reason"] == "maxlen"
+
+
 async def test_consumers_on_different_nodes_get_equal_shares(place: Place) -> None:
     client, queue = place.client, await place.queue()
     async with connected(place.cluster, 3) as other:

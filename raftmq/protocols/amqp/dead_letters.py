@@ -90,9 +90,8 @@ class DeadLetterRoutes:
         with suppress(AmqpError):
             for dead_letter in dead_letters:
                 original = envelope_of(dead_letter.record, declared.name)
-                envelope, keys = dead_letter_envelope(
-                    original, declared.name, _REASONS.get(dead_letter.reason, REJECTED), exchange, key
-                )
+                reason = _reason(declared, dead_letter)
+                envelope, keys = dead_letter_envelope(original, declared.name, reason, exchange, key)
                 route = self._routes.at_once(envelope, keys) or await self._routes.surely(envelope, keys)
                 if route.rejection or (route.fills_memory and self._context.is_memory_full):
                     break
@@ -101,6 +100,12 @@ class DeadLetterRoutes:
         if not outcomes and exchange and own_name(exchange) not in self._context.cluster.image.exchanges:
             raise UnknownExchange(f"there is no exchange {exchange!r}")
         return [await outcome for outcome in outcomes] + [False] * (len(dead_letters) - len(outcomes))
+
+
+def _reason(declared: Declaration, dead_letter: DeadLetter) -> str:
+    if dead_letter.reason == "EXPIRED" and declared.has_zero_length:  # A durable queue enforces that limit with a TTL.
+        return "maxlen"
+    return _REASONS.get(dead_letter.reason, REJECTED)
 
 
 def _resolve(outcome: asyncio.Future[bool], receipt: Receipt) -> None:

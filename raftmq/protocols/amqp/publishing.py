@@ -266,7 +266,8 @@ class ChannelPublisher:
         while held:
             await self._wait_for_room(held[-1][0])
             if held:  # The channel may have closed meanwhile.
-                self._put(*held.pop())
+                route, envelope, body, is_mandatory, size = held.pop()
+                self._put(self._vhost.routes.renewed(route), envelope, body, is_mandatory, size)
         await self.flush()
         if self._failures > failures:
             raise precondition_failed("partial tx completion")

@@ -36,6 +36,8 @@ class Route:
     """Whether a transient queue of this node is among the targets."""
     rejection: str = ""
     """The reason why the router rejects the message, if it does."""
+    keys: tuple[str, ...] = ()
+    """The ``own_name`` of each target."""
 
     def delay_ms(self, envelope: Envelope) -> int:
         """Return the delay that the header ``x-delay`` asks for. It may be any kind of number, or one as text."""
@@ -132,6 +134,10 @@ class Routes:
             raise not_found("exchange", envelope.exchange)
         return route
 
+    def renewed(self, route: Route) -> Route:
+        """Return an earlier route with the queues that have its names now, in case some were deleted or redeclared."""
+        return self._to(route.keys, may_delay=route.may_delay)
+
     def _route(self, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:
         name, keys = own_name(envelope.exchange), (envelope.key, *further_keys)
         exchanges = self._context.cluster.image.exchanges
@@ -163,11 +169,12 @@ class Routes:
         return self._to(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED), by_headers
 
     def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:
-        queues = [queue for key in dict.fromkeys(keys) if (queue := self._queues.target(key)) is not None]
-        targets = tuple(
-            DeadLettersOverflow(queue, self._queues.route_dead_letter)
-            if queue.declared.dead_letters_overflow
-            else queue
-            for queue in queues
-        )
-        return Route(targets, is_internal, may_delay, any(isinstance(queue, MemoryQueue) for queue in queues))
+        queues = {key: queue for key in keys if (queue := self._queues.target(key)) is not None}
+        targets = tuple(map(self._with_overflow_policy, queues.values()))
+        fills_memory = any(isinstance(queue, MemoryQueue) for queue in queues.values())
+        return Route(targets, is_internal, may_delay, fills_memory, keys=tuple(queues))
+
+    def _with_overflow_policy(self, queue: Target) -> Target:
+        if queue.declared.dead_letters_overflow:
+            return DeadLettersOverflow(queue, self._queues.route_dead_letter)
+        return queue

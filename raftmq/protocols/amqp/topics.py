@@ -76,8 +76,8 @@ class Topic(Outbox[_Item]):
         self._broker = context.elevated(grants.AMQP_DURABLE_QUEUE)
         self._is_foreign = not record.settings.amqp_settings
         self._expires_at_once = self.declared.is_immediate
-        overflow = self.declared.arguments.get("x-overflow", "drop-head")
-        self._is_always_full = self.declared.has_zero_length and overflow != "drop-head"
+        self._is_always_full = self.declared.has_zero_length and self.declared.rejects_overflow
+        self._rejects_by_size = self.declared.rejects_overflow and "x-max-length-bytes" in self.declared.arguments
         self._has_consumers = has_consumers
         self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
         self._producer = 0
@@ -98,6 +98,9 @@ class Topic(Outbox[_Item]):
     # -- publishing --------------------------------------------------------------------------------------------------
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
+        if self._is_always_full or (self._rejects_by_size and self._exceeds_limit(body)):
+            receipt.error = QueueFull(f"the message alone exceeds the length limit of queue {self.declared.name!r}")
+            return
         priority = deliver_at_ms = expires_at_ms = 0
         if requested := envelope.priority:
             highest = PRIORITY_MAX if self._context.cluster.image.cluster_version >= DUE_TIMES else BASIC_PRIORITY_MAX
@@ -110,6 +113,11 @@ class Topic(Outbox[_Item]):
                 expires_at_ms = due_ms + (ttl_ms or (AT_ONCE_MS if delay_ms or self._has_consumers() else -AT_ONCE_MS))
         record = written_record(envelope, body, priority, deliver_at_ms, expires_at_ms)
         self._add((record, priority), len(record), receipt)
+
+    def _exceeds_limit(self, body: bytes) -> bool:
+        """Return whether a body is too large even for the empty queue, which the partition would not check."""
+        settings = self._settings()
+        return settings is not None and 0 < settings.max_depth_bytes < len(body)
 
     def _limits(self) -> tuple[int, int]:
         """Keep batches within the queue's length limit, because an empty queue accepts a batch of any size."""
@@ -131,18 +139,23 @@ class Topic(Outbox[_Item]):
         return await self._pacer.admit(waiting, min(filter(None, (settings.max_depth_records, by_size))))
 
     async def _send(self, items: list[_Item]) -> Sequence[RaftmqError | None]:
-        if self._is_always_full:
-            return [QueueFull(f"queue {self.declared.name!r} has a length limit of 0")] * len(items)
         try:
             await self._append(items)
         except QueueFull as error:
             if len(items) == 1:
                 return [error]
-            # The first messages may still fit. Once one is rejected, all later ones are too.
+            # The first messages may still fit. Once one is rejected, later ones fit only if they are smaller.
             half = len(items) // 2
             first = await self._send(items[:half]) or [None] * half
             rest = len(items) - half
-            return [*first, *([error] * rest if first[-1] else await self._send(items[half:]) or [None] * rest)]
+            return [
+                *first,
+                *(
+                    [error] * rest
+                    if first[-1] and not self._rejects_by_size
+                    else await self._send(items[half:]) or [None] * rest
+                ),
+            ]
         except MessageTooLarge:
             text = f"message size is larger than what queue {self.declared.name!r} takes"
             return [MessageTooLarge(text)] * len(items)
