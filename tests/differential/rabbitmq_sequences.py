@@ -35,7 +35,6 @@ ODD_ARGUMENTS: tuple[dict[str, Any], ...] = (
     {"x-max-length-bytes": True},
     {"x-max-priority": 256},
     {"x-overflow": "spill"},
-    {"x-queue-type": "heap"},
     {"x-queue-type": "classic"},
     {"x-single-active-consumer": "true"},
     {"x-single-active-consumer": False},
@@ -76,6 +75,7 @@ class Generator:
         self._uncommitted: list[Operation] | None = None
         """What the open transaction has done. It is None if the channel is not transactional."""
         self._settled_before: set[Handle] = set()
+        self._prefetch = 0
         self._numbers = 0
 
     # -- what the test needs to know ---------------------------------------------------------------------------------
@@ -86,7 +86,10 @@ class Generator:
     def comparable(self, view: View) -> View:
         """Leave out the consumer count of quorum queues, in which RabbitMQ includes some cancelled consumers."""
         queues = {name: one and (one[0], 0 if self._is_quorum(name) else one[1]) for name, one in view.queues.items()}
-        return View(view.reply, view.events, queues)
+        reply = view.reply
+        if isinstance(reply, dict) and reply.get("queue") in queues and self._is_quorum(reply["queue"]):
+            reply = reply | {"consumer_count": 0}
+        return View(reply, view.events, queues)
 
     def parks_dead_letters(self, queue: str) -> bool:
         declaration = self._declarations[queue]
@@ -139,7 +142,9 @@ class Generator:
     def _note(self, operation: Operation, view: View) -> None:
         method = operation.method if isinstance(operation, Call) else None
         if isinstance(operation, Reopen) or isinstance(view.reply, tuple):
-            self._consumers, self._uncommitted = {}, None
+            self._consumers, self._uncommitted, self._prefetch = {}, None, 0
+        elif isinstance(method, Basic.Qos):
+            self._prefetch = method.prefetch_count
         elif isinstance(method, Basic.Consume):
             self._consumers[method.consumer_tag] = method
         elif isinstance(method, Basic.Cancel):
@@ -305,7 +310,7 @@ class Generator:
         if commits:
             self._settled_before = set(self._settled)
         else:
-            self._settled -= {handle for handle in self._settled - self._settled_before if self._needs_ack(handle)}
+            self._settled = set(self._settled_before)
         self._uncommitted = []
         return Call(Tx.Commit() if commits else Tx.Rollback())
 
@@ -316,6 +321,21 @@ class Generator:
 
     def _has_consumers(self, queue: str) -> bool:
         return any(one.queue == queue for one in self._consumers.values())
+
+    def _holders(self, queue: str) -> set[str]:
+        """Return the sources that have unacknowledged messages of a queue, including those of a transaction."""
+        settled = self._settled if self._uncommitted is None else self._settled_before
+        sources = {handle[0] for handle in self._sessions[0].tags if self._needs_ack(handle) and handle not in settled}
+        return {source for source in sources if self._queue_of[source] == queue}
+
+    def _may_add_reader(self, queue: str) -> bool:
+        """Documented: a requeued message regains its position, which in RabbitMQ's quorum queues it does not. So they
+        have at most one unacknowledged message here."""
+        if not self._is_quorum(queue):
+            return True
+        if self._has_consumers(queue):
+            return self._is_single(queue)
+        return not self._holders(queue)
 
     def _may_requeue(self, queue: str) -> bool:
         """Documented: a consumer with credit gets a requeued message before a length limit drops it."""
@@ -328,6 +348,8 @@ class Generator:
         if self._is_single(queue) and (self._is_quorum(queue) or self._has_consumers(queue)):
             # Documented: basic.get counts as a further consumer.
             return None
+        if not self._may_add_reader(queue):
+            return None
         return Call(Basic.Get(queue=queue, no_ack=self._uncommitted is None and self._chance(0.2)))
 
     def _qos(self) -> Operation:
@@ -335,10 +357,12 @@ class Generator:
 
     def _consume(self) -> Operation | None:
         queue = self._rng.choice(self.queues)
-        if self.expires_soon(queue) or self._uncommitted:
+        if self.expires_soon(queue) or self._uncommitted or not self._may_add_reader(queue):
             return None
+        if self._is_quorum(queue) and self._prefetch != 1:
+            return Call(Basic.Qos(prefetch_count=1))
         self._numbers += 1
-        tag, no_ack = f"consumer-{self._numbers}", self._chance(0.2)
+        tag, no_ack = f"consumer-{self._numbers}", not self._is_quorum(queue) and self._chance(0.2)
         self._queue_of[tag] = queue
         if no_ack:
             self._no_ack.add(tag)
@@ -349,7 +373,12 @@ class Generator:
     def _cancel(self) -> Operation | None:
         if self._uncommitted:  # It might delete an auto-delete queue.
             return None
-        return Call(Basic.Cancel(self._rng.choice([*self._consumers] or ["unknown"])))
+        tags = [
+            tag
+            for tag, one in self._consumers.items()
+            if not self._is_quorum(one.queue) or not self._holders(one.queue)
+        ]
+        return Call(Basic.Cancel(self._rng.choice(tags or ["unknown"])))
 
     def _needs_ack(self, handle: Handle) -> bool:
         return handle[0] not in self._no_ack
@@ -381,6 +410,8 @@ class Generator:
     def _recover(self) -> Operation | None:
         if self._uncommitted is not None or not all(map(self._may_requeue, self.queues)):
             return None
+        if any(self._has_consumers(queue) and len(self._holders(queue)) > 1 for queue in self.queues):
+            return None  # RabbitMQ redelivers some messages before it has requeued all.
         self._settled.update(self._sessions[0].tags)
         return Call(Basic.Recover(requeue=True))
 

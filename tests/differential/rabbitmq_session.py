@@ -87,9 +87,23 @@ class CountingClient(Client):
             await self.expect(_Counted)
         return self._counts
 
+    async def nacked(self, count: int) -> list[int]:
+        """Wait for the confirms of the last `count` messages, in any order. Return the positions of the nacked ones."""
+        first = self.published - count + 1
+        waiting, nacked = set(range(first, first + count)), []
+        while waiting:
+            confirm = (await self.expect(_Confirm)).frame
+            last = confirm.delivery_tag
+            tags = {tag for tag in waiting if tag == last or (confirm.multiple and tag < last)}
+            waiting -= tags
+            nacked += tags if isinstance(confirm, Basic.Nack) else ()
+        return sorted(tag - first for tag in nacked)
+
     async def _frame(self) -> tuple[Any, bytes]:
         found, data = await super()._frame()
         number = int.from_bytes(data[1:3], "big")
+        if isinstance(found, Basic.Ack | Basic.Nack):
+            return _Confirm(found), data
         if number not in self._queues:
             return found, data
         if isinstance(found, Channel.Close):
@@ -100,6 +114,13 @@ class CountingClient(Client):
         elif isinstance(found, Queue.DeclareOk):
             self._counts[self._queues[number]] = found.message_count, found.consumer_count
         return (_Counted(), data) if len(self._counts) == len(self._queues) else await self._frame()
+
+
+@dataclass(frozen=True)
+class _Confirm:
+    """Hides a confirm from `Client`, which expects them in order as raftmq sends them."""
+
+    frame: Basic.Ack | Basic.Nack
 
 
 class _Counted:
@@ -155,11 +176,11 @@ class Session:
                 reply = await client.call(method)
                 return self._delivered(method.queue, reply) if isinstance(reply, Message) else _shown(reply)
             case Publish(exchange, key, bodies, mandatory, properties):
-                first, client.refused = client.published + 1, []
                 for body in bodies:
                     client.begin_publish(key, body, exchange, mandatory=mandatory, **properties)
-                await (client.until_confirmed() if self._confirms else self._round_trip())
-                return {"nacked": sorted(tag - first for tag in client.refused)}
+                if self._confirms:
+                    return {"nacked": await client.nacked(len(bodies))}
+                await self._round_trip()
             case Settle(method, handle, flags):
                 client.send(method(9_999 if handle is None else self.tags[handle], **flags))
                 await self._round_trip()

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from difflib import unified_diff
 from pprint import pformat
+from traceback import format_exception
 
 import pytest
 import pytest_asyncio
@@ -87,6 +88,9 @@ class Comparison:
             while views[0] == views[1] and (operation := next(operations, None)) is not None:
                 await self._perform(operation)
                 views = await self._settled_views()
+        except Exception as error:
+            error.add_note("\n".join([f"In seed {self._seed}, after:", *self._steps]))
+            raise
         finally:
             await asyncio.gather(*(session.close(self._generator.clean_up()) for session in self._sessions))
         if views[0] == views[1]:
@@ -144,6 +148,6 @@ async def test_sequences_agree_with_rabbitmq(node: LocalCluster, first: int) -> 
             return await Comparison(seed, *addresses, client).difference()
 
     async with raftmq.connect(node.bootstrap) as client:
-        found = await asyncio.gather(*map(difference, SEEDS[first : first + SEEDS_PER_TEST]))
-    if differences := [text for text in found if text is not None]:
+        found = await asyncio.gather(*map(difference, SEEDS[first : first + SEEDS_PER_TEST]), return_exceptions=True)
+    if differences := [one if isinstance(one, str) else "".join(format_exception(one)) for one in found if one]:
         pytest.fail("\n\n".join(differences), pytrace=False)
