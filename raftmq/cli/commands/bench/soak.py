@@ -23,6 +23,7 @@ from raftmq.cli.commands.bench.loads import Setting
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.usage import Usage
 from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.durations import duration_option
 from raftmq.client import Acks
 from raftmq.testing.history import statistics
 
@@ -32,7 +33,9 @@ KEPT_MEGABYTES = 500
 
 
 def soak(
-    minutes: Annotated[float, typer.Option("--minutes", min=0.01, help="Duration of the run, in minutes.")] = MINUTES,
+    minutes: Annotated[
+        float, duration_option("--duration", "Duration of the run.", unit="m", low=0.01, whole=False)
+    ] = MINUTES,
     keep: Annotated[
         int,
         typer.Option("--keep", min=0, metavar="MB", help="Megabytes to retain per partition. 0 retains everything."),
@@ -61,7 +64,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, keep:
     checks = await produce.checked(cluster, topic.name, produced)
     await cluster.drop_topic(topic.name)
     nodes = [process for process in usage if process.name in cluster.processes]
-    kept = f"the newest {keep / MEGABYTE:,g} MB of a partition kept" if keep else "all of it kept"
+    kept = f"retention of {keep / MEGABYTE:,g} MB per partition" if keep else "unlimited retention"
     return Result(
         benchmark="soak",
         setting=f"{setting}, {kept}",
@@ -75,7 +78,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, keep:
         checks=(*checks, Check("no elections", elections == 0, f"{elections:,} terms passed")),
         panels=produce.panels(produced),
         payload_bytes=produced.acknowledged * setting.size,
-        notes=(f"growth, MB a minute: least squares, without the first {produce.warm_up(setting):g} s",),
+        notes=(f"growth in MB per minute: least-squares fit, excluding the first {produce.warm_up(setting):g} s",),
     )
 
 
