@@ -89,7 +89,8 @@ class DeadLetterRoutes:
         outcomes: list[asyncio.Future[bool]] = []
         with suppress(AmqpError):
             for dead_letter in dead_letters:
-                original = envelope_of(dead_letter.record, declared.name)
+                seals = self._context.cluster.image.users.seals
+                original = envelope_of(dead_letter.record, declared.name, seals, dead_letter.append_time_ms)
                 reason = _reason(declared, dead_letter)
                 envelope, keys = dead_letter_envelope(original, declared.name, reason, exchange, key)
                 route = self._routes.at_once(envelope, keys) or await self._routes.surely(envelope, keys)
