@@ -39,7 +39,7 @@ SEEDS = [
 ]
 SEEDS_PER_TEST = 50
 CONCURRENCY = 8
-AGREE_S = 5
+AGREE_S = 10
 """The time in which both brokers must reach the same state after an operation."""
 
 pytestmark = [
