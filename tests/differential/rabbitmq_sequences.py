@@ -169,6 +169,8 @@ class Generator:
     def _queue_declaration(self, name: str) -> Queue.Declare:
         rng, arguments = self._rng, dict[str, Any]()
         kind = rng.choices(("durable", "quorum", "transient", "exclusive", "auto_delete"), (10, 3, 3, 2, 2))[0]
+        if kind == "quorum" and name == self._dead and self._is_quorum(self._a):
+            kind = "durable"  # Documented: a dead letter does not keep the delivery count of a quorum queue.
         if kind == "quorum":
             arguments["x-queue-type"] = "quorum"
             if self._chance(0.5):
@@ -187,8 +189,7 @@ class Generator:
         if name == self._a and self._chance(0.7):
             by_name = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": self._dead}
             arguments |= by_name if self._chance(0.4) else {"x-dead-letter-exchange": self._dead_exchange}
-        # Documented: a dead letter does not keep the delivery count of a quorum queue.
-        if name == self._dead and self._chance(0.3) and not self._is_quorum(self._a):
+        if name == self._dead and self._chance(0.3) and not self._is_quorum(self._a):  # As above, for a cycle.
             arguments |= {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": self._a}
         if self._chance(0.2):
             is_short = name == self._a and not _is_limited(arguments)

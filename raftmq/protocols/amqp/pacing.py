@@ -15,7 +15,7 @@ from math import inf
 from raftmq.errors import RaftmqError
 
 POLL_S = 0.005
-PATIENCE_S = 0.5
+PATIENCE_S = 1.0
 """Consumers that make no room within this time have fallen behind."""
 HOLD_S = 5.0
 """The longest time for which messages are held back without a break."""
