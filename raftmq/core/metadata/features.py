@@ -78,6 +78,7 @@ REJECT_PUBLISH_DLX = 13  # AMQP queues may be declared with this overflow policy
 SEALS = 13  # all nodes seal the headers that they vouch for, so a secured cluster may require seals
 AMQP_HEADERS = 13  # records of AMQP messages store each header once, without the legacy envelope
 SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
+SHARED_QUEUES = 13  # the controller deletes only a protocol's share of a queue (``shared_queues``)
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``

@@ -51,6 +51,8 @@ class Session(ClientContext):
         self.region = region
         self.trace = trace
         self.has_quota = bool(host)
+        self.invocation_id = ""
+        """The id that an AWS SDK sends with a request and with all of its retries, if there is one."""
 
     @property
     def seals(self) -> Seals:
