@@ -175,11 +175,12 @@ class Routes:
 
     def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:
         queues = {key: queue for key in keys if (queue := self._queues.target(key)) is not None}
-        targets = tuple(map(self._with_overflow_policy, queues.values()))
+        targets = tuple(map(self.with_overflow_policy, queues.values()))
         fills_memory = any(isinstance(queue, MemoryQueue) for queue in queues.values())
         return Route(targets, is_internal, may_delay, fills_memory, keys=tuple(queues))
 
-    def _with_overflow_policy(self, queue: Target) -> Target:
+    def with_overflow_policy(self, queue: Target) -> Target:
+        """Return the target to which messages for `queue` are published."""
         if queue.declared.dead_letters_overflow:
             return DeadLettersOverflow(queue, self._queues.route_dead_letter)
         return queue

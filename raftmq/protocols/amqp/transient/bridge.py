@@ -18,6 +18,7 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.routing import Headers
 from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.deaths import from_client
 from raftmq.protocols.amqp.declarations import exchange_of
 from raftmq.protocols.amqp.envelopes import TTL_MS_MAX, Envelope, route_of
 from raftmq.protocols.amqp.errors import AmqpError
@@ -73,9 +74,9 @@ class TransientQueueBridge:
             arrived.set()
 
         context.add_in_flight(size)
-        receipt = Receipt(ended, size)
+        receipt, wrapped = Receipt(ended, size), list(map(self._routes.with_overflow_policy, targets))
         for envelope, record in messages:
-            for target in targets:
+            for target in wrapped:
                 target.put(envelope, record.value, receipt, max(0, record.deliver_at_ms - now_ms))
         receipt.done()
         try:
@@ -98,7 +99,7 @@ class TransientQueueBridge:
         messages = []
         try:
             for record in records:
-                envelope = envelope_of(record, routing_key)
+                envelope = from_client(envelope_of(record, routing_key))
                 if not record.expires_at_ms:
                     messages.append((envelope.changed(route), record))
                 elif (ttl_ms := record.expires_at_ms - max(now_ms, record.deliver_at_ms)) > 0:
