@@ -88,7 +88,7 @@ class Declaration:
     @property
     def rejects_overflow(self) -> bool:
         """Whether a full queue rejects new messages, instead of dropping its oldest ones."""
-        return self.arguments.get("x-overflow", "drop-head") != "drop-head"
+        return self.arguments.get("x-overflow") in ("reject-publish", "reject-publish-dlx")
 
     @property
     def dead_letters_overflow(self) -> bool:

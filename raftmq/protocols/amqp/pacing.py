@@ -15,7 +15,7 @@ from math import inf
 from raftmq.errors import RaftmqError
 
 POLL_S = 0.005
-PATIENCE_S = 1.0
+ROOM_TIMEOUT_S = 1.0
 """Consumers that make no room within this time have fallen behind."""
 HOLD_S = 5.0
 """The longest time for which messages are held back without a break."""
@@ -52,7 +52,7 @@ class BurstPacer:
     async def _wait_for_room(self, capacity: int) -> int:
         """Return the free room once there is some, or 0 if the consumers do not make any."""
         loop = asyncio.get_running_loop()
-        until_s = min(loop.time() + PATIENCE_S, self._hold_until_s)
+        until_s = min(loop.time() + ROOM_TIMEOUT_S, self._hold_until_s)
         while True:
             is_late = loop.time() >= until_s
             self._ready = ready = await self._count_ready()

@@ -55,7 +55,7 @@ async def test_a_generous_limit_is_counted_only_when_it_could_be_reached() -> No
 async def test_consumers_that_fall_behind_are_not_waited_for_until_they_catch_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pacing, "PATIENCE_S", 0)
+    monkeypatch.setattr(pacing, "ROOM_TIMEOUT_S", 0)
     queue = ShortQueue(speed=0)
     assert await queue.publish(25, capacity=10) == [10, 15]
     queue.speed = 20

@@ -76,8 +76,8 @@ class TransientQueueBridge:
         context.add_in_flight(size)
         receipt, wrapped = Receipt(ended, size), list(map(self._routes.with_overflow_policy, targets))
         for envelope, record in messages:
-            for target in wrapped:
-                target.put(envelope, record.value, receipt, max(0, record.deliver_at_ms - now_ms))
+            for queue in wrapped:
+                queue.put(envelope, record.value, receipt, max(0, record.deliver_at_ms - now_ms))
         receipt.done()
         try:
             async with asyncio.timeout(limit_ms / 1000):
