@@ -1418,6 +1418,7 @@ class GetServerInfoResponse(_message.Message):
       `despite_absent_nodes` of CreateTopicRequest; CreateAccessKey, DeleteAccessKey,
       ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     - 14: `DeleteTopicRequest.protocol`; Publish reaches the transient queues of AMQP clients;
+      `worker_weight` and `worker_priority` of ReceiveRequest;
       topics are created, and partitions added, while a minority of their replicas is down;
       `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
       CancelScheduledRequest; priorities up to 255, `SeekGroupRequest.forget_record_ids`,

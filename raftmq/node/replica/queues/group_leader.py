@@ -14,7 +14,7 @@ not waited for.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice
 from math import ceil, floor, inf
@@ -215,11 +215,11 @@ class QueueGroupLeader:
             receiving.cancel()
 
     def add_call(self, request: ReceiveRequest) -> PendingReceive:
-        """Queue a call behind the pending ones."""
+        """Queue a call among the pending ones."""
         loop, leader = asyncio.get_running_loop(), self.leader
         now = loop.time()
         pending = PendingReceive(request, loop.create_future(), now, leader.next_offset, leader.stamp()[1], now)
-        self._pending.append(pending)
+        self._pending.add(pending)
         self.leader.wake()
         return pending
 
@@ -399,7 +399,7 @@ class QueueGroupLeader:
             self.configure()
             self._update_line()
             if state is not None and (calls := self._served()):
-                wanted = self._pending.wanted if self._line is None else sum(call.request.messages for call in calls)
+                wanted = calls.wanted
                 urgent = self.sweeper.urgent_below(state)
                 self.lookahead.for_calls(state, wanted, urgent)
                 self._grant_ready(state, calls, wanted, urgent)
@@ -417,23 +417,24 @@ class QueueGroupLeader:
         self._line = self._line or WorkerLine(state.leases)
         calling = [call.request.worker for call in (*self._granted, *self._pending) if not call.is_abandoned]
         self._line.update(calling, state.leases, asyncio.get_running_loop().time())
+        self._line.preempt([call.request for call in self._pending], state.leases, is_granting=bool(self._granted))
         return self._line
 
     def _is_served(self, call: PendingReceive) -> bool:
-        return self._line is None or call.request.worker == self._line.active
+        return self._line is None or self._line.serves(call.request.worker)
 
-    def _served(self) -> Collection[PendingReceive]:
+    def _served(self) -> PendingReceives:
         """The pending calls that may get messages."""
-        return self._pending if self._line is None else list(filter(self._is_served, self._pending))
+        return self._pending if self._line is None else PendingReceives(filter(self._is_served, self._pending))
 
-    def _grant_ready(self, state: QueueGroup, calls: Collection[PendingReceive], wanted: int, urgent: int) -> None:
+    def _grant_ready(self, state: QueueGroup, calls: PendingReceives, wanted: int, urgent: int) -> None:
         """Grant ready messages. Several calls share them, because the first would otherwise take all. A single call
         gets whatever is ready when its grant is applied. See ``Sweeper.urgent_below`` for `urgent`."""
         tick, wall_ms = self.leader.stamp()
         left = state.grantable(tick) + self.lookahead.arriving - self._granting
         if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
             left = wanted  # records that are due now are ready when the grants are applied
-        share = -(-left // len(calls)) if len(calls) > 1 else GRANT_MAX
+        share = calls.shares(left)
         for pending in list(islice(calls, max(0, left))):  # each call takes at least one
             if left <= 0:
                 return
@@ -445,7 +446,7 @@ class QueueGroupLeader:
                 return
             fitting = max(1, pending.request.bytes // self.leader.records.mean_bytes)
             run_max = self._run_max(pending) or 1
-            count = min(pending.request.messages, fitting, share * run_max, GRANT_MAX)
+            count = min(pending.request.messages, fitting, share(pending.request) * run_max, GRANT_MAX)
             left -= -(-count // run_max)
             self._pending.remove(pending)
             self.sweeper.before_grant(state, pending)
@@ -492,6 +493,7 @@ class QueueGroupLeader:
                 if pending.is_abandoned:
                     self._release(answer, secret, answer.offsets)
                 else:
+                    self._pending.note_grant(pending.request, len(answer.offsets))
                     pending.answer.set_result((answer, secret))
             elif self._closed is not None:
                 _fail(pending, self._closed.copy())
