@@ -404,7 +404,8 @@ class Client(PublishingClient):
           one transaction at a time, so concurrent transactions need different ids.
         - consumer: a group consumer. The transaction commits the offsets of the records that it returns inside the
           block, and of those being processed when the block begins. After an abort, it returns them again.
-        - timeout_ms: how long the transaction may stay open before the cluster aborts it, 1 s to 15 min.
+        - timeout_ms: how long the transaction may stay open before the cluster aborts it, from 1 s to the
+          cluster's ``timeouts.transaction_timeout_max_ms`` (1 hour by default).
         - compression: the same as for `producer`.
 
         Raises InvalidArgument, naming the parameter.

@@ -51,6 +51,8 @@ MESSAGE_OVERHEAD_BYTES = 64 * KIB
 """Space that a request may need in addition to its batch: for names, header and framing."""
 MESSAGE_BYTES_MAX = 64 * MIB
 """The highest allowed ``limits.max_message_bytes``."""
+TRANSACTION_TIMEOUT_MAX_MS = 2**31 - 1
+"""The longest transaction timeout that Kafka's protocol can express, almost 25 days."""
 
 
 def _check_name(name: str) -> str:
@@ -134,6 +136,7 @@ class Timeouts(Model):
     """A replica stays in sync while it has all entries that the leader's log had this long ago."""
     session_timeout_ms: Milliseconds = 6000
     produce_timeout_ms: Milliseconds = 30_000
+    transaction_timeout_max_ms: Annotated[int, Field(ge=60_000, le=TRANSACTION_TIMEOUT_MAX_MS)] = 3_600_000
     offsets_retention_ms: Annotated[int, Field(ge=0)] = 7 * 86_400_000
     downgrade_window_ms: Annotated[int, Field(ge=0, le=2**53)] = 3 * 86_400_000
     shutdown_timeout_ms: Milliseconds = 10_000
@@ -142,6 +145,8 @@ class Timeouts(Model):
 class Limits(Model):
     max_batch_bytes: Annotated[int, Field(ge=KIB, le=8 * MIB)] = MIB
     max_message_bytes: Annotated[int, Field(ge=64 * KIB, le=MESSAGE_BYTES_MAX)] = 16 * MIB
+    kafka_request_bytes: Annotated[int, Field(ge=64 * KIB, lt=2**31)] = 100 * MIB
+    """The largest request of a Kafka client, which has a batch for each partition. The default is Kafka's."""
     memory_bytes: Annotated[int, Field(ge=0)] = 0
     produce_memory_bytes: Annotated[int, Field(ge=MIB)] = 256 * MIB
     """The limit for batches on a node that wait for their acknowledgement. Produce calls beyond it fail with

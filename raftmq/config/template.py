@@ -132,6 +132,7 @@ timeouts:
   # replica_lag_max_ms: 2000   # a replica further behind than this no longer counts as in sync
   # session_timeout_ms: 6000   # a node that is silent for this long gets no new replicas or leaders
   # produce_timeout_ms: 30000  # for produce requests that set no timeout
+  # transaction_timeout_max_ms: 3600000 # longest timeout that a transaction may ask for
   # offsets_retention_ms: 604800000 # an empty consumer group expires after this time; 0: never
   # downgrade_window_ms: 259200000 # how long upgraded nodes can be downgraded; 0: until an operator ends it
   # shutdown_timeout_ms: 10000 # time to transfer leadership before a node stops
@@ -139,6 +140,7 @@ timeouts:
 limits:
   # max_batch_bytes: 1048576        # default for topics; at most 8388608
   # max_message_bytes: 16777216     # largest gRPC message
+  # kafka_request_bytes: 104857600  # largest request of a Kafka client
   # memory_bytes: 0                 # total memory of a node's process; 0: no limit
   # produce_memory_bytes: 268435456 # batches waiting for their acknowledgement, per node
   # peer_queue_bytes: 33554432      # frames waiting to be sent, per peer

@@ -329,6 +329,7 @@ class NodeCore(ReplicaEvents):
                 max_batch_bytes=limits.max_batch_bytes,
                 produce_timeout_ms=timeouts.produce_timeout_ms,
                 unready=probes.unready,
+                transaction_timeout_max_ms=timeouts.transaction_timeout_max_ms,
             ),
             health=NodeHealth(
                 unready=probes.unready,

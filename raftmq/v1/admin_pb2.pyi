@@ -50,6 +50,7 @@ class CreateTopicRequest(_message.Message):
     SQS_SETTINGS_FIELD_NUMBER: _builtins.int
     LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
     DESPITE_ABSENT_NODES_FIELD_NUMBER: _builtins.int
+    ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """1 to 249 of a-z, A-Z, 0-9, '.', '_', '-'; not "." or ".."; "__groups" and names that begin with
     "__raftmq" are reserved.
@@ -149,6 +150,12 @@ class CreateTopicRequest(_message.Message):
     def queue_groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewQueueGroup]:
         """Queue groups to create atomically with the topic, at most 100."""
 
+    @_builtins.property
+    def assignments(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaAssignment]:
+        """The nodes of each partition, in order. Empty lets the cluster choose. Needs a controller of
+        cluster version 13.
+        """
+
     def __init__(
         self,
         *,
@@ -176,16 +183,39 @@ class CreateTopicRequest(_message.Message):
         sqs_settings: _builtins.str = ...,
         leader_node_id: _builtins.int = ...,
         despite_absent_nodes: _builtins.bool = ...,
+        assignments: _abc.Iterable[Global___ReplicaAssignment] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "timeout", b"timeout", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "despite_absent_nodes", b"despite_absent_nodes", "kafka_settings", b"kafka_settings", "leader_node_id", b"leader_node_id", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "queue_groups", b"queue_groups", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "timeout", b"timeout", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "assignments", b"assignments", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "despite_absent_nodes", b"despite_absent_nodes", "kafka_settings", b"kafka_settings", "leader_node_id", b"leader_node_id", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "queue_groups", b"queue_groups", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "timeout", b"timeout", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_dirty_percent) -> _WhichOneofReturnType__min_dirty_percent | None: ...
 
 Global___CreateTopicRequest: _TypeAlias = CreateTopicRequest  # noqa: Y015
+
+@_typing.final
+class ReplicaAssignment(_message.Message):
+    """The nodes that hold the replicas of one partition. The first is its preferred leader."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        node_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_ids", b"node_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicaAssignment: _TypeAlias = ReplicaAssignment  # noqa: Y015
 
 @_typing.final
 class NewQueueGroup(_message.Message):
@@ -345,6 +375,7 @@ class AlterTopicRequest(_message.Message):
     UNUSED_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
     SQS_SETTINGS_FIELD_NUMBER: _builtins.int
+    ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     min_in_sync_replicas: _builtins.int
     max_batch_bytes: _builtins.int
@@ -393,6 +424,10 @@ class AlterTopicRequest(_message.Message):
     def depth(self) -> _broker_pb2.DepthLimit:
         """Records already beyond a new limit stay. Only later appends are rejected, or drop the oldest."""
 
+    @_builtins.property
+    def assignments(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaAssignment]:
+        """The nodes of each added partition, as in CreateTopicRequest."""
+
     def __init__(
         self,
         *,
@@ -417,10 +452,11 @@ class AlterTopicRequest(_message.Message):
         unused: _duration_pb2.Duration | None = ...,
         depth: _broker_pb2.DepthLimit | None = ...,
         sqs_settings: _builtins.str | None = ...,
+        assignments: _abc.Iterable[Global___ReplicaAssignment] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "_sqs_settings", b"_sqs_settings", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "_sqs_settings", b"_sqs_settings", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "expected_version", b"expected_version", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "_sqs_settings", b"_sqs_settings", "amqp_settings", b"amqp_settings", "assignments", b"assignments", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "expected_version", b"expected_version", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
     _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
@@ -498,15 +534,19 @@ class DeleteTopicRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    topic_id: _builtins.int
+    """Fail with UNKNOWN_TOPIC unless the topic has this id. 0 accepts any."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -132,6 +132,7 @@ class ProduceRequest(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
     RECORD_IDS_FIELD_NUMBER: _builtins.int
+    RESUME_SEQUENCE_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     """If unset, each key's hash slot decides. Records without a key go with the others, or to a
@@ -151,6 +152,11 @@ class ProduceRequest(_message.Message):
     records with the same id fail with INVALID_ARGUMENT. Each partition remembers a limited number
     of ids for a limited time (`TopicInfo.message_id_window`). Without a key or partition, the id
     selects the partition. A batch carries its id in its header instead.
+    """
+    resume_sequence: _builtins.bool
+    """Accept a batch of CODEC_KAFKA at any sequence if the partition does not know its producer. Set
+    this only if no earlier batch of the producer is outstanding. It is ignored before cluster
+    version 13.
     """
     @_builtins.property
     def batch(self) -> _types_pb2.RecordBatch:
@@ -199,10 +205,11 @@ class ProduceRequest(_message.Message):
         message_id: _builtins.str = ...,
         transaction: _types_pb2.Transaction | None = ...,
         record_ids: _abc.Iterable[_builtins.str] | None = ...,
+        resume_sequence: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "batch", b"batch", "expected_offset", b"expected_offset", "partition", b"partition", "timeout", b"timeout", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_offset: _TypeAlias = _typing.Literal["expected_offset"]  # noqa: Y015
     _WhichOneofArgType__expected_offset: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset"]  # noqa: Y015

@@ -72,7 +72,9 @@ class BeginTransactionRequest(_message.Message):
     producer_epoch: _builtins.int
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """A transaction that is open for this long is aborted. From 1 s to 15 min; the default is 60 s."""
+        """A transaction that is open for this long is aborted. The default is 60 s. It ranges from 1 s to
+        the cluster's `timeouts.transaction_timeout_max_ms`.
+        """
 
     def __init__(
         self,

@@ -315,17 +315,23 @@ class Header(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
+    NO_VALUE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.bytes
+    no_value: _builtins.bool
+    """The header has no value, which Kafka distinguishes from an empty one. It is ignored unless
+    `value` is empty.
+    """
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         value: _builtins.bytes = ...,
+        no_value: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "no_value", b"no_value", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -345,6 +351,7 @@ class Record(_message.Message):
     DELIVER_AT_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
+    KAFKA_TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     value: _builtins.bytes
     timestamp_ms: _builtins.int
@@ -359,6 +366,10 @@ class Record(_message.Message):
     """
     expires_at_ms: _builtins.int
     priority: _builtins.int
+    kafka_timestamp_ms: _builtins.int
+    """The timestamp 0 or -1 of a Kafka record, which `timestamp_ms` cannot express. Only Kafka
+    clients get it, and only if `timestamp_ms` is 0.
+    """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -372,17 +383,22 @@ class Record(_message.Message):
         deliver_at_ms: _builtins.int = ...,
         expires_at_ms: _builtins.int = ...,
         priority: _builtins.int = ...,
+        kafka_timestamp_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_offset_delta", b"_offset_delta", "_value", b"_value", "key", b"key", "offset_delta", b"offset_delta", "value", b"value"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_kafka_timestamp_ms", b"_kafka_timestamp_ms", "_key", b"_key", "_offset_delta", b"_offset_delta", "_value", b"_value", "kafka_timestamp_ms", b"kafka_timestamp_ms", "key", b"key", "offset_delta", b"offset_delta", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_offset_delta", b"_offset_delta", "_value", b"_value", "deliver_at_ms", b"deliver_at_ms", "expires_at_ms", b"expires_at_ms", "headers", b"headers", "key", b"key", "offset_delta", b"offset_delta", "priority", b"priority", "timestamp_ms", b"timestamp_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_kafka_timestamp_ms", b"_kafka_timestamp_ms", "_key", b"_key", "_offset_delta", b"_offset_delta", "_value", b"_value", "deliver_at_ms", b"deliver_at_ms", "expires_at_ms", b"expires_at_ms", "headers", b"headers", "kafka_timestamp_ms", b"kafka_timestamp_ms", "key", b"key", "offset_delta", b"offset_delta", "priority", b"priority", "timestamp_ms", b"timestamp_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__kafka_timestamp_ms: _TypeAlias = _typing.Literal["kafka_timestamp_ms"]  # noqa: Y015
+    _WhichOneofArgType__kafka_timestamp_ms: _TypeAlias = _typing.Literal["_kafka_timestamp_ms", b"_kafka_timestamp_ms"]  # noqa: Y015
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
     _WhichOneofReturnType__offset_delta: _TypeAlias = _typing.Literal["offset_delta"]  # noqa: Y015
     _WhichOneofArgType__offset_delta: _TypeAlias = _typing.Literal["_offset_delta", b"_offset_delta"]  # noqa: Y015
     _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
     _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__kafka_timestamp_ms) -> _WhichOneofReturnType__kafka_timestamp_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
     @_typing.overload
@@ -432,6 +448,7 @@ class BatchHeader(_message.Message):
     FLAGS_FIELD_NUMBER: _builtins.int
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
+    KEEPS_NULLS_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     """Number of records, at least 1."""
     codec: Global___Codec.ValueType
@@ -458,6 +475,10 @@ class BatchHeader(_message.Message):
     """The highest priority of its records, 0 to 9. OVERFLOW_POLICY_DROP_LOWEST_PRIORITY judges the
     batch by it.
     """
+    keeps_nulls: _builtins.bool
+    """For CODEC_KAFKA: set `Header.no_value` and `Record.kafka_timestamp_ms` when the records are
+    converted. The Kafka listener sets this from cluster version 13 on.
+    """
     def __init__(
         self,
         *,
@@ -473,10 +494,11 @@ class BatchHeader(_message.Message):
         flags: _builtins.int = ...,
         message_id: _builtins.str = ...,
         priority: _builtins.int = ...,
+        keeps_nulls: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_crc32c", b"_crc32c", "crc32c", b"crc32c"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_crc32c", b"_crc32c", "codec", b"codec", "count", b"count", "crc32c", b"crc32c", "first_sequence", b"first_sequence", "first_timestamp_ms", b"first_timestamp_ms", "flags", b"flags", "last_timestamp_ms", b"last_timestamp_ms", "message_id", b"message_id", "priority", b"priority", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id", "raw_size", b"raw_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_crc32c", b"_crc32c", "codec", b"codec", "count", b"count", "crc32c", b"crc32c", "first_sequence", b"first_sequence", "first_timestamp_ms", b"first_timestamp_ms", "flags", b"flags", "keeps_nulls", b"keeps_nulls", "last_timestamp_ms", b"last_timestamp_ms", "message_id", b"message_id", "priority", b"priority", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id", "raw_size", b"raw_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__crc32c: _TypeAlias = _typing.Literal["crc32c"]  # noqa: Y015
     _WhichOneofArgType__crc32c: _TypeAlias = _typing.Literal["_crc32c", b"_crc32c"]  # noqa: Y015

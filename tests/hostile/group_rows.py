@@ -60,7 +60,7 @@ def _heartbeats() -> Iterator[Row]:
     yield beat("a long rack", "rack", rack="r" * 254)
     yield beat("no topic", "topics", topics=[])
     yield beat("a bad topic", "topics[1]", topics=[TOPIC, ".. /"])
-    yield beat("a hundred and one topics", "topics", topics=[f"t{number}" for number in range(101)])
+    yield beat("too many topics", "topics", topics=[f"t{number}" for number in range(10_001)])
     yield beat("an unknown assignor", "assignor", assignor=77)
     yield beat("a session backwards", "session_timeout", session_timeout=Duration(seconds=-1))
     yield beat("a session of a week", "session_timeout", session_timeout=Duration(seconds=7 * 86_400))

@@ -31,7 +31,7 @@ from raftmq.v1 import transactions_pb2, types_pb2
 
 Answer = TypeVar("Answer", transactions_pb2.BeginTransactionResponse, transactions_pb2.EndTransactionResponse)
 
-TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 1_000, 15 * 60_000
+TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 1_000, 2**31 - 1
 ATTEMPT_MS = 5_000
 """Time for one attempt of a call to the coordinator."""
 WITHIN_MS_MIN = 30_000

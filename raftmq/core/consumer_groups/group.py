@@ -44,7 +44,7 @@ from raftmq.errors import (
 
 MEMBERS_MAX = 1_000
 OFFSETS_MAX = 20_000
-SUBSCRIPTIONS_MAX = 10_000
+SUBSCRIPTIONS_MAX = 100_000
 """The maximum number of subscriptions over all members. All are rewritten whenever a member joins or leaves."""
 METADATA_BYTES_MAX = 4 << 20
 """The limit on offset metadata per group. Every replica holds it in memory."""
@@ -334,6 +334,13 @@ class ConsumerGroup:
                 self.member(member_id)
         elif self.members or self.classic is not None:
             raise GroupNotEmpty(f"group {self.name} has members: only they may commit", field="member_id")
+
+    def expect_owner(self, member_id: str, epoch: int, keys: Iterable[TopicPartition]) -> None:
+        """Raise UnknownMember or StaleMember unless the member, in `epoch`, may commit to all of these partitions."""
+        self.expect_committer(member_id)
+        for key in keys:
+            if (error := self._rejection(member_id, epoch, key)) is not None:
+                raise error
 
     def expect_room_beside(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
         """Raise PreconditionFailed if the metadata of `wanted` would exceed the group's limit."""

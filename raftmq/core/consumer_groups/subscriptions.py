@@ -21,6 +21,14 @@ def subscribes(members: ClassicMembers, topic: str) -> bool:
     return topics is None or topic.encode() in topics
 
 
+def have_same_topics(one: bytes, other: bytes) -> bool:
+    """Return whether two subscriptions name the same topics. Those that cannot be parsed must be equal."""
+    try:
+        return _topics(one) == _topics(other)
+    except (struct.error, ValueError):
+        return one == other
+
+
 @lru_cache(1_000)
 def _read(members: ClassicMembers) -> frozenset[bytes] | None:
     """Return the topics that `members` subscribe to, or None if a subscription cannot be parsed."""

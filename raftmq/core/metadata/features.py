@@ -72,6 +72,9 @@ FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep 
 RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
 SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
+KAFKA_SEQUENCES = 13  # the sequences of Kafka batches may wrap around, and a forgotten producer may resume at any
+KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
+REPLICA_ASSIGNMENTS = 13  # the controller places new partitions on the nodes that a request names
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
 
 

@@ -24,7 +24,7 @@ from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
 from raftmq.core.metadata.image import Load, MetadataImage, is_vacant, taken
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
-from raftmq.errors import NotEnoughReplicas
+from raftmq.errors import InvalidArgument, NotEnoughReplicas
 
 
 @frozen
@@ -85,6 +85,24 @@ def place(
     spread = _Spread(live, already)
     chosen = [spread.choose(replication_factor) for _ in range(partitions)]
     return _prefer_leaders(chosen, already)
+
+
+def place_on(
+    wanted: Sequence[Sequence[int]], nodes: Sequence[Candidate], partitions: int, replication_factor: int
+) -> list[Assignment]:
+    """Return the placement that a client has chosen. `wanted` has the node ids of each new partition.
+
+    Raises InvalidArgument, or NotEnoughReplicas if no majority of a partition's replicas would be up.
+    """
+    if len(wanted) != partitions:
+        raise InvalidArgument(f"{len(wanted)} assignments for {partitions} new partitions", field="assignments")
+    by_id: dict[int, Candidate] = {node.id.node: node for node in nodes}
+    for ids in wanted:
+        if not len(ids) == len(by_id.keys() & ids) == replication_factor:
+            problem = f"each partition needs {replication_factor} different nodes out of {sorted(by_id)}"
+            raise InvalidArgument(problem, field="assignments")
+        eligible([by_id[node] for node in ids], replication_factor)
+    return [tuple(by_id[node].id for node in ids) for ids in wanted]
 
 
 def led_by(node: int, nodes: Sequence[Candidate], placed: Sequence[Assignment]) -> list[Assignment]:

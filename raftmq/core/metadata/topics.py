@@ -28,7 +28,7 @@ from raftmq.core.metadata.events import (
     TopicDeleted,
 )
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
-from raftmq.core.metadata.placement import Candidate, eligible, led_by, place
+from raftmq.core.metadata.placement import Candidate, eligible, led_by, place, place_on
 from raftmq.core.metadata.queue_groups import first_groups
 from raftmq.core.raft.membership import majority
 from raftmq.core.records.state import TopicKind
@@ -79,6 +79,8 @@ class CreateTopic:
     """Created with the topic: name and settings of each."""
     leader: int = 0
     """The node that is to lead all partitions, if it may get replicas. 0: leaders are spread."""
+    assignments: Sequence[Sequence[int]] = ()
+    """The node ids of each partition. If it is empty, the controller chooses them."""
 
 
 @frozen
@@ -94,6 +96,8 @@ class AlterTopic:
     """Cannot be altered: the request is refused if the topic has another number."""
     expected_version: int = 0
     """The request is refused unless the topic has this version. 0: any version will do."""
+    assignments: Sequence[Sequence[int]] = ()
+    """The node ids of each added partition. If it is empty, the controller chooses them."""
 
 
 def create_topic(
@@ -128,8 +132,11 @@ def create_topic(
         )
     _check_total(image, partitions, policy)
     candidates = _candidates(image)
-    placed = place(eligible(candidates, replicas, unreachable), partitions, replicas, image.loads)
-    placed = led_by(request.leader, candidates, placed)
+    if request.assignments:
+        placed = place_on(request.assignments, candidates, partitions, replicas)
+    else:
+        placed = place(eligible(candidates, replicas, unreachable), partitions, replicas, image.loads)
+        placed = led_by(request.leader, candidates, placed)
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
     if not request.queue_groups:
         return [created]
@@ -204,7 +211,7 @@ def alter_topic(
     settings = with_defaults(replace(topic.settings, **changes), policy, topic.replicas)
     altered: list[Event] = [] if settings == topic.settings else [TopicAltered(topic.topic_id, settings)]
     wanted = len(topic.partitions) if request.partitions is None else request.partitions
-    return altered + _add_partitions(image, topic, wanted, policy, wall_ms, unreachable)
+    return altered + _add_partitions(image, topic, wanted, policy, wall_ms, unreachable, request.assignments)
 
 
 def _add_partitions(
@@ -214,6 +221,7 @@ def _add_partitions(
     policy: TopicPolicy,
     wall_ms: int,
     unreachable: Collection[NodeId],
+    assignments: Sequence[Sequence[int]],
 ) -> list[Event]:
     """Give `topic` as many partitions as `wanted`. The replicas of the new partitions are placed like those of a new
     topic; the partitions that are there stay on their nodes."""
@@ -227,8 +235,11 @@ def _add_partitions(
         return []
     check_range(wanted, 1, policy.partitions_max, "partitions")
     _check_total(image, wanted - present, policy)
-    nodes = eligible(_candidates(image), topic.replicas, unreachable)
-    placed = place(nodes, wanted - present, topic.replicas, image.loads)
+    if assignments:
+        placed = place_on(assignments, _candidates(image), wanted - present, topic.replicas)
+    else:
+        nodes = eligible(_candidates(image), topic.replicas, unreachable)
+        placed = place(nodes, wanted - present, topic.replicas, image.loads)
     return [PartitionsAdded(topic.topic_id, _assigned(image, placed, present), wall_ms)]
 
 

@@ -49,6 +49,7 @@ from raftmq.core.records.batch import (
     RECORD_IDS_VERSION,
     TRANSACTION_VERSION,
     VERDICTS_VERSION,
+    Sequencing,
     message_id_of,
 )
 from raftmq.core.records.entry import LogEntry
@@ -80,6 +81,7 @@ class _Batch:
     transaction: ProducerId
     flags: int
     priority: int
+    sequencing: Sequencing
 
 
 class PartitionMachine(StateMachine):
@@ -440,4 +442,5 @@ def _read_batch(entry: LogEntry) -> _Batch:
         ProducerId(header.producer_id if header.flags & FLAG_TRANSACTIONAL else 0),
         header.flags,
         header.priority,
+        Sequencing.RESUMING if header.codec == types_pb2.CODEC_KAFKA else Sequencing.STRICT,
     )

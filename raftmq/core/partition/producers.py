@@ -10,6 +10,10 @@ of the last one. A batch in the window is a duplicate, and the response gives th
 Everything here is a pure function of a producer's state, a batch and a log tick. The leader decides when it proposes
 (with the tick that the entry will carry), and every replica asserts the same decision when it applies.
 
+Kafka batches differ in two ways from cluster version 13 on (`Sequencing`): their sequences wrap around, and a producer
+that was forgotten may resume where it left off. The leader chooses the rules for each batch, and replicas assert the
+most permissive ones. These accept everything that the strict rules do, so older logs replay unchanged.
+
 A producer may have a transaction open: see ``transactions``. Its epoch then says which one, so a batch that comes late
 belongs to no later transaction.
 """
@@ -23,6 +27,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
+from raftmq.core.records.batch import Sequencing
+from raftmq.core.records.kafka import SEQUENCES
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, OutOfOrderSequence, UnknownProducer
 from raftmq.internal.v1 import storage_pb2
 
@@ -56,6 +62,8 @@ class SentBatch(Protocol):
     def count(self) -> int: ...
     @property
     def crc(self) -> int: ...
+    @property
+    def sequencing(self) -> Sequencing: ...
     @property
     def transaction(self) -> ProducerId:
         """The producer whose transaction the batch belongs to, or 0. That producer need not use sequences."""
@@ -200,7 +208,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     if batch.producer_id == 0:
         return APPEND
     if state is None:
-        if batch.first_sequence != 0:
+        if batch.first_sequence != 0 and batch.sequencing is not Sequencing.RESUMING:
             raise UnknownProducer(
                 f"producer {batch.producer_id} is not known here (any more); its sequence would begin at 0, "
                 f"not at {batch.first_sequence}"
@@ -209,7 +217,15 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     expected = state.next_sequence if batch.producer_epoch == state.epoch else 0
     if batch.first_sequence == expected:
         return APPEND
-    if batch.first_sequence > expected:
+    if batch.sequencing is Sequencing.STRICT:
+        is_repeated = batch.first_sequence < expected
+    elif batch.first_sequence == expected % SEQUENCES:
+        return APPEND
+    else:
+        # A lower sequence proves nothing here: it may precede the point at which the producer resumed.
+        remembered, _ = _of_epoch(state, batch.producer_epoch)
+        is_repeated = any(known.first_sequence == batch.first_sequence for known in remembered)
+    if not is_repeated:
         raise OutOfOrderSequence(
             f"producer {batch.producer_id} would go on with sequence {expected}, not {batch.first_sequence}",
             metadata={"expected_sequence": str(expected)},
@@ -291,8 +307,6 @@ def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = F
 def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
     """Find the original of a batch whose sequence was used before. Raises InvalidArgument if the two differ."""
     where = "batch.header.first_sequence"
-    if batch.first_sequence + batch.count <= state.batches[0].first_sequence:
-        return Duplicate(state.batches[0], is_forgotten=True)
     for known in reversed(state.batches):
         if known.first_sequence == batch.first_sequence:
             if (known.count, known.crc) == (batch.count, batch.crc):
@@ -302,6 +316,8 @@ def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
                 f"{known.count} records with CRC-32C {known.crc:#010x}",
                 field=where,
             )
+    if batch.first_sequence + batch.count <= state.batches[0].first_sequence:
+        return Duplicate(state.batches[0], is_forgotten=True)
     raise InvalidArgument(
         f"sequences {batch.first_sequence} to {batch.first_sequence + batch.count - 1} of producer "
         f"{batch.producer_id} overlap batches that were divided differently",

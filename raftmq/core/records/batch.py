@@ -15,6 +15,7 @@ from __future__ import annotations
 import binascii
 from collections.abc import Sequence
 from dataclasses import replace
+from enum import Enum, auto
 from operator import attrgetter
 from typing import Protocol
 
@@ -81,6 +82,17 @@ FEW = 4
 _HEADERS_OF = attrgetter("headers")
 
 
+class Sequencing(Enum):
+    """The rules for the sequence numbers of a batch. See ``partition.producers``."""
+
+    STRICT = auto()
+    """Sequences begin at 0, and never wrap around."""
+    WRAPPING = auto()
+    """Sequences begin at 0, and wrap around as Kafka's do."""
+    RESUMING = auto()
+    """Like WRAPPING, but a producer that the partition does not know may begin at any sequence."""
+
+
 @frozen
 class CheckedBatch:
     """A validated batch that may be appended to the log: every number is in range and the CRC matches."""
@@ -104,6 +116,7 @@ class CheckedBatch:
     """The producer whose transaction the batch belongs to, or 0."""
     record_ids: tuple[str, ...] = ()
     """One for each record, or none; `header_bytes` ends with them."""
+    sequencing: Sequencing = Sequencing.STRICT
 
     @property
     def version(self) -> int:
@@ -178,7 +191,7 @@ def open_records(header: types_pb2.BatchHeader, payload: bytes) -> Sequence[type
 def open_record_set(header: types_pb2.BatchHeader, payload: bytes) -> tuple[types_pb2.RecordSet, bytes]:
     """The parsed records of a batch, and the bytes that were parsed. Raises as ``open_records``."""
     if header.codec == types_pb2.CODEC_KAFKA:
-        found = kafka.record_set(payload, header.count)
+        found = kafka.record_set(payload, header.count, keeps_nulls=header.keeps_nulls)
         return found, found.SerializeToString()
     if header.codec != types_pb2.CODEC_UNSPECIFIED:
         payload = inflate(header.codec, payload, header.raw_size)

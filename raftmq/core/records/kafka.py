@@ -44,6 +44,7 @@ _HEADER_TRANSACTIONAL = 1
 EPOCH_MAX = 2**31 - 1
 SEQUENCES = 2**31
 """Kafka's sequence numbers wrap around to 0 at this value."""
+NO_TIMESTAMP = -1
 
 _SNAPPY_FRAMES = b"\x82SNAPPY\0"
 """Java's clients put blocks of snappy behind this and two version numbers, each block with its length before it."""
@@ -150,9 +151,14 @@ def length(payload: bytes) -> int:
 # -- for readers that do not speak Kafka's protocol -----------------------------------------------------------------
 
 
-def record_set(payload: bytes, count: int) -> types_pb2.RecordSet:
-    """The records of a stored Kafka batch. Raises CorruptBatch where there are not `count` of them, or where they would
-    inflate to more than RAW_SIZE_MAX."""
+def record_set(payload: bytes, count: int, *, keeps_nulls: bool = False) -> types_pb2.RecordSet:
+    """Return the records of a stored Kafka batch.
+
+    With `keeps_nulls`, headers without a value and the timestamps 0 and -1 are marked, so that ``write_batch`` restores
+    them. The choice is stored with each batch, because all replicas must compact it to the same bytes.
+
+    Raises CorruptBatch if there are not `count` records, or if they would inflate to more than RAW_SIZE_MAX.
+    """
     attributes, _, first_ms, last_ms, *_ = _FIXED.unpack_from(payload)
     body = _inflate(attributes & _CODEC_BITS, payload[_FIXED.size :])
     found = types_pb2.RecordSet()
@@ -165,12 +171,17 @@ def record_set(payload: bytes, count: int) -> types_pb2.RecordSet:
             _, at = _signed(body, at)
             key, at = _bytes(body, at)
             value, at = _bytes(body, at)
-            record = add(key=key, value=value, timestamp_ms=max(last_ms if by_log else first_ms + delta_ms, 0))
+            at_ms = last_ms if by_log else first_ms + delta_ms
+            record = add(key=key, value=value, timestamp_ms=max(at_ms, 0))
+            if at_ms <= 0 and keeps_nulls:
+                record.kafka_timestamp_ms = max(at_ms, NO_TIMESTAMP)
             headers, at = _signed(body, at)
             for _ in range(headers):
                 name, at = _bytes(body, at)
                 content, at = _bytes(body, at)
-                record.headers.add(name=(name or b"").decode("utf-8", "replace"), value=content or b"")
+                header = record.headers.add(name=(name or b"").decode("utf-8", "replace"), value=content or b"")
+                if content is None and keeps_nulls:
+                    header.no_value = True
     except (IndexError, ValueError):
         raise CorruptBatch("the records of a Kafka batch cannot be read") from None
     if at != len(body):
@@ -311,15 +322,24 @@ def write_gap(end: int, leader_epoch: int) -> bytes:
     return _PREFIX.pack(end - 1, length(payload), min(leader_epoch, EPOCH_MAX), MAGIC, crc32c(payload)) + payload
 
 
+def timestamp_of(record: types_pb2.Record, append_time_ms: int) -> int:
+    """Return the timestamp that Kafka clients see. It is the append time if the producer has given none."""
+    if record.timestamp_ms:
+        return record.timestamp_ms
+    if record.HasField("kafka_timestamp_ms"):
+        return NO_TIMESTAMP if record.kafka_timestamp_ms else 0
+    return append_time_ms
+
+
 def _payload(stored: types_pb2.StoredBatch, found: types_pb2.RecordSet) -> bytes:
     """The records without compression, and with their producer only if they belong to a transaction: readers compare it
     with those whose transactions were aborted."""
     first_ms = stored.header.first_timestamp_ms or stored.append_time_ms
-    highest_ms, delta = first_ms, 0
+    highest_ms, delta = NO_TIMESTAMP, 0
     parts: list[bytes] = []
     for position, record in enumerate(found.records):
         delta = record.offset_delta if record.HasField("offset_delta") else position
-        at_ms = record.timestamp_ms or stored.append_time_ms
+        at_ms = record.timestamp_ms or timestamp_of(record, stored.append_time_ms)
         highest_ms = max(highest_ms, at_ms)
         body = [b"\0", _zigzag(at_ms - first_ms), _zigzag(delta)]
         _put(body, record.key if record.HasField("key") else None)
@@ -327,7 +347,7 @@ def _payload(stored: types_pb2.StoredBatch, found: types_pb2.RecordSet) -> bytes
         body.append(_zigzag(len(record.headers)))
         for header in record.headers:
             _put(body, header.name.encode())
-            _put(body, header.value)
+            _put(body, header.value or (None if header.no_value else b""))
         joined = b"".join(body)
         parts += (_zigzag(len(joined)), joined)
     attributes, producer, epoch = 0, -1, -1

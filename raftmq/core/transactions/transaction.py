@@ -32,6 +32,8 @@ GROUPS_MAX = 100
 """The maximum number of consumer groups whose offsets one transaction commits."""
 RETRY_MS = 5
 """The retry delay while the previous transaction is still ending."""
+ID_EXPIRED = "id_expired"
+"""A key in the metadata of FencedProducer. It means that the id was forgotten, and no other producer has it."""
 
 
 class State(IntEnum):
@@ -120,7 +122,9 @@ def take_over(
     """
     if known is None:
         if expected is not None:
-            raise FencedProducer("this id has no such producer (any more)", field="producer_id")
+            raise FencedProducer(
+                "this id has no such producer (any more)", field="producer_id", metadata={ID_EXPIRED: "true"}
+            )
         return Transaction(new_id, 0, timeout_ms, used_tick=now.log_tick)
     last = known.ended
     goes_on = expected is not None and last is not None and last.is_of(*expected)

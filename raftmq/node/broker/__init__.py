@@ -93,7 +93,7 @@ def register_services(
         **PlanService(view, nodes, dispatcher).entries(),
         **AccessService(view, authenticator, authorizer, security.tls.authorities).entries(),
         **GroupAdminService(view, dispatcher, groups, coordinator, clock).entries(),
-        **TransactionService(view, dispatcher, transactions, authorizer).entries(),
+        **TransactionService(view, dispatcher, transactions, facts.transaction_timeout_max_ms, authorizer).entries(),
     }
     dispatcher.set_methods(entries)
 

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from typing import Any
 
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
-from raftmq.core.metadata.features import AMQP, SQS
+from raftmq.core.metadata.features import AMQP, REPLICA_ASSIGNMENTS, SQS
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.errors import InvalidArgument
@@ -42,6 +42,8 @@ class AdminService:
         alter = by_controller(self.alter_topic, _alter_limit_ms, name="topic")
         create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new))
         alter = self._view.understood(alter, AMQP, _is_recent)
+        create = self._view.understood(create, REPLICA_ASSIGNMENTS, _assignments)
+        alter = self._view.understood(alter, REPLICA_ASSIGNMENTS, _assignments)
         return {
             "Admin.CreateTopic": self._view.understood(create, SQS, lambda request: request.sqs_settings),
             "Admin.CreateTopics": MethodHandler(self.create_topics, reads=False),
@@ -65,7 +67,7 @@ class AdminService:
         topic = await self._view.controller.create_topic(
             CreateTopic(
                 request.name, request.partitions, request.replication_factor, TopicSettings(**settings), groups,
-                request.leader_node_id,
+                request.leader_node_id, _assignments(request),
             ),
             context.within(_timeout_ms(request)),
             validate_only=request.validate_only,
@@ -119,6 +121,7 @@ class AdminService:
             request.partitions if request.HasField("partitions") else None,
             request.replication_factor if request.HasField("replication_factor") else None,
             request.expected_version,
+            _assignments(request),
         )
         topic = await self._view.controller.alter_topic(
             alteration, context.within(_alter_limit_ms(request)), validate_only=request.validate_only
@@ -128,6 +131,8 @@ class AdminService:
     async def delete_topic(
         self, request: admin_pb2.DeleteTopicRequest, context: CallContext
     ) -> admin_pb2.DeleteTopicResponse:
+        if request.topic_id:
+            self._view.topic(request.name, topic_id=request.topic_id)
         await self._view.controller.delete_topic(request.name, context.within(DECISION_LIMIT_MS))
         version = self._view.controller.image.version
         return admin_pb2.DeleteTopicResponse(header=self._view.controller_header(), metadata_version=version)
@@ -205,6 +210,10 @@ class AdminService:
         await self._view.until_replayed(context)
         quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.controller.image.quotas.items())]
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
+
+
+def _assignments(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> list[list[int]]:
+    return [list(assignment.node_ids) for assignment in request.assignments]
 
 
 def _is_recent(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:

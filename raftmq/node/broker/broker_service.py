@@ -319,6 +319,7 @@ class ServerFacts:
     produce_timeout_ms: int = 30_000
     unready: Callable[[], Sequence[str]] = tuple
     """Returns the reasons why this node is not ready for clients, one line each."""
+    transaction_timeout_max_ms: int = 3_600_000
 
 
 class BrokerService:

@@ -39,7 +39,7 @@ GROUP_NAMES = "has 1 to 249 characters that can be seen, or spaces, and no '*'"
 _NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _MEMBER_ID = re.compile(r"[a-zA-Z0-9._+/=-]{1,249}")
 _TEXT_MAX = 253
-TOPICS_MAX = 100
+TOPICS_MAX = 10_000
 """Maximum number of topics that one member subscribes to."""
 OFFSETS_MAX = 10_000
 METADATA_BYTES_MAX = 4_096

@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NoReturn
 
@@ -28,12 +29,13 @@ from google.protobuf.message import Message
 from raftmq.common import grpc_status
 from raftmq.common.ids import GroupId, Offset, PartitionId
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.features import RECORD_IDS
+from raftmq.core.metadata.features import KAFKA_SEQUENCES, RECORD_IDS
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.records.batch import (
     HEADER_BYTES,
     CheckedBatch,
     PlainRecords,
+    Sequencing,
     check_batch,
     check_message_id,
     check_records,
@@ -147,13 +149,21 @@ class ProduceMethod:
         self, request: broker_pb2.ProduceRequest, topic: TopicRecord, group: GroupId, timeout_ms: int
     ) -> Ack:
         limits = self._view.append_limits(topic)
-        records = _plain(request, limits) or _batch_of(request, topic)
+        records = _plain(request, limits) or self._sequenced(_batch_of(request, topic), request)
         expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
         append = AppendRequest(records, acks_of(request), limits, expected)
         if request.HasField("transaction"):
             key = TopicPartition(topic.topic_id, request.partition)
             return await self._view.transactions.append(group, key, append, request.transaction, timeout_ms)
         return await self._view.local_partitions.append(group, append, timeout_ms)
+
+    def _sequenced(self, batch: CheckedBatch, request: broker_pb2.ProduceRequest) -> CheckedBatch:
+        """Apply Kafka's rules for sequences to a Kafka batch, once all replicas accept them."""
+        if not batch.producer_id or request.batch.header.codec != types_pb2.CODEC_KAFKA:
+            return batch
+        if self._view.controller.image.cluster_version < KAFKA_SEQUENCES:
+            return batch
+        return replace(batch, sequencing=Sequencing.RESUMING if request.resume_sequence else Sequencing.WRAPPING)
 
     def _answer(self, topic: TopicRecord, partition: PartitionRecord, ack: Ack) -> broker_pb2.ProduceResponse:
         return broker_pb2.ProduceResponse(

@@ -35,8 +35,8 @@ from raftmq.v1 import transactions_pb2, types_pb2
 
 LIMIT_MS = 10_000
 CREATE_WITHIN_MS = 10_000
-OPEN_DEFAULT_MS, OPEN_MIN_MS, OPEN_MAX_MS = 60_000, 1_000, 900_000
-"""How long a transaction may be open."""
+OPEN_DEFAULT_MS, OPEN_MIN_MS = 60_000, 1_000
+"""The default and the shortest transaction timeout. The longest is a setting."""
 BEGIN, ENLIST = "/raftmq.v1.Transactions/BeginTransaction", "/raftmq.v1.Transactions/Enlist"
 ENLIST_MS = 10_000
 
@@ -49,11 +49,13 @@ class TransactionService:
         view: MetadataView,
         dispatcher: CallDispatcher,
         coordinator: TransactionCoordinator,
+        timeout_max_ms: int,
         authorizer: Authorizer | None = None,
     ) -> None:
         self._view = view
         self._dispatcher = dispatcher
         self._coordinator = coordinator
+        self._timeout_max_ms = timeout_max_ms
         self._authorizer = authorizer
 
     def entries(self) -> dict[str, MethodHandler]:
@@ -83,7 +85,7 @@ class TransactionService:
 
     def _begin_target(self, request: transactions_pb2.BeginTransactionRequest) -> Target | None:
         transaction_id(request.id)
-        _open_ms(request)
+        _open_ms(request, self._timeout_max_ms)
         if TRANSACTIONS_TOPIC not in self._view.controller.image.topics:
             return None  # this node creates the topic first and reports any error
         return Target(self.coordinator_of(request.id), LIMIT_MS)
@@ -122,8 +124,9 @@ class TransactionService:
         if known is not None and self._authorizer is not None:
             self._authorizer.expect_owner(context.caller, known.producer_id, "id")
         expected = (request.producer_id, request.producer_epoch) if request.producer_id else None
+        open_ms = _open_ms(request, self._timeout_max_ms)
         taken = await self._coordinator.begin(
-            at, request.id, expected, _open_ms(request), partial(self._new_id, context), context.within(LIMIT_MS)
+            at, request.id, expected, open_ms, partial(self._new_id, context), context.within(LIMIT_MS)
         )
         return transactions_pb2.BeginTransactionResponse(
             header=self._view.header(at), producer_id=taken.producer_id, producer_epoch=taken.epoch
@@ -235,11 +238,12 @@ class TransactionService:
         return transactions_pb2.ListTransactionsResponse(header=self._view.controller_header(), transactions=found)
 
 
-def _open_ms(request: transactions_pb2.BeginTransactionRequest) -> int:
+def _open_ms(request: transactions_pb2.BeginTransactionRequest, max_ms: int) -> int:
     """Return the transaction timeout. Too large a value is rejected, not clamped, because the client relies on it."""
-    if request.timeout.ToMilliseconds() > OPEN_MAX_MS:
-        raise InvalidArgument(f"a transaction is open for {OPEN_MAX_MS // 1000} s at most", field="timeout")
-    return duration_ms(request, "timeout", OPEN_DEFAULT_MS, low=OPEN_MIN_MS, high=OPEN_MAX_MS)
+    if request.timeout.ToMilliseconds() > max_ms:
+        text = f"a transaction is open for {max_ms // 1000} s at most; see timeouts.transaction_timeout_max_ms"
+        raise InvalidArgument(text, field="timeout")
+    return duration_ms(request, "timeout", OPEN_DEFAULT_MS, low=OPEN_MIN_MS, high=max_ms)
 
 
 def _listing(name: str, known: Transaction, log_tick: int) -> transactions_pb2.TransactionListing:

@@ -12,15 +12,18 @@
     requests           the types of decoded requests (generated)
     errors             Kafka's error code for each broker error
     records, appends   Produce and ListOffsets; times searches by timestamp
+    unknown_producers  lets a producer that a partition has forgotten resume its sequence
     fetches            Fetch
     transactions       producer ids and transactions; transaction_tools has their admin requests
-    topics             Metadata and topic administration; topic_configs maps the settings
-    admin              DeleteRecords, OffsetDelete, log directories, configs and DescribeCluster
+    topics             Metadata and topic administration
+    configs            topic and broker configs; topic_configs maps them to settings, and config_catalog lists the rest
+    admin              DeleteRecords, OffsetDelete, log directories and DescribeCluster
     coordinators       FindCoordinator
     groups             the classic consumer group protocol; classic_group is the state of one group
     members            the KIP-848 consumer group protocol; topic_patterns matches its subscriptions
     offsets            committed offsets, for both protocols
     group_tools        consumer group administration
+    authorized_operations  what a client may do with a topic, a group or the cluster
 
 Kafka clients share topics, records, committed offsets, users and ACLs with gRPC clients. Each handler calls methods of
 ``raftmq.v1``, which apply the same checks to all clients.

@@ -1,40 +1,34 @@
-"""Kafka admin requests for records, offsets, log directories, configs and the cluster."""
+"""Kafka admin requests for records, offsets, log directories and the cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from raftmq.common.auth.rules import Resource
 from raftmq.common.ids import NodeId
-from raftmq.common.schema import Value
 from raftmq.config import NodeConfig
-from raftmq.errors import GroupNotEmpty, InvalidArgument, RaftmqError, UnknownPartition, UnknownTopic
+from raftmq.errors import GroupNotEmpty, RaftmqError, UnknownPartition, UnknownTopic
 from raftmq.node.broker import rpc
 from raftmq.node.net.fairness import in_turn
-from raftmq.protocols.kafka import topic_configs
+from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code
 from raftmq.protocols.kafka.records import each_partition
 from raftmq.protocols.kafka.session import Address, Response, Session
-from raftmq.protocols.kafka.topics import brokers_of, controller_of, metadata_of, respond_each, topic_code
-from raftmq.settings import TOPIC_SETTINGS
+from raftmq.protocols.kafka.topics import brokers_of, controller_of, metadata_of, topic_code
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, groups_pb2
 
 if TYPE_CHECKING:
     from raftmq.protocols.kafka import requests
 
 
-TOPIC, BROKER = 2, 4
-"""The resource types that have configs."""
-SET, DELETE = 0, 1
-"""The supported operations of IncrementalAlterConfigs. The others modify parts of lists."""
 BROKER_ENDPOINTS = 1
 """The endpoint type that DescribeCluster supports. The other type is for Kafka's controllers."""
 END = -1
 """The offset in DeleteRecords that means all records."""
 DELETE_WAIT_MAX_MS = 60_000
-_RESOURCE = ("resource_type", "resource_name")
 
 
 class AdminHandlers:
@@ -43,9 +37,6 @@ class AdminHandlers:
     def __init__(self, config: NodeConfig, address_of: Callable[[NodeId], Address | None]) -> None:
         self._address_of = address_of
         self._data = config.data_directory
-        self._configs = _node_configs(config)
-        self._node = config.node_id
-        self._protocol = "PLAINTEXT" if config.cluster.tls is None else "SSL"
 
     # -- records and logs --------------------------------------------------------------------------------------------
 
@@ -134,97 +125,7 @@ class AdminHandlers:
             "cluster_id": known.header.cluster_id,
             "controller_id": controller_of(known, reached),
             "brokers": [{"broker_id": broker["node_id"], **broker} for broker in brokers],
+            "cluster_authorized_operations": authorized_operations(
+                session, Resource.CLUSTER, requested=request.include_cluster_authorized_operations
+            ),
         }
-
-    # -- settings ----------------------------------------------------------------------------------------------------
-
-    async def describe_configs(self, request: requests.DescribeConfigs, _version: int, session: Session) -> Response:
-        async def describe(resource: requests.DescribeConfigsResource) -> Response:
-            wanted = resource.configuration_keys
-            found = [
-                config if request.include_documentation else config | {"documentation": None}
-                for config in await self._configs_of(resource, session)
-                if wanted is None or config["name"] in wanted
-            ]
-            return {"configs": found}
-
-        return {"results": await respond_each(request.resources, _RESOURCE, describe)}
-
-    async def _configs_of(self, resource: requests.DescribeConfigsResource, session: Session) -> list[dict[str, Any]]:
-        """Return the configs of a resource. Raise InvalidArgument if its type has none."""
-        if resource.resource_type == TOPIC:
-            describe = admin_pb2.DescribeTopicRequest(name=resource.resource_name)
-            return topic_configs.describe((await session.call(rpc.DESCRIBE_TOPIC, describe)).topic)
-        if resource.resource_type != BROKER:
-            raise InvalidArgument("topics and brokers have settings here, and nothing else")
-        session.authorize(rpc.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
-        if resource.resource_name not in ("", self._configs["node.id"]):
-            raise InvalidArgument(f"this is node {self._configs['node.id']}: ask node {resource.resource_name}")
-        host, port = self._address_of(self._node) or ("", 0)
-        listener = {"advertised.listeners": f"{self._protocol}://{host}:{port}"}
-        return [topic_configs.fixed(name, value) for name, value in {**self._configs, **listener}.items()]
-
-    async def alter_configs(self, request: requests.AlterConfigs, _version: int, session: Session) -> Response:
-        """Replace all configs. Those that are not named return to their defaults, as in Kafka."""
-        defaults = {setting.name: setting.default for setting in TOPIC_SETTINGS if setting.alterable}
-        del defaults["amqp_settings"], defaults["sqs_settings"]  # these are hidden from Kafka tools
-        return await _alter(request, session, lambda config: config.value, defaults)
-
-    async def incremental_alter_configs(
-        self, request: requests.IncrementalAlterConfigs, _version: int, session: Session
-    ) -> Response:
-        def value_of(config: requests.IncrementalAlterConfigsResourceConfig) -> str | None:
-            if config.config_operation not in (SET, DELETE):
-                raise InvalidArgument(f"set {config.name} as a whole, or delete it to have the default")
-            return config.value if config.config_operation == SET else None
-
-        return await _alter(request, session, value_of, {})
-
-
-async def _alter(
-    request: requests.AlterConfigs | requests.IncrementalAlterConfigs,
-    session: Session,
-    value_of: Callable[[Any], str | None],
-    others: Mapping[str, Value],
-) -> Response:
-    """Alter topic configs.
-
-    `value_of` returns a config's new value, or None for its default. `others` has the values for the settings that the
-    request does not name.
-    """
-
-    async def alter(resource: requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource) -> Response:
-        if resource.resource_type != TOPIC:
-            raise InvalidArgument("only topics have settings that can be altered; nodes have cluster.yml")
-        named = [(config.name, value_of(config)) for config in resource.configs or ()]
-        describe = admin_pb2.DescribeTopicRequest(name=resource.resource_name)
-        topic = (await session.call(rpc.DESCRIBE_TOPIC, describe)).topic
-        before = "" if "kafka_settings" in others else topic.kafka_settings
-        changes = {**others, **topic_configs.read(named, topic.replication_factor, before)}
-        alteration = admin_pb2.AlterTopicRequest(name=topic.name, validate_only=request.validate_only)
-        if changes.get("kafka_settings", before) != before:
-            alteration.expected_version = topic.version  # they share one field, so prevent a lost update
-        TOPIC_SETTINGS.write(changes, alteration)
-        await topic_configs.write(session, rpc.ALTER_TOPIC, alteration)
-        return {}
-
-    resources: Sequence[requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource] = request.resources
-    return {"responses": await respond_each(resources, _RESOURCE, alter)}
-
-
-def _node_configs(config: NodeConfig) -> dict[str, str]:
-    """Return the broker configs that Kafka tools look for, under Kafka's names."""
-    cluster = config.cluster
-    return {
-        "node.id": str(config.node_id),
-        "broker.id": str(config.node_id),
-        "broker.rack": config.rack,
-        "log.dirs": str(config.data_directory),
-        "auto.create.topics.enable": str(cluster.kafka_create_topics).lower(),
-        "num.partitions": str(cluster.defaults.partitions),
-        "default.replication.factor": str(cluster.replication_factor),
-        "min.insync.replicas": str(cluster.min_in_sync_replicas),
-        "message.max.bytes": str(cluster.limits.max_batch_bytes),
-        "log.retention.ms": "-1",
-        "log.retention.bytes": "-1",
-    }

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from raftmq.core.records.batch import HEADER_BYTES
 from raftmq.errors import InvalidArgument, RaftmqError
@@ -22,11 +23,18 @@ Key = tuple[int, str, int]
 """The id of a session, a topic and a partition."""
 
 
+class Appended(NamedTuple):
+    """The result of an append. `base_offset` is None for a duplicate whose offset is no longer known."""
+
+    base_offset: int | None
+    time_ms: int
+
+
 @dataclass(slots=True)
 class _Append:
     request: broker_pb2.ProduceRequest
     within_ms: int
-    response: asyncio.Future[int | None]
+    response: asyncio.Future[Appended]
 
 
 class Appends:
@@ -37,16 +45,13 @@ class Appends:
         self._waiting: dict[Key, list[_Append]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def append(self, request: broker_pb2.ProduceRequest, session: Session, within_ms: int) -> int | None:
-        """Append a batch, and return its base offset, or None if that is no longer known.
-
-        This can raise RaftmqError.
-        """
+    async def append(self, request: broker_pb2.ProduceRequest, session: Session, within_ms: int) -> Appended:
+        """Append a batch. This can raise RaftmqError."""
         key = id(session), request.topic, request.partition
         waiting = self._waiting.get(key)
         if waiting is None:
             if not request.records:
-                return _offset(await session.call(rpc.PRODUCE, request, within_ms))
+                return _appended(await session.call(rpc.PRODUCE, request, within_ms))
             waiting = self._waiting[key] = []
             asyncio.get_running_loop().call_soon(self._begin, key, session)
         append = _Append(request, within_ms, asyncio.get_running_loop().create_future())
@@ -101,7 +106,7 @@ async def _send(appends: Sequence[_Append], session: Session) -> None:
     for append in appends[1:]:
         first.request.records.extend(append.request.records)
     try:
-        offset = _offset(await session.call(rpc.PRODUCE, first.request, first.within_ms))
+        offset, time_ms = _appended(await session.call(rpc.PRODUCE, first.request, first.within_ms))
     except InvalidArgument as error:
         if len(appends) == 1:
             _fail(appends, error)
@@ -115,7 +120,7 @@ async def _send(appends: Sequence[_Append], session: Session) -> None:
         return
     for append, count in zip(appends, counts, strict=True):
         if not append.response.done():
-            append.response.set_result(offset)
+            append.response.set_result(Appended(offset, time_ms))
         offset = None if offset is None else offset + count
 
 
@@ -125,6 +130,6 @@ def _fail(appends: Sequence[_Append], error: Exception) -> None:
             append.response.set_exception(error.copy() if isinstance(error, RaftmqError) else error)
 
 
-def _offset(response: broker_pb2.ProduceResponse) -> int | None:
+def _appended(response: broker_pb2.ProduceResponse) -> Appended:
     receipt = response.receipt
-    return receipt.base_offset if receipt.HasField("base_offset") else None
+    return Appended(receipt.base_offset if receipt.HasField("base_offset") else None, receipt.append_time_ms)

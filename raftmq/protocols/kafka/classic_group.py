@@ -13,16 +13,20 @@ The caller owns the clock: it passes the current time in seconds, and calls ``ad
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import Term
+from raftmq.core.consumer_groups.subscriptions import have_same_topics
 from raftmq.core.consumer_groups.types import ClassicMembers
 from raftmq.internal.v1 import groups_pb2
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError
 
+CONSUMER_PROTOCOL = "consumer"
+"""The protocol type of consumers. Other members, such as the workers of Kafka Connect, have their own."""
 FIRST_JOIN_S = 0.5
 """The delay of a group's first rebalance, because members often start together."""
 
@@ -103,7 +107,7 @@ class ClassicGroup:
             raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         self._promised.pop(member.member_id, None)
         response: asyncio.Future[JoinResult] = asyncio.get_running_loop().create_future()
-        if known is not None and self._goes_on(known, member):
+        if known is not None and protocol_type == self.protocol_type and self._goes_on(known, member):
             self._replace(known, member)
             response.set_result(self._joined(member, as_leader=known.member_id == member.member_id))
             return response
@@ -219,11 +223,23 @@ class ClassicGroup:
     def _goes_on(self, known: ClassicMember, member: ClassicMember) -> bool:
         """Return whether a member can rejoin without a rebalance: it lost the response, or is a restarted static
         member."""
+        if known.member_id != member.member_id:
+            return self.state is State.STABLE and self._keeps_assignment(known, member)
         if known.protocols != member.protocols:
             return False
-        if known.member_id != member.member_id:
-            return self.state is State.STABLE
         return self.state is State.SYNCING or (self.state is State.STABLE and member.member_id != self.leader)
+
+    def _keeps_assignment(self, known: ClassicMember, member: ClassicMember) -> bool:
+        """Return whether the assignment of `known` is still right for `member`, its restarted instance.
+
+        A subscription also lists the member's partitions and generation, which a restart always changes. So only the
+        assignor is compared, as in Kafka, and a consumer's topics, because nothing else would assign it a new one.
+        """
+        members = [member if other is known else other for other in self.members.values()]
+        if _chosen_protocol(members) != self.protocol:
+            return False
+        before, after = known.protocols[self.protocol], member.protocols[self.protocol]
+        return self.protocol_type != CONSUMER_PROTOCOL or have_same_topics(before, after)
 
     def _replace(self, known: ClassicMember, member: ClassicMember) -> None:
         """Put `member` in the place of `known`, an earlier instance of the same client."""
@@ -278,9 +294,7 @@ class ClassicGroup:
         self.state = State.SYNCING
         if self.leader not in self.members:
             self.leader = next(iter(self.members))
-        first, *others = self.members.values()
-        common = [name for name in first.protocols if all(name in other.protocols for other in others)]
-        self.protocol = common[0]
+        self.protocol = _chosen_protocol(self.members.values())
         for member in self.members.values():
             response, member.joined, member.last_seen_at = member.joined, None, now
             if response is not None and not response.done():
@@ -300,6 +314,13 @@ class ClassicGroup:
             (other.member_id, other.instance_id, other.protocols[self.protocol]) for other in self.members.values()
         )
         return JoinResult(self.generation, self.protocol, self.leader, member.member_id, everybody)
+
+
+def _chosen_protocol(members: Collection[ClassicMember]) -> str:
+    """Return the assignor that most members prefer, among those that all support. The oldest member breaks a tie."""
+    common = set.intersection(*(set(member.protocols) for member in members))
+    votes = Counter(next(name for name in member.protocols if name in common) for member in members)
+    return votes.most_common(1)[0][0]
 
 
 # -- persistence, so that the next coordinator keeps the same members --------------------------------------------------

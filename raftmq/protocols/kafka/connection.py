@@ -24,6 +24,7 @@ from raftmq.node.net.interceptor import CallCounts, forget_frames
 from raftmq.node.replica.resources import MemoryBudget, Share
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.encoding import Malformed
+from raftmq.protocols.kafka.errors import CloseConnection
 from raftmq.protocols.kafka.frames import CHUNK_BYTES, FrameReader
 from raftmq.protocols.kafka.request_handler import Handler, RequestHandler
 from raftmq.protocols.kafka.session import Session
@@ -140,7 +141,7 @@ class _Connection:
     def _report(self, problem: Exception) -> None:
         if isinstance(problem, OSError | EOFError | TimeoutError):
             return  # the client has left, or the network has
-        if isinstance(problem, Malformed | RaftmqError):
+        if isinstance(problem, Malformed | CloseConnection | RaftmqError):
             self._server.log_closed(self._session, str(problem))
             return
         _log.error("a kafka request failed with a bug", exc_info=problem)

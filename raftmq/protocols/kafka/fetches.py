@@ -20,6 +20,7 @@ from raftmq.core.records import kafka
 from raftmq.core.records.batch import open_record_set
 from raftmq.errors import RaftmqError
 from raftmq.node.broker import rpc
+from raftmq.node.broker.dispatch.fields import OFFSET_MAX
 from raftmq.node.broker.fetch import MAX_BYTES_MAX
 from raftmq.node.broker.view import MetadataView
 from raftmq.protocols.context import CALL_MS
@@ -75,7 +76,7 @@ class _Part:
     def drop(self) -> None:
         """Discard the records, and leave them to the next request."""
         self.records, self.aborted, self.size = [], set(), 0
-        self.offset = max(self.wanted.fetch_offset, 0)
+        self.offset = _first_offset(self.wanted)
 
     def to_response(self) -> Response:
         # Records are never null: librdkafka would fail to parse the response, and retry forever.
@@ -108,7 +109,7 @@ async def _fetch(request: requests.Fetch, by_log: Collection[str], session: Sess
     """Fetch the records. `by_log` names the topics that use LogAppendTime."""
     is_committed = request.isolation_level == READ_COMMITTED
     parts = [
-        _Part(topic.topic, partition, max(partition.fetch_offset, 0), topic.topic in by_log, is_committed)
+        _Part(topic.topic, partition, _first_offset(partition), topic.topic in by_log, is_committed)
         for topic in request.topics or ()
         for partition in topic.partitions or ()
     ]
@@ -127,6 +128,11 @@ async def _fetch(request: requests.Fetch, by_log: Collection[str], session: Sess
     for part in parts:
         by_topic.setdefault(part.topic, []).append(part.to_response())
     return {"responses": [{"topic": topic, "partitions": responses} for topic, responses in by_topic.items()]}
+
+
+def _first_offset(wanted: requests.FetchTopicPartition) -> int:
+    """Return the offset to read. A negative one becomes the highest, which is out of range too."""
+    return wanted.fetch_offset if wanted.fetch_offset >= 0 else OFFSET_MAX
 
 
 def _is_due(parts: Sequence[_Part], least: int) -> bool:

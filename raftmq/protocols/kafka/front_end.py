@@ -14,6 +14,7 @@ from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.admin import AdminHandlers
 from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.configs import ConfigHandlers
 from raftmq.protocols.kafka.connection import KafkaServer
 from raftmq.protocols.kafka.coordinators import FindCoordinatorHandler
 from raftmq.protocols.kafka.fetches import FetchHandler
@@ -26,7 +27,7 @@ from raftmq.protocols.kafka.records import RecordHandlers
 from raftmq.protocols.kafka.request_handler import Handler
 from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.session import Address
-from raftmq.protocols.kafka.topics import TopicHandlers
+from raftmq.protocols.kafka.topics import TopicHandlers, default_policy
 from raftmq.protocols.kafka.transaction_tools import TransactionToolHandlers
 from raftmq.protocols.kafka.transactions import TransactionHandlers
 
@@ -45,10 +46,8 @@ class KafkaHandlers:
         sasl: SaslHandlers,
     ) -> None:
         records = RecordHandlers(view)
-        topics = TopicHandlers(
-            address_of, config.cluster.replication_factor, creates=config.cluster.kafka_create_topics
-        )
-        admin = AdminHandlers(config, address_of)
+        topics = TopicHandlers(address_of, default_policy(config.cluster), creates=config.cluster.kafka_create_topics)
+        admin, configs = AdminHandlers(config, address_of), ConfigHandlers(config, address_of)
         coordinators = GroupCoordinators(view, coordinator)
         transactions, transaction_tools = TransactionHandlers(), TransactionToolHandlers(view)
         self._groups = groups = GroupHandlers(coordinators)
@@ -77,9 +76,9 @@ class KafkaHandlers:
             ApiKey.DELETE_RECORDS: admin.delete_records,
             ApiKey.DESCRIBE_LOG_DIRS: admin.describe_log_dirs,
             ApiKey.DESCRIBE_CLUSTER: admin.describe_cluster,
-            ApiKey.DESCRIBE_CONFIGS: admin.describe_configs,
-            ApiKey.ALTER_CONFIGS: admin.alter_configs,
-            ApiKey.INCREMENTAL_ALTER_CONFIGS: admin.incremental_alter_configs,
+            ApiKey.DESCRIBE_CONFIGS: configs.describe_configs,
+            ApiKey.ALTER_CONFIGS: configs.alter_configs,
+            ApiKey.INCREMENTAL_ALTER_CONFIGS: configs.incremental_alter_configs,
             ApiKey.FIND_COORDINATOR: FindCoordinatorHandler(view, address_of).find_coordinator,
             ApiKey.JOIN_GROUP: groups.join_group,
             ApiKey.SYNC_GROUP: groups.sync_group,
@@ -126,7 +125,7 @@ class KafkaFrontEnd(KafkaServer):
         super().__init__(
             calls,
             self._handlers.table,
-            max_request_bytes=config.cluster.limits.max_message_bytes,
+            max_request_bytes=config.cluster.limits.kafka_request_bytes,
             connections_max=connections_max,
             budget=calls.budget,
             counts=counts,

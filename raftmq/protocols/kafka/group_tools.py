@@ -13,7 +13,8 @@ from raftmq.core.consumer_groups.types import Assignor, TopicPartition, numbers_
 from raftmq.errors import RaftmqError, UnknownGroup
 from raftmq.node.broker import rpc
 from raftmq.node.net.fairness import in_turn
-from raftmq.protocols.kafka.classic_group import State
+from raftmq.protocols.kafka.authorized_operations import authorized_operations
+from raftmq.protocols.kafka.classic_group import CONSUMER_PROTOCOL, State
 from raftmq.protocols.kafka.encoding import Malformed, Read, declare, reader
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, coordinator_code
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName, authorized_group
@@ -31,7 +32,6 @@ _ASSIGNMENT = reader(
     declare("version: int16\ntopics: []\n    name: string\n    partitions: [int32]"), 0, flexible=False
 )
 """Readers for the start of the consumer protocol's subscriptions and assignments, which all its versions share."""
-CONSUMERS = "consumer"
 _CONSUMER = 1
 """The member type of the KIP-848 protocol."""
 _ASSIGNOR_NAMES = {Assignor(number): name for name, number in ASSIGNORS.items()}
@@ -51,24 +51,28 @@ class GroupToolHandlers:
             listed = await session.call(rpc.LIST_CONSUMER_GROUPS, groups_pb2.ListConsumerGroupsRequest())
         except RaftmqError as error:
             return {"error_code": coordinator_code(error)}
-        states = {}
-        for group in listed.groups:
-            if self._coordinators.leads(group.group):
-                others = State.STABLE if group.members else State.EMPTY
-                states[group.group] = self._classic.state(GroupName(group.group)) or others  # it is in the list
+        groups = [self._listing(group) for group in listed.groups if self._coordinators.leads(group.group)]
+        states = {state.lower() for state in request.states_filter or ()}
+        return {"groups": [group for group in groups if not states or group["group_state"].lower() in states]}
+
+    def _listing(self, listed: groups_pb2.GroupListing) -> Response:
+        classic = self._classic.loaded(GroupName(listed.group))  # the broker has listed it for this client
+        if classic is not None and classic.members:
+            state, protocol_type = classic.state, classic.protocol_type
+        else:
+            state, protocol_type = State.STABLE if listed.members else State.EMPTY, CONSUMER_PROTOCOL
+        return {"group_id": listed.group, "protocol_type": protocol_type, "group_state": state.value}
+
+    async def describe_groups(self, request: requests.DescribeGroups, _version: int, session: Session) -> Response:
         return {
             "groups": [
-                {"group_id": name, "protocol_type": CONSUMERS, "group_state": state.value}
-                for name, state in sorted(states.items())
-                if not request.states_filter or state.value in request.states_filter
+                {**await self._describe(name, session), **_operations(name, request, session)}
+                async for name in in_turn(request.groups)
             ]
         }
 
-    async def describe_groups(self, request: requests.DescribeGroups, _version: int, session: Session) -> Response:
-        return {"groups": [await self._describe(name, session) async for name in in_turn(request.groups)]}
-
     async def _describe(self, name: str, session: Session) -> Response:
-        described: dict[str, Any] = {"group_id": name, "protocol_type": CONSUMERS}
+        described: dict[str, Any] = {"group_id": name, "protocol_type": CONSUMER_PROTOCOL}
         describe = groups_pb2.DescribeConsumerGroupRequest(group=name)
         try:
             group = self._classic.group(authorized_group(rpc.DESCRIBE_CONSUMER_GROUP, describe, session))
@@ -79,11 +83,12 @@ class GroupToolHandlers:
                     "members": [{"member_id": member.member_id, "client_id": member.client_id} for member in members],
                 }
         except UnknownGroup:
-            return described | {"group_state": "Dead"}
+            return described | {"group_state": "Dead", "protocol_type": ""}
         except (GroupError, RaftmqError) as error:
             return described | {"error_code": coordinator_code(error)}
         return described | {
             "group_state": group.state.value,
+            "protocol_type": group.protocol_type,
             "protocol_data": group.protocol,
             "members": [
                 {
@@ -113,7 +118,7 @@ class GroupToolHandlers:
                 group = self._coordinators.known(authorized_group(rpc.DESCRIBE_CONSUMER_GROUP, describe, session))
                 if group is None or not group.members:
                     raise GroupError(ErrorCode.GROUP_ID_NOT_FOUND)
-                described |= self._describe_members(group, session)
+                described |= {**self._describe_members(group, session), **_operations(name, request, session)}
             except GroupError as error:
                 described["error_code"] = error.code
             except RaftmqError as error:
@@ -170,6 +175,13 @@ class GroupToolHandlers:
                 code = coordinator_code(error)
             results.append({"group_id": name, "error_code": code})
         return {"results": results}
+
+
+def _operations(
+    name: str, request: requests.DescribeGroups | requests.ConsumerGroupDescribe, session: Session
+) -> Response:
+    requested = request.include_authorized_operations
+    return {"authorized_operations": authorized_operations(session, Resource.GROUP, name, requested=requested)}
 
 
 def _assignment(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> Response:

@@ -59,10 +59,12 @@ class GroupHandlers:
         for task in self._clearing:
             task.cancel()
 
-    def state(self, name: GroupName) -> State | None:
-        """Return the group's state, or None if this node holds no classic group of that name."""
-        group = self._groups.get(name)
-        return None if group is None else group.state
+    def loaded(self, name: GroupName) -> ClassicGroup | None:
+        """Return the group, or None if this node is not its coordinator."""
+        try:
+            return self.group(name)
+        except GroupError:
+            return None
 
     def group(self, name: GroupName, *, joins: bool = False) -> ClassicGroup:
         """Return the group, or raise GroupError if this node is not its coordinator.

@@ -144,7 +144,7 @@ _APIS = [
             max_version: int16
         throttle_time_ms: int32@1
     """),
-    Api(ApiKey.CREATE_TOPICS, 2, 5, flexible_from=5, fields="""
+    Api(ApiKey.CREATE_TOPICS, 2, 7, flexible_from=5, fields="""
         topics: []
             name: string
             num_partitions: int32
@@ -161,6 +161,7 @@ _APIS = [
         throttle_time_ms: int32
         topics: []
             name: string
+            topic_id: uuid@7
             error_code: int16
             error_message: string?
             num_partitions: int32@5=-1
@@ -172,13 +173,17 @@ _APIS = [
                 config_source: int8=-1
                 is_sensitive: bool
     """),
-    Api(ApiKey.DELETE_TOPICS, 1, 5, flexible_from=4, fields="""
-        topic_names: [string]
+    Api(ApiKey.DELETE_TOPICS, 1, 6, flexible_from=4, fields="""
+        topics: []@6
+            name: string?
+            topic_id: uuid
+        topic_names: [string]@0-5
         timeout_ms: int32
       response:
         throttle_time_ms: int32
         responses: []
-            name: string
+            name: string?
+            topic_id: uuid@6
             error_code: int16
             error_message: string?@5
     """),

@@ -5,11 +5,15 @@ TxnOffsetCommit lets a producer commit the consumed offsets in the same transact
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftmq.common.auth.rules import Resource
-from raftmq.core.metadata.features import KAFKA
+from raftmq.core.consumer_groups.commands import DeleteOffsets
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata.features import KAFKA, OFFSETS_LEFT
 from raftmq.core.records.kafka import EPOCH_MAX
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, StaleMember, UnknownGroup
 from raftmq.node.broker import rpc
@@ -59,25 +63,31 @@ class OffsetHandlers:
         session: Session,
     ) -> Response:
         too_large: dict[tuple[str, int], ErrorCode] = {}
+        to_clear: dict[str, list[int]] = {}
         for topic in request.topics or ():
             for partition in topic.partitions or ():
                 if len((partition.committed_metadata or "").encode()) > METADATA_BYTES_MAX:
                     too_large[topic.name, partition.partition_index] = ErrorCode.OFFSET_METADATA_TOO_LARGE
-                    continue
-                commit.offsets.add(
-                    topic=topic.name,
-                    partition=partition.partition_index,
-                    offset=max(partition.committed_offset, 0),
-                    metadata=partition.committed_metadata or "",
-                    leader_epoch=max(partition.committed_leader_epoch, 0),
-                )
+                elif partition.committed_offset < 0:
+                    to_clear.setdefault(topic.name, []).append(partition.partition_index)
+                else:
+                    commit.offsets.add(
+                        topic=topic.name,
+                        partition=partition.partition_index,
+                        offset=partition.committed_offset,
+                        metadata=partition.committed_metadata or "",
+                        leader_epoch=max(partition.committed_leader_epoch, 0),
+                    )
         codes: dict[tuple[str, int], ErrorCode] = {}
         stale = ErrorCode.ILLEGAL_GENERATION
         failure = ErrorCode.NONE
         try:
-            stale = self._check_committer(authorized_group(rpc.COMMIT_OFFSETS, commit, session), commit, request)
+            name = authorized_group(rpc.COMMIT_OFFSETS, commit, session)
+            stale = self._check_committer(name, commit, request)
+            if to_clear and not commit.HasField("transaction"):
+                codes |= await self._clear(name, commit, to_clear, session)
             if commit.offsets:
-                codes = await self._commit(commit, session, stale)
+                codes |= await self._commit(commit, session, stale)
         except StaleMember:
             failure = stale
         except GroupNotEmpty:
@@ -101,12 +111,46 @@ class OffsetHandlers:
             ]
         }
 
+    async def _clear(
+        self,
+        name: GroupName,
+        commit: groups_pb2.CommitOffsetsRequest,
+        partitions: Mapping[str, Sequence[int]],
+        session: Session,
+    ) -> dict[tuple[str, int], ErrorCode]:
+        """Delete the offsets of `partitions`, and return the error code of each.
+
+        Clients commit a negative offset to say "no offset", so that the group starts at ``auto.offset.reset``. The
+        deletion names the generation in which the committer was checked, and fails in any other. This can raise
+        GroupError and RaftmqError.
+        """
+        named = [groups_pb2.OffsetToCommit(topic=topic) for topic in partitions]
+        session.authorize(rpc.COMMIT_OFFSETS, groups_pb2.CommitOffsetsRequest(group=name, offsets=named))
+        keys: list[TopicPartition] = []
+        codes: dict[tuple[str, int], ErrorCode] = {}
+        for topic, numbers in partitions.items():
+            known = self._coordinators.image.topics.get(topic)
+            for number in numbers:
+                if known is not None and 0 <= number < len(known.partitions):
+                    keys.append(TopicPartition(known.topic_id, number))
+                    codes[topic, number] = ErrorCode.NONE
+                else:
+                    codes[topic, number] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        group, generation = self._coordinators.known(name), 0
+        if group is not None and commit.member_id:
+            group.expect_owner(commit.member_id, commit.member_epoch, keys)
+            generation = group.generation if self._coordinators.image.cluster_version >= OFFSETS_LEFT else 0
+        with suppress(UnknownGroup):  # it has no offsets
+            await self._coordinators.change(name, DeleteOffsets(tuple(keys), generation))
+        return codes
+
     async def _commit(
         self, commit: groups_pb2.CommitOffsetsRequest, session: Session, stale: ErrorCode
     ) -> dict[tuple[str, int], ErrorCode]:
         """Commit, and return the error codes of the rejected offsets.
 
-        If a non-member moves an offset backwards, the group is reset to it. This can raise RaftmqError.
+        Without `rewind`, or before cluster version 8, a non-member moves an offset backwards by resetting the group,
+        which also overrides the offsets of open transactions. This can raise RaftmqError.
         """
         refused: Sequence[groups_pb2.RefusedOffset]
         try:
@@ -150,6 +194,7 @@ class OffsetHandlers:
         try:
             known = self._coordinators.known(name)
             is_classic = not (known and known.members)
+            commit.rewind |= known is None or not self._is_contested(known, commit)  # otherwise see ``_commit``
             if in_transaction and not is_member and known is not None and known.classic is not None:
                 # Before version 3, producers do not name the member, so owning the transaction is enough.
                 commit.member_id, commit.member_epoch = min(known.classic.member_ids), known.classic.generation
@@ -164,6 +209,12 @@ class OffsetHandlers:
             commit.member_id, commit.member_epoch = request.member_id, max(request.generation_id, 0)
             commit.rewind = True
         return ErrorCode.ILLEGAL_GENERATION if is_classic or in_transaction else ErrorCode.STALE_MEMBER_EPOCH
+
+    def _is_contested(self, group: ConsumerGroup, commit: groups_pb2.CommitOffsetsRequest) -> bool:
+        """Return whether an open transaction has a pending offset in one of the partitions of `commit`."""
+        names = self._coordinators.image.topic_names
+        pending = {(names.get(key.topic_id), key.partition) for key in group.pending}
+        return bool(pending) and any((offset.topic, offset.partition) in pending for offset in commit.offsets)
 
     async def offset_fetch(self, request: requests.OffsetFetch, version: int, session: Session) -> Response:
         is_stable = request.require_stable

@@ -8,22 +8,23 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftmq.common.ids import Offset
-from raftmq.core.metadata.features import KAFKA
+from raftmq.core.metadata.features import KAFKA, KAFKA_NULLS
 from raftmq.core.records import kafka
-from raftmq.core.records.batch import FLAG_TRANSACTIONAL, open_record_set, open_records, seal_batch
-from raftmq.errors import DeadlineExceeded, KeyRequired, RaftmqError
+from raftmq.core.records.batch import FLAG_TRANSACTIONAL, TIMESTAMP_MAX_MS, open_record_set, open_records, seal_batch
+from raftmq.errors import DeadlineExceeded, KeyRequired, RaftmqError, UnknownProducer
 from raftmq.node.broker import rpc
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.net.fairness import in_turn
 from raftmq.node.replica.reading import Visibility
 from raftmq.protocols.context import CALL_MS
-from raftmq.protocols.kafka.appends import Appends
-from raftmq.protocols.kafka.errors import ErrorCode, code_of, reading_code
+from raftmq.protocols.kafka.appends import Appended, Appends
+from raftmq.protocols.kafka.errors import CloseConnection, ErrorCode, code_of, reading_code
 from raftmq.protocols.kafka.session import PendingStarts, Response, Session
-from raftmq.protocols.kafka.times import NewestRecords, first_since, last_batch
-from raftmq.protocols.kafka.topic_configs import has_time_of_append
+from raftmq.protocols.kafka.times import NewestRecords, TimeIndexes, first_since, last_batch
+from raftmq.protocols.kafka.topic_configs import has_time_of_append, timestamp_ahead_ms
 from raftmq.protocols.kafka.transactions import PRODUCE_ENLISTS_FROM, transaction_of
+from raftmq.protocols.kafka.unknown_producers import ProducerKey, UnknownProducers
 from raftmq.v1 import broker_pb2, types_pb2
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ READ_COMMITTED = 1
 FEW, FEW_BYTES = 16, 16 * 1024
 AT_ONCE = 1_000
 """The number of a request's partitions that start together. No producer sends more, so its batches start in order."""
+_BACKPRESSURE = (ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.POLICY_VIOLATION)
+"""The errors of a full partition. New metadata would not help, and closing the connection would lose more records."""
 
 
 class RecordHandlers:
@@ -47,7 +50,9 @@ class RecordHandlers:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
         self._appends = Appends(view)
+        self._unknown = UnknownProducers()
         self._newest = NewestRecords()
+        self._indexes = TimeIndexes()
 
     # -- Produce -----------------------------------------------------------------------------------------------------
 
@@ -56,7 +61,14 @@ class RecordHandlers:
         responses = await each_partition(
             request.topic_data, "partition_data", append, responses="partition_responses", before=session.pending_starts
         )
-        return None if request.acks == 0 else {"responses": responses}
+        if request.acks != 0:
+            return {"responses": responses}
+        for topic in responses:
+            for partition in topic["partition_responses"]:
+                if (code := partition.get("error_code")) and code not in _BACKPRESSURE:
+                    # There is no response. A closed connection is what makes the client refresh its metadata.
+                    raise CloseConnection(f"a produce request with acks=0 failed with {code.name}")
+        return None
 
     async def _append(
         self,
@@ -68,12 +80,12 @@ class RecordHandlers:
     ) -> Response:
         index = partition.index
         if request.acks not in ACKS:
-            return _failed(index, ErrorCode.INVALID_REQUEST, f"acks {request.acks} mean nothing")
+            return _failed(index, ErrorCode.INVALID_REQUIRED_ACKS, f"acks must be -1, 0 or 1, not {request.acks}")
+        produce = broker_pb2.ProduceRequest(topic=topic, partition=index, acks=ACKS[request.acks], no_forward=True)
         try:
             batches = kafka.split_batches(partition.records or b"")
             if len(batches) != 1:
                 return _failed(index, ErrorCode.INVALID_RECORD, f"a partition gets one batch, not {len(batches)}")
-            produce = broker_pb2.ProduceRequest(topic=topic, partition=index, acks=ACKS[request.acks], no_forward=True)
             batch = kafka.read_batch(batches[0])
             if batch.header.flags & FLAG_TRANSACTIONAL:
                 enlisted = version < PRODUCE_ENLISTS_FROM
@@ -81,17 +93,42 @@ class RecordHandlers:
             self._fill(produce, batch)
             within_ms = min(max(request.timeout_ms, 1), ACKS_WAIT_MAX_MS)
             produce.timeout.FromMilliseconds(within_ms)
-            base_offset = await self._appends.append(produce, session, within_ms + 1_000)
+            append = self._append_idempotent if batch.header.producer_id else self._appends.append
+            appended = await append(produce, session, within_ms + 1_000)
+        except UnknownProducer as error:
+            if not produce.resume_sequence:  # all clients retry this code; see ``unknown_producers``
+                return _failed(index, ErrorCode.NOT_ENOUGH_REPLICAS, f"{error.message}; a retry will be accepted")
+            # The cluster version is too old. Given a log start offset, Java's client continues with a new epoch.
+            return {**_failed(index, code_of(error), error.message), "log_start_offset": 0}
         except KeyRequired as error:
             about = {"batch_index": int(error.metadata["position"]), "batch_index_error_message": error.message}
             return {**_failed(index, code_of(error), error.message), "record_errors": [about]}
         except RaftmqError as error:
             return _failed(index, code_of(error), error.message)
-        if base_offset is None:
+        if appended.base_offset is None:
             return _failed(
                 index, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, "appended before, at an offset that is forgotten"
             )
-        return {"index": index, "base_offset": base_offset}
+        response = {"index": index, "base_offset": appended.base_offset}
+        known = self._view.controller.image.topics.get(topic)
+        if known is not None and has_time_of_append(known.settings.kafka_settings):
+            response["log_append_time_ms"] = appended.time_ms
+        return response
+
+    async def _append_idempotent(
+        self, produce: broker_pb2.ProduceRequest, session: Session, within_ms: int
+    ) -> Appended:
+        """Append the batch of an idempotent producer, which the partition may have forgotten."""
+        header, now = produce.batch.header, asyncio.get_running_loop().time
+        key = ProducerKey(produce.topic, produce.partition, header.producer_id, header.producer_epoch)
+        produce.resume_sequence = self._unknown.may_resume(key, header.first_sequence, now())
+        try:
+            appended = await self._appends.append(produce, session, within_ms)
+        except UnknownProducer:
+            self._unknown.rejected(key, header.first_sequence, now())
+            raise
+        self._unknown.accepted(key)
+        return appended
 
     def _fill(self, produce: broker_pb2.ProduceRequest, batch: types_pb2.RecordBatch) -> None:
         """Put the batch into `produce`: unchanged if all nodes can read Kafka's format, and otherwise converted.
@@ -103,10 +140,12 @@ class RecordHandlers:
         is_small = header.count <= FEW and len(batch.records) <= FEW_BYTES
         if is_small and not header.producer_id and not header.flags:
             records = open_records(header, batch.records)
-            if not any(record.headers for record in records):  # Kafka allows names that raftmq does not
+            if all(map(_is_plain, records)):
                 produce.records.extend(records)
                 return
-        if self._view.controller.image.cluster_version >= KAFKA:
+        cluster_version = self._view.controller.image.cluster_version
+        if cluster_version >= KAFKA:
+            header.keeps_nulls = cluster_version >= KAFKA_NULLS
             produce.batch.CopyFrom(batch)
             return
         _, raw = open_record_set(header, batch.records)
@@ -160,7 +199,8 @@ class RecordHandlers:
                 if at_ms == NEWEST:
                     last = await last_batch(read, start, end)
                     at_ms = 0 if last is None else last.wall_ms
-                return await first_since(read, start, end, at_ms, by_log=by_log)
+                index, ahead_ms = self._indexes.of(group), timestamp_ahead_ms(found.settings.kafka_settings)
+                return await first_since(read, start, end, at_ms, by_log=by_log, index=index, ahead_ms=ahead_ms)
         except TimeoutError:
             raise DeadlineExceeded("the record was not found in time") from None
 
@@ -211,6 +251,11 @@ async def each_partition(
             found += await working
     done = iter(found)
     return [{name: topic, responses: [next(done) for _ in parts]} for topic, parts in named]
+
+
+def _is_plain(record: types_pb2.Record) -> bool:
+    """Return whether a Kafka record is unchanged as a plain record. Kafka allows more headers and timestamps."""
+    return not record.headers and 0 < record.timestamp_ms <= TIMESTAMP_MAX_MS
 
 
 def _failed(index: int, code: ErrorCode, message: str) -> Response:

@@ -57,7 +57,7 @@ class RequestHandler:
     async def handle(self, frame: bytes, session: Session) -> bytes | None:
         """Return the length-prefixed response, or None if the request wants none.
 
-        Malformed and Unauthenticated, which this can raise, close the connection.
+        Malformed, Unauthenticated and CloseConnection, which this can raise, close the connection.
         """
         if session.speaks_sasl and session.mechanism:
             return await self._handle_sasl(frame, session)

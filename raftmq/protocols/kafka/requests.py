@@ -227,7 +227,13 @@ class CreateTopics(Protocol):
     validate_only: bool
 
 
+class DeleteTopicsTopic(Protocol):
+    name: str | None
+    topic_id: UUID
+
+
 class DeleteTopics(Protocol):
+    topics: Sequence[DeleteTopicsTopic]
     topic_names: Sequence[str]
     timeout_ms: int
 

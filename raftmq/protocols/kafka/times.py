@@ -1,51 +1,148 @@
 """Searches records by their timestamps, although the log knows only when they were appended.
 
-Records are roughly in timestamp order: producers' clocks differ a little, and replayed history keeps its order. A
-binary search, which reads one batch per step, finds the position `SKEW_MS` before the timestamp, and a scan from there
-finds the record. The record with the highest timestamp can be anywhere, so that search reads every batch once.
+Timestamps can be in any order, because events arrive late and history is replayed. Only one bound holds: a record is
+not stamped much later than it was appended. A binary search, which reads one batch per step, skips the records that
+were appended too early to match, and a scan from there finds the first match. The scan leaves a `TimeIndex` behind, so
+later searches skip what cannot match, and one that has timed out resumes where it stopped.
+
+The record with the highest timestamp can be anywhere, so that search reads every batch once.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
+from typing import NamedTuple
 
 from raftmq.common.ids import GroupId, Offset
+from raftmq.core.records import kafka
 from raftmq.core.records.batch import open_records
+from raftmq.errors import CorruptBatch
 from raftmq.node.interfaces import BatchRow
 from raftmq.v1 import types_pb2
 
-SKEW_MS = 1_000
-"""The most by which a record's timestamp may be lower than that of an earlier record."""
 AT_ONCE_BYTES = 1024 * 1024
 PARTITIONS_MAX = 10_000
+SPANS_MAX = 1_024
+"""Maximum number of spans in the index of one partition."""
 
 Read = Callable[[Offset, int], Awaitable[Sequence[BatchRow]]]
 """A function from (offset, bytes) to the batches from that offset on, or from the next record if it was removed. It
 returns at least one batch if any exists."""
 
 
+class _Span(NamedTuple):
+    """The offsets from `begin` up to `end`, whose records have no timestamp above `latest_ms`."""
+
+    begin: Offset
+    end: Offset
+    latest_ms: int
+    size: int
+
+
+_BEGIN = attrgetter("begin")
+
+
+class TimeIndex:
+    """The highest timestamps in the scanned parts of one partition.
+
+    Committed records never change, and removing some only lowers the highest timestamp, so a span stays valid.
+    """
+
+    def __init__(self) -> None:
+        self._spans: list[_Span] = []
+        """Disjoint, and ordered by offset."""
+
+    def skip(self, offset: Offset, at_ms: int) -> Offset:
+        """Return the first offset from `offset` on at which a record may have a timestamp of `at_ms` or later."""
+        for span in self._spans[max(bisect_right(self._spans, offset, key=_BEGIN) - 1, 0) :]:
+            if span.begin > offset or (span.end > offset and span.latest_ms >= at_ms):
+                break
+            offset = max(offset, span.end)
+        return offset
+
+    def add(self, span: _Span) -> None:
+        """Add the parts of `span` that the index does not cover yet."""
+        spans, begin = self._spans, span.begin
+        while begin < span.end:
+            at = bisect_right(spans, begin, key=_BEGIN)
+            if at and spans[at - 1].end > begin:
+                begin = spans[at - 1].end
+                continue
+            end = min(span.end, spans[at].begin) if at < len(spans) else span.end
+            spans.insert(at, span._replace(begin=begin, end=end))
+            begin = end
+        while len(spans) > SPANS_MAX:
+            self._shrink()
+
+    def _shrink(self) -> None:
+        """Merge the two smallest adjacent spans, or drop the last span if no two are adjacent."""
+        spans = self._spans
+        adjacent = (at for at in range(len(spans) - 1) if spans[at].end == spans[at + 1].begin)
+        at = min(adjacent, key=lambda at: spans[at].size + spans[at + 1].size, default=None)
+        if at is None:
+            del spans[-1]
+            return
+        one, other = spans[at : at + 2]
+        spans[at : at + 2] = [_Span(one.begin, other.end, max(one.latest_ms, other.latest_ms), one.size + other.size)]
+
+
+class TimeIndexes:
+    """The indexes of the partitions that were searched on this node."""
+
+    def __init__(self) -> None:
+        self._indexes: dict[GroupId, TimeIndex] = {}
+
+    def of(self, partition: GroupId) -> TimeIndex:
+        if partition not in self._indexes and len(self._indexes) >= PARTITIONS_MAX:
+            del self._indexes[next(iter(self._indexes))]
+        return self._indexes.setdefault(partition, TimeIndex())
+
+
 async def first_since(
-    read: Read, start: Offset, end: Offset, at_ms: int, *, by_log: bool = False
+    read: Read,
+    start: Offset,
+    end: Offset,
+    at_ms: int,
+    *,
+    by_log: bool = False,
+    index: TimeIndex | None = None,
+    ahead_ms: int = 0,
 ) -> tuple[Offset, int] | None:
     """Return the offset and timestamp of the first record in [`start`, `end`) at or after `at_ms`, or None.
 
-    `by_log` means that the topic uses LogAppendTime.
+    `by_log` means that the topic uses LogAppendTime. Otherwise `index` is used and extended, and the result is exact
+    unless a record is stamped more than `ahead_ms` after its append time.
     """
-    low, high = start, end
+    if by_log or index is None:
+        index = TimeIndex()
+    low = await _first_candidate(read, start, end, at_ms if by_log else at_ms - ahead_ms, by_log)
+    while (low := index.skip(low, at_ms)) < end and (batches := await read(low, AT_ONCE_BYTES)):
+        latest = [_latest_ms(batch, by_log) for batch in batches]
+        index.add(_Span(low, batches[-1].next_offset, max(latest), sum(len(batch.payload) for batch in batches)))
+        for batch, latest_ms in zip(batches, latest, strict=True):
+            if latest_ms >= at_ms and (found := _first_in(batch, low, at_ms, by_log)) is not None:
+                return found
+        low = batches[-1].next_offset
+    return None
+
+
+async def _first_candidate(read: Read, low: Offset, high: Offset, since_ms: int, by_log: bool) -> Offset:
+    """Return an offset before which all records were appended before `since_ms`.
+
+    The timestamps of the sampled batches count too, so that the records of a producer whose clock is far ahead are
+    found as long as they are in order.
+    """
     while low < high:
         middle = Offset(low + (high - low) // 2)
         batch = next(iter(await read(middle, 1)), None)
-        if batch is not None and _latest_ms(batch, by_log) < at_ms - SKEW_MS:
+        if batch is not None and max(_latest_ms(batch, by_log=True), _latest_ms(batch, by_log)) < since_ms:
             low = batch.next_offset
         else:
             high = middle if batch is None else min(middle, batch.base_offset)
-    while low < end and (batches := await read(low, AT_ONCE_BYTES)):
-        for batch in batches:
-            if _latest_ms(batch, by_log) >= at_ms and (found := _first_in(batch, low, at_ms, by_log)) is not None:
-                return found
-            low = batch.next_offset
-    return None
+    return low
 
 
 async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
@@ -106,7 +203,10 @@ class NewestRecords:
 def _latest_ms(batch: BatchRow, by_log: bool = False) -> int:
     if by_log:  # of a compacted part, batches have the time of their first record; the others were in the same second
         return batch.wall_ms - batch.wall_ms % 1000 + 999 if batch.span else batch.wall_ms
-    return types_pb2.BatchHeader.FromString(batch.header).last_timestamp_ms or batch.wall_ms
+    header = types_pb2.BatchHeader.FromString(batch.header)
+    if header.last_timestamp_ms and (header.codec == types_pb2.CODEC_KAFKA or header.count == 1):
+        return header.last_timestamp_ms  # Kafka's header has the highest timestamp, and raftmq's has the last
+    return max((time_ms for _, time_ms in _times_in(batch, Offset(0))), default=kafka.NO_TIMESTAMP)
 
 
 def _first_in(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple[Offset, int] | None:
@@ -117,9 +217,12 @@ def _first_in(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple
 
 
 def _times_in(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:
-    """Yield the offset and timestamp of the batch's records from `start` on."""
-    header = types_pb2.BatchHeader.FromString(batch.header)
-    for position, record in enumerate(open_records(header, batch.payload)):
+    """Yield the offset and timestamp of the batch's records from `start` on. An unreadable batch has none."""
+    try:
+        records = open_records(types_pb2.BatchHeader.FromString(batch.header), batch.payload)
+    except CorruptBatch:
+        return
+    for position, record in enumerate(records):
         offset = Offset(batch.base_offset + (record.offset_delta if record.HasField("offset_delta") else position))
         if offset >= start:
-            yield offset, record.timestamp_ms or batch.wall_ms
+            yield offset, record.timestamp_ms or kafka.timestamp_of(record, batch.wall_ms)

@@ -3,9 +3,9 @@
 A setting is known by its Kafka name, or by its raftmq name if it has none. Kafka writes "no limit" as -1 or as the
 largest number, and raftmq as 0.
 
-Clients also send configs that have no effect here, such as segment sizes. These are stored in
-`TopicSettings.kafka_settings` and reported back, so that a tool finds what it has set. A config is rejected if Kafka
-does not have it either, or if its value promises behaviour that raftmq does not provide.
+`TopicSettings.kafka_settings` stores what the settings cannot tell, so that a tool finds exactly what it has set:
+configs without an effect here, values that were adjusted to raftmq's range, and values that equal the default. A config
+is rejected if Kafka does not have it either, or if its value promises behaviour that raftmq does not provide.
 """
 
 from __future__ import annotations
@@ -19,20 +19,32 @@ from typing import Any, TypeVar, cast
 from google.protobuf.message import Message
 
 from raftmq.common.schema import AGE_MAX_MS, Setting, Value
+from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.raft.membership import majority
 from raftmq.errors import ClusterTooOld, InvalidArgument
 from raftmq.node.broker.rpc import ResponseT, Rpc
 from raftmq.protocols.context import CALL_MS
+from raftmq.protocols.kafka.config_catalog import (
+    ALWAYS_FALSE,
+    LOG_APPEND_TIME,
+    LONG_MAX,
+    STORED,
+    TIMESTAMP_AHEAD,
+    TIMESTAMP_TYPE,
+    ConfigSource,
+    ConfigType,
+)
 from raftmq.protocols.kafka.session import Session
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2
 
 MIN_IN_SYNC, CLEANUP, DIRTY_RATIO = "min.insync.replicas", "cleanup.policy", "min.cleanable.dirty.ratio"
-LONGEST_LAG = "max.compaction.lag.ms"
+LONGEST_LAG, BATCH_BYTES = "max.compaction.lag.ms", "max.message.bytes"
+RETENTION_MS, RETENTION_BYTES = "retention.ms", "retention.bytes"
 NAMES = {
-    "retention.ms": "retention_ms",
-    "retention.bytes": "retention_bytes",
-    "max.message.bytes": "max_batch_bytes",
+    RETENTION_MS: "retention_ms",
+    RETENTION_BYTES: "retention_bytes",
+    BATCH_BYTES: "max_batch_bytes",
     MIN_IN_SYNC: "min_in_sync_replicas",
     CLEANUP: "cleanup_policy",
     "delete.retention.ms": "delete_retention_ms",
@@ -40,60 +52,22 @@ NAMES = {
     LONGEST_LAG: "max_compaction_lag_ms",
     DIRTY_RATIO: "min_dirty_percent",
 }
-UNLIMITED = ("retention_ms", "retention_bytes")
 OF_COMPACTION = ("delete.retention.ms", "min.compaction.lag.ms", LONGEST_LAG, DIRTY_RATIO)
-"""These affect only compacted topics. Before cluster version 10 they were among `KEPT`."""
+"""These affect only compacted topics. Before cluster version 10 they were only stored."""
 _POLICIES = {"delete": "delete", "compact": "compact", "compact,delete": "compact_delete"}
 """Kafka's spelling of each policy. The two words may also come in reverse order, and are reported back that way."""
-
-_NUMBER, _TRUTH = r"-?\d{1,19}", "true|false"
-_REPLICAS = r"\*|(\d+:\d+(,\d+:\d+)*)?"
-TIMESTAMPS, BY_LOG = "message.timestamp.type", "LogAppendTime"
-KEPT = {
-    "compression.gzip.level": _NUMBER,
-    "compression.lz4.level": _NUMBER,
-    "compression.type": "uncompressed|zstd|lz4|snappy|gzip|producer",
-    "compression.zstd.level": _NUMBER,
-    "file.delete.delay.ms": _NUMBER,
-    "flush.messages": _NUMBER,
-    "flush.ms": _NUMBER,
-    "follower.replication.throttled.replicas": _REPLICAS,
-    "index.interval.bytes": _NUMBER,
-    "leader.replication.throttled.replicas": _REPLICAS,
-    "local.retention.bytes": _NUMBER,
-    "local.retention.ms": _NUMBER,
-    "message.downconversion.enable": _TRUTH,
-    "message.format.version": r"[\w.-]{1,20}",
-    "message.timestamp.after.max.ms": _NUMBER,
-    "message.timestamp.before.max.ms": _NUMBER,
-    "message.timestamp.difference.max.ms": _NUMBER,
-    TIMESTAMPS: f"CreateTime|{BY_LOG}",
-    "preallocate": _TRUTH,
-    "segment.bytes": _NUMBER,
-    "segment.index.bytes": _NUMBER,
-    "segment.jitter.ms": _NUMBER,
-    "segment.ms": _NUMBER,
+_TYPES = {
+    CLEANUP: ConfigType.LIST,
+    DIRTY_RATIO: ConfigType.DOUBLE,
+    BATCH_BYTES: ConfigType.INT,
+    MIN_IN_SYNC: ConfigType.INT,
 }
-"""Kafka's other topic configs, with a pattern of their values. Only `TIMESTAMPS` has an effect here."""
-ONLY = {
-    "remote.storage.enable": ("false", "records stay on the nodes' disks"),
-    "unclean.leader.election.enable": ("false", "a replica that lacks acknowledged records never leads"),
-}
-"""The configs that have only one possible value here, with the reason."""
-DEFAULTS = {name: value for name, (value, _) in ONLY.items()} | {
-    "compression.type": "producer",
-    TIMESTAMPS: "CreateTime",
-}
-"""The configs that clients expect to find even if they were never set."""
-_SOURCE_TOPIC, _SOURCE_STATIC, _SOURCE_DEFAULT = 1, 4, 5
-"""The source of a value: the topic, the node's configuration or the default."""
-_TYPE_STRING, _TYPE_LONG, _TYPE_DOUBLE, _TYPE_LIST = 2, 5, 6, 7
-_TYPES = {CLEANUP: _TYPE_LIST, DIRTY_RATIO: _TYPE_DOUBLE}
 _OWN = {
     setting.name: setting
     for setting in TOPIC_SETTINGS
     if setting.name not in NAMES.values() and setting.name not in ("kafka_settings", "amqp_settings", "sqs_settings")
 }
+_DEFAULT_POLICY = TopicPolicy()
 
 
 @lru_cache(1_000)
@@ -105,7 +79,26 @@ def kept(text: str) -> Mapping[str, str]:
 
 def has_time_of_append(kafka_settings: str) -> bool:
     """Return whether the topic uses LogAppendTime instead of the producer's timestamps."""
-    return kept(kafka_settings).get(TIMESTAMPS) == BY_LOG
+    return kept(kafka_settings).get(TIMESTAMP_TYPE) == LOG_APPEND_TIME
+
+
+def timestamp_ahead_ms(kafka_settings: str) -> int:
+    """Return the most by which the timestamp of a record is expected to exceed its append time."""
+    text = kept(kafka_settings).get(TIMESTAMP_AHEAD, "")
+    return int(text if text.isdecimal() else STORED[TIMESTAMP_AHEAD].default or 0)
+
+
+def is_list(name: str) -> bool:
+    """Return whether the value of a config is a comma-separated list."""
+    return (STORED[name].type if name in STORED else _TYPES.get(name)) is ConfigType.LIST
+
+
+def list_items(text: str) -> list[str]:
+    """Split a list value, which some tools send with brackets or spaces."""
+    return [word for item in text.strip("[] ").split(",") if (word := item.strip())]
+
+
+# -- from Kafka's configs to settings ----------------------------------------------------------------------------------
 
 
 def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str = "") -> dict[str, Value]:
@@ -114,37 +107,42 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
     `replicas` is the replication factor, and `before` the topic's current `kafka_settings`. An unsupported config
     raises InvalidArgument, which names it.
     """
-    found: dict[str, Value] = {}
-    others: dict[str, str | None] = {}
-    for name, text in configs:
-        if name in ONLY:
-            value, why = ONLY[name]
-            if text not in (None, value):
-                raise InvalidArgument(f"{name} is always {value}, not {text[:50]!r}: {why}")
-        elif name in KEPT:
-            if text is not None and not re.fullmatch(KEPT[name], text):
-                raise InvalidArgument(f"{name} cannot be {text[:50]!r}")
-            others[name] = text
-        else:
-            setting = _setting(name)
-            found[setting.name] = _value(setting, name, text)
-            others[name] = None
-            if name == CLEANUP and text is not None and (words := _words(text)) not in _POLICIES:
-                others[name] = words
-    if found.get("cleanup_policy", "delete") != "delete":
+    wanted, stored = dict(configs), dict(kept(before))
+    if (policy := wanted.get(CLEANUP)) is not None and _policy(policy) != "delete":
         for name in OF_COMPACTION:
-            if (text := kept(before).get(name)) is not None and name not in others:
-                found[NAMES[name]], others[name] = _value(TOPIC_SETTINGS[NAMES[name]], name, text), None
-    requested = found.get("min_in_sync_replicas")
-    if requested is not None:
-        # Many programs ask for less than a majority, which Raft guarantees anyway.
-        is_less = 0 < int(requested) < majority(replicas)
-        others[MIN_IN_SYNC] = str(requested) if is_less else None
-        found["min_in_sync_replicas"] = majority(replicas) if is_less else requested
-    after = {name: value for name, value in {**kept(before), **others}.items() if value is not None}
-    if after != kept(before):
-        found["kafka_settings"] = " ".join(f"{name}={value}" for name, value in sorted(after.items()))
+            if name in stored and not _is_default(name, _value(name, stored[name], replicas)):
+                wanted.setdefault(name, stored[name])  # it may have been stored before it could take effect
+    found: dict[str, Value] = {}
+    for name, given in wanted.items():
+        stored.pop(name, None)
+        if given is None:
+            if name in NAMES or name in _OWN:  # as in Kafka, deleting an unknown config is no error
+                found[_setting(name).name] = _setting(name).default
+            continue
+        text = ",".join(list_items(given)) if is_list(name) else given.strip()
+        if name in STORED:
+            stored[name] = _checked(name, text)
+            continue
+        value = found[_setting(name).name] = _value(name, text, replicas)
+        # The default of a setting with `zero_is_default` depends on the cluster, so its value proves nothing.
+        if name in NAMES and (_is_default(name, value) or _setting(name).zero_is_default or _text(name, value) != text):
+            stored[name] = text
+    if stored != kept(before):
+        found["kafka_settings"] = " ".join(f"{name}={value}" for name, value in sorted(stored.items()))
     return found
+
+
+def _checked(name: str, text: str) -> str:
+    """Validate and return the value of a stored config."""
+    if not re.fullmatch(STORED[name].pattern, text):
+        raise InvalidArgument(f"{name} cannot be {text[:50]!r}")
+    if name in ALWAYS_FALSE and text.lower() != "false":
+        raise InvalidArgument(f"{name} is always false: {ALWAYS_FALSE[name]}")
+    return text.lower() if STORED[name].type is ConfigType.BOOLEAN else text
+
+
+def _is_default(name: str, value: Value) -> bool:
+    return value == _setting(name).default
 
 
 def _setting(name: str) -> Setting:
@@ -156,39 +154,33 @@ def _setting(name: str) -> Setting:
     return _OWN[name]
 
 
-def _value(setting: Setting, name: str, text: str | None) -> Value:
-    if text is None:
-        return setting.default
+def _value(name: str, text: str, replicas: int) -> Value:
+    """Return the setting's value for a config. A number that Kafka accepts is moved into the setting's range."""
+    setting = _setting(name)
     if name == CLEANUP:
         return _policy(text)
     if name == DIRTY_RATIO:
         return _percent(text)
-    if name in NAMES:
-        try:
-            number = int(text)
-        except ValueError:
-            raise InvalidArgument(f"{name} is a whole number, not {text[:50]!r}") from None
-        if name in OF_COMPACTION:
-            return _age_ms(name, number)
-        if setting.name not in UNLIMITED:
-            return number
-        if number == 0:
-            raise InvalidArgument(f"{name}=0 would keep nothing; -1 keeps everything")
-        return max(number, 0)
     try:
-        return setting.parse(text)
+        if name not in NAMES:
+            return setting.parse(text)
+        number = int(text)
     except ValueError as error:
-        raise InvalidArgument(str(error)) from None
-
-
-def _words(text: str) -> str:
-    """Normalize a list value, which some tools send with brackets or spaces."""
-    return ",".join(word.strip() for word in text.strip("[] ").split(","))
+        problem = f"{name} is a whole number, not {text[:50]!r}" if name in NAMES else str(error)
+        raise InvalidArgument(problem) from None
+    if name in (RETENTION_MS, RETENTION_BYTES):
+        return max(number, 1) if 0 <= number <= setting.high else 0
+    if number < (least := 1 if name == LONGEST_LAG else 0):
+        raise InvalidArgument(f"{name} is at least {least}, not {number}")
+    if name == MIN_IN_SYNC:  # Raft needs a majority anyway, and Kafka too asks for no more replicas than there are
+        return min(max(number, majority(replicas)), replicas)
+    if name == LONGEST_LAG and number > AGE_MAX_MS:
+        return 0
+    return min(max(number, setting.low), setting.high)
 
 
 def _policy(text: str) -> str:
-    words = _words(text)
-    policy = _POLICIES.get(words) or _POLICIES.get(",".join(sorted(words.split(","))))
+    policy = _POLICIES.get(",".join(sorted(list_items(text))))
     if policy is None:
         raise InvalidArgument(f"{CLEANUP} is delete, compact or both, not {text[:50]!r}")
     return policy
@@ -204,23 +196,15 @@ def _percent(text: str) -> int:
     return round(share * 100)
 
 
-def _age_ms(name: str, number: int) -> int:
-    least = 1 if name == LONGEST_LAG else 0
-    if number < least:
-        raise InvalidArgument(f"{name} is at least {least}, not {number}")
-    return 0 if name == LONGEST_LAG and number > AGE_MAX_MS else min(number, AGE_MAX_MS)
-
-
 def _text(name: str, value: Value) -> str:
     """Format a setting's value as Kafka does."""
-    own = NAMES[name]
     if name == CLEANUP:
         return next(text for text, policy in _POLICIES.items() if policy == value)
     if name == DIRTY_RATIO:
         return str(int(value) / 100)
     if name == LONGEST_LAG and not value:
-        return str(2**63 - 1)
-    return "-1" if own in UNLIMITED and not value else str(value)
+        return str(LONG_MAX)
+    return "-1" if name in (RETENTION_MS, RETENTION_BYTES) and not value else str(value)
 
 
 _Change = TypeVar("_Change", admin_pb2.CreateTopicRequest, admin_pb2.AlterTopicRequest)
@@ -248,43 +232,50 @@ async def write(
                 cast(Message, request).ClearField(field)
 
 
-def describe(topic: Any) -> list[dict[str, Any]]:
-    """Return all settings of a ``raftmq.v1.TopicInfo`` as config entries of a response."""
+# -- from settings to Kafka's configs ----------------------------------------------------------------------------------
+
+
+def describe(topic: broker_pb2.TopicInfo, policy: TopicPolicy = _DEFAULT_POLICY) -> list[dict[str, Any]]:
+    """Return all settings of a topic as config entries of a response.
+
+    A config counts as the topic's own if a Kafka client has set it, or if it differs from the default in `policy`.
+    """
     found: list[dict[str, Any]] = []
     settings: Mapping[str, Value] = TOPIC_SETTINGS.given(topic, strict=False)
-    others = dict(kept(topic.kafka_settings))
-    for name, setting in [*((name, TOPIC_SETTINGS[own]) for name, own in NAMES.items()), *_OWN.items()]:
+    stored = kept(topic.kafka_settings)
+    for name in (*NAMES, *_OWN):
+        setting = _setting(name)
         value = settings.get(setting.name, setting.default)
-        requested = others.pop(name, None)
-        if requested is not None and _still_holds(name, requested, value, topic):
-            text = requested
+        if name in stored and _still_holds(name, stored[name], value, topic):
+            text, is_own = stored[name], True
         else:
             text = _text(name, value) if name in NAMES else setting.text(value)
-        found.append(
-            {
-                "name": name,
-                "value": text,
-                "config_source": _SOURCE_DEFAULT if value == setting.default else _SOURCE_TOPIC,
-                "config_type": _TYPES.get(name, _TYPE_LONG if name in NAMES else _TYPE_STRING),
-                "documentation": setting.help,
-            }
-        )
-    for name, text in {**DEFAULTS, **others}.items():
-        source = _SOURCE_TOPIC if name in others else _SOURCE_DEFAULT
-        found.append({"name": name, "value": text, "config_source": source, "config_type": _TYPE_STRING})
+            is_own = value not in (setting.default, getattr(policy, setting.name, None))
+            is_own &= not (name == MIN_IN_SYNC and value == majority(topic.replication_factor))
+        kind = _TYPES.get(name, ConfigType.LONG) if name in NAMES else ConfigType.STRING
+        found.append(_entry(name, text, kind, is_own=is_own) | {"documentation": setting.help})
+    for name, config in STORED.items():
+        if (shown := stored.get(name, config.default)) is not None:
+            found.append(_entry(name, shown, config.type, is_own=name in stored))
     return found
 
 
-def _still_holds(name: str, requested: str, value: Value, topic: Any) -> bool:
-    """Return whether to report `requested`, the text that a tool set, given that the setting is now `value`."""
-    if name == MIN_IN_SYNC:
-        return bool(value == majority(topic.replication_factor))
-    if name == CLEANUP:
-        return value == _policy(requested)
-    return bool(topic.cleanup_policy <= broker_pb2.CLEANUP_POLICY_DELETE)
+def _entry(name: str, text: str, kind: ConfigType, *, is_own: bool) -> dict[str, Any]:
+    source = ConfigSource.TOPIC if is_own else ConfigSource.DEFAULT
+    return {"name": name, "value": text, "config_source": source, "config_type": kind}
+
+
+def _still_holds(name: str, requested: str, value: Value, topic: broker_pb2.TopicInfo) -> bool:
+    """Return whether to report `requested`, the text that a tool has set, given that the setting is now `value`."""
+    if name in OF_COMPACTION and _is_default(name, value) and topic.cleanup_policy <= broker_pb2.CLEANUP_POLICY_DELETE:
+        return True  # it takes effect when the topic becomes compacted
+    try:
+        return value == _value(name, requested, topic.replication_factor)
+    except InvalidArgument:  # gRPC clients can write anything into `kafka_settings`
+        return False
 
 
 def fixed(name: str, value: str) -> dict[str, Any]:
     """Return a read-only config entry."""
-    source = {"read_only": True, "config_source": _SOURCE_STATIC, "config_type": _TYPE_STRING}
+    source = {"read_only": True, "config_source": ConfigSource.NODE, "config_type": ConfigType.STRING}
     return {"name": name, "value": value, **source}

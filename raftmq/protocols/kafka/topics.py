@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar
 from uuid import UUID
 
+import structlog
+
+from raftmq.common.auth.rules import Resource
 from raftmq.common.ids import NodeId
+from raftmq.config import ClusterConfig
+from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.records.kafka import EPOCH_MAX
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker import rpc
 from raftmq.node.broker.admin import SIDE_BY_SIDE
 from raftmq.node.net.fairness import in_turn
 from raftmq.protocols.kafka import topic_configs
+from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.errors import ErrorCode, code_of
 from raftmq.protocols.kafka.session import Address, Response, Session
 from raftmq.settings import TOPIC_SETTINGS
@@ -25,6 +31,11 @@ if TYPE_CHECKING:
     from raftmq.protocols.kafka import requests
 
 
+_log = structlog.get_logger(__name__)
+
+KAFKA_INTERNAL_TOPICS = ("__consumer_offsets", "__transaction_state", "__share_group_state")
+"""The topics in which Kafka keeps its own state. They are never created automatically: a monitor would read an empty
+one, and report that all is well."""
 CREATE_WAIT_MAX_MS = 60_000
 POLLS_MAX, POLL_S = 100, 0.1
 """The number of checks for a live broker, and the pause between them."""
@@ -35,13 +46,13 @@ ItemT = TypeVar("ItemT")
 class TopicHandlers:
     """Handles Metadata and topic administration.
 
-    `address_of` returns a node's Kafka address, if it has one. `replicas` is the default replication factor. With
+    `address_of` returns a node's Kafka address, if it has one. `policy` has the defaults for topics. With
     `creates`, Metadata creates missing topics unless the client opts out.
     """
 
-    def __init__(self, address_of: Callable[[NodeId], Address | None], replicas: int, *, creates: bool) -> None:
+    def __init__(self, address_of: Callable[[NodeId], Address | None], policy: TopicPolicy, *, creates: bool) -> None:
         self._address_of = address_of
-        self._replicas = replicas
+        self._policy = policy
         self._creates = creates
 
     async def metadata(self, request: requests.Metadata, version: int, session: Session) -> Response:
@@ -49,15 +60,21 @@ class TopicHandlers:
         by_name = {topic.name: topic for topic in known.topics if not topic.internal}
         brokers = brokers_of(known, self._address_of)
         reached = {broker["node_id"] for broker in brokers}
+
+        def described(topic: broker_pb2.TopicInfo) -> Response:
+            requested = request.include_topic_authorized_operations
+            operations = authorized_operations(session, Resource.TOPIC, topic.name, requested=requested)
+            return {**_topic(topic, reached), "topic_authorized_operations": operations}
+
         if request.topics is None or (version == 0 and not request.topics):
-            topics = [_topic(topic, reached) for topic in by_name.values()]
+            topics = [described(topic) for topic in by_name.values()]
         else:
             by_id = {_uuid(topic): topic for topic in by_name.values()}
             topics = []
             async for wanted in in_turn(request.topics):
                 found = by_name.get(wanted.name) if wanted.name is not None else by_id.get(wanted.topic_id)
                 if found is not None:
-                    topics.append(_topic(found, reached))
+                    topics.append(described(found))
                 else:
                     code = await self._missing(wanted.name, request.allow_auto_topic_creation, session)
                     topics.append({"error_code": code, "name": wanted.name or "", "topic_id": wanted.topic_id})
@@ -66,11 +83,16 @@ class TopicHandlers:
             "cluster_id": known.header.cluster_id,
             "controller_id": controller_of(known, reached),
             "topics": topics,
+            "cluster_authorized_operations": authorized_operations(
+                session, Resource.CLUSTER, requested=request.include_cluster_authorized_operations
+            ),
         }
 
     async def _missing(self, name: str | None, may_create: bool, session: Session) -> ErrorCode:
         """Return the error code for a missing topic, after creating it if that is enabled."""
-        if not (name and may_create and self._creates):
+        if name is None:
+            return ErrorCode.UNKNOWN_TOPIC_ID
+        if not (name and may_create and self._creates) or name in KAFKA_INTERNAL_TOPICS:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         try:
             await session.call(rpc.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name=name))
@@ -100,23 +122,20 @@ class TopicHandlers:
                 raise
 
         async def create(topic: requests.CreateTopicsTopic) -> Response:
-            if topic.assignments:
-                raise InvalidArgument("replicas are placed by the cluster: name a number of partitions instead")
-            creation = admin_pb2.CreateTopicRequest(
-                name=topic.name,
-                partitions=max(topic.num_partitions, 0),
-                replication_factor=max(topic.replication_factor, 0),
-                validate_only=request.validate_only,
-            )
-            configs = [(config.name, config.value) for config in topic.configs or ()]
-            replicas = creation.replication_factor or self._replicas
-            TOPIC_SETTINGS.write(topic_configs.read(configs, replicas), creation)
+            creation = _creation(topic)
+            creation.validate_only = request.validate_only
+            configs = {config.name: config.value for config in topic.configs or ()}
+            replicas = creation.replication_factor or self._policy.replication_factor
+            TOPIC_SETTINGS.write(topic_configs.read(configs.items(), replicas), creation)
             creation.timeout.FromMilliseconds(within_ms)
             created = (await topic_configs.write(session, rpc.CREATE_TOPIC, creation, within_ms + 1_000)).topic
+            if not request.validate_only:
+                warn_of_two_replicas(topic.name, replicas, configs)
             return {
+                "topic_id": UUID(int=0) if request.validate_only else _uuid(created),
                 "num_partitions": len(created.partitions),
                 "replication_factor": created.replication_factor,
-                "configs": topic_configs.describe(created),
+                "configs": topic_configs.describe(created, self._policy),
             }
 
         # Topics that are created concurrently share the controller's log entries, and elect their leaders together.
@@ -132,8 +151,6 @@ class TopicHandlers:
         within_ms = min(max(request.timeout_ms, 1_000), CREATE_WAIT_MAX_MS)
 
         async def create(topic: requests.CreatePartitionsTopic) -> Response:
-            if topic.assignments:
-                raise InvalidArgument("replicas are placed by the cluster: name only a number")
             describe = admin_pb2.DescribeTopicRequest(name=topic.name)
             present = len((await session.call(rpc.DESCRIBE_TOPIC, describe)).topic.partitions)
             if topic.count == present:  # the broker would succeed, but Kafka tools expect an error
@@ -141,18 +158,72 @@ class TopicHandlers:
             alter = admin_pb2.AlterTopicRequest(
                 name=topic.name, partitions=max(topic.count, 0), validate_only=request.validate_only
             )
+            alter.assignments.extend(_assignments(topic.assignments or ()))
             await session.call(rpc.ALTER_TOPIC, alter, within_ms + 1_000)
             return {}
 
         return {"results": await respond_each(request.topics, ("name",), create)}
 
     async def delete_topics(self, request: requests.DeleteTopics, _version: int, session: Session) -> Response:
-        async def delete(topic: SimpleNamespace) -> Response:
-            await session.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=topic.name))
-            return {}
+        """Delete topics by name or, from version 6 on, by id."""
+        wanted = [SimpleNamespace(name=name, topic_id=UUID(int=0)) for name in request.topic_names or ()]
+        wanted += [SimpleNamespace(name=topic.name, topic_id=topic.topic_id) for topic in request.topics or ()]
+        names: dict[UUID, str] = {}
+        if any(topic.name is None for topic in wanted):
+            names = {_uuid(topic): topic.name for topic in (await metadata_of(session)).topics if not topic.internal}
 
-        topics = [SimpleNamespace(name=name) for name in request.topic_names or ()]
-        return {"responses": await respond_each(topics, ("name",), delete)}
+        async def delete(topic: SimpleNamespace) -> Response:
+            deletion = admin_pb2.DeleteTopicRequest(name=topic.name)
+            if topic.name is None:
+                if topic.topic_id not in names:
+                    raise UnknownTopic("there is no topic with this id", field="topic_id")
+                deletion.name, deletion.topic_id = names[topic.topic_id], topic.topic_id.int
+            await session.call(rpc.DELETE_TOPIC, deletion)
+            return {"name": deletion.name}
+
+        return {"responses": await respond_each(wanted, ("name", "topic_id"), delete)}
+
+
+def default_policy(cluster: ClusterConfig) -> TopicPolicy:
+    """Return the settings that a topic gets if its creator names none."""
+    return TopicPolicy(
+        replication_factor=cluster.replication_factor,
+        min_in_sync_replicas=cluster.min_in_sync_replicas,
+        max_batch_bytes=cluster.limits.max_batch_bytes,
+    )
+
+
+def warn_of_two_replicas(topic: str, replicas: int, configs: Mapping[str, str | None]) -> None:
+    """Log a warning if a client asks for a topic of two replicas that accepts writes with one of them.
+
+    A response has no place for a warning, and an error would stop applications that work while all nodes are up.
+    """
+    if replicas == 2 and configs.get(topic_configs.MIN_IN_SYNC) == "1":
+        _log.warning("a topic with two replicas tolerates no node failure", topic=topic)
+
+
+def _creation(topic: requests.CreateTopicsTopic) -> admin_pb2.CreateTopicRequest:
+    """Translate the name, the size and the replica assignment of a new topic. This can raise InvalidArgument."""
+    if not topic.assignments:
+        partitions, replicas = max(topic.num_partitions, 0), max(topic.replication_factor, 0)
+        return admin_pb2.CreateTopicRequest(name=topic.name, partitions=partitions, replication_factor=replicas)
+    ordered = sorted(topic.assignments, key=lambda assignment: assignment.partition_index)
+    if [assignment.partition_index for assignment in ordered] != list(range(len(ordered))):
+        raise InvalidArgument("the partitions must be numbered from 0, without gaps", field="assignments")
+    assignments = _assignments(ordered)
+    return admin_pb2.CreateTopicRequest(
+        name=topic.name,
+        partitions=len(assignments),
+        replication_factor=len(set(assignments[0].node_ids)),
+        assignments=assignments,
+    )
+
+
+def _assignments(
+    wanted: Iterable[requests.CreateTopicsTopicAssignment | requests.CreatePartitionsTopicAssignment],
+) -> list[admin_pb2.ReplicaAssignment]:
+    """Translate replica assignments. A negative broker id becomes 0, which no node has either."""
+    return [admin_pb2.ReplicaAssignment(node_ids=[max(node, 0) for node in one.broker_ids or ()]) for one in wanted]
 
 
 async def metadata_of(session: Session) -> broker_pb2.GetMetadataResponse:
@@ -216,7 +287,7 @@ async def respond_each(
 def topic_code(error: RaftmqError) -> ErrorCode:
     """Return the error code that topic admin tools expect."""
     if isinstance(error, UnknownTopic):
-        return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        return ErrorCode.UNKNOWN_TOPIC_ID if error.field == "topic_id" else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     code = code_of(error)
     if code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
         return ErrorCode.TOPIC_AUTHORIZATION_FAILED
@@ -229,6 +300,7 @@ _BY_FIELD = {
     "name": ErrorCode.INVALID_TOPIC,
     "partitions": ErrorCode.INVALID_PARTITIONS,
     "replication_factor": ErrorCode.INVALID_REPLICATION_FACTOR,
+    "assignments": ErrorCode.INVALID_REPLICA_ASSIGNMENT,
 }
 
 

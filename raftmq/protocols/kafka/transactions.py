@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError
+from raftmq.core.transactions.transaction import ID_EXPIRED
+from raftmq.errors import FencedProducer, InvalidArgument, PermissionDenied, RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code, transaction_code
 from raftmq.protocols.kafka.session import Response, Session
@@ -69,7 +70,7 @@ class TransactionHandlers:
         if request.producer_id >= 0:
             begin.producer_id, begin.producer_epoch = request.producer_id, max(request.producer_epoch, 0)
         try:
-            begun = await session.call(rpc.BEGIN_TRANSACTION, begin)
+            begun = await _take_over(begin, session)
         except InvalidArgument as error:
             is_too_long = error.field == "timeout"
             code = ErrorCode.INVALID_TRANSACTION_TIMEOUT if is_too_long else transaction_code(error)
@@ -136,6 +137,19 @@ class TransactionHandlers:
         except RaftmqError as error:
             return {"error_code": transaction_code(error, knows_fenced=version >= KNOWS_FENCED)}
         return {"producer_id": ended.producer_id, "producer_epoch": ended.producer_epoch}
+
+
+async def _take_over(
+    begin: transactions_pb2.BeginTransactionRequest, session: Session
+) -> transactions_pb2.BeginTransactionResponse:
+    """Take over a transactional id. As in Kafka, a producer whose id has expired continues as a new producer."""
+    try:
+        return await session.call(rpc.BEGIN_TRANSACTION, begin)
+    except FencedProducer as error:
+        if ID_EXPIRED not in error.metadata:
+            raise
+    begin.producer_id = begin.producer_epoch = 0
+    return await session.call(rpc.BEGIN_TRANSACTION, begin)
 
 
 async def _enlist(enlist: transactions_pb2.EnlistRequest, version: int, session: Session) -> ErrorCode:

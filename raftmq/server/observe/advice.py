@@ -220,6 +220,10 @@ ADVICE = {
     # -- bugs
     "a call failed with a bug": "The caller received an internal error. Please report it, and include this line.",
     "a kafka request failed with a bug": "The client's connection was closed. Please report it, and include this line.",
+    "a topic with two replicas tolerates no node failure": (
+        "A Kafka client has set min.insync.replicas=1, but a Raft group of two needs both replicas. The topic's "
+        "partitions stop while one of their nodes is down. Create it with three replicas."
+    ),
     "a page failed with a bug": (
         "A metrics or health check request could not be served. Please report it, and include this line."
     ),

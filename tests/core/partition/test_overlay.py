@@ -19,6 +19,7 @@ from raftmq.core.partition.producers import (
     SentBatch,
     advance,
 )
+from raftmq.core.records.batch import Sequencing
 from raftmq.errors import OutOfOrderSequence, RaftmqError
 
 EXPIRY_MS = 20
@@ -32,6 +33,7 @@ class Batch:
     count: int
     crc: int
     transaction: int = 0
+    sequencing: Sequencing = Sequencing.STRICT
 
 
 def outcome(table: ProducerTable | ProducerOverlay, batch: Batch, log_tick: int) -> Decision | tuple[str, str]:

@@ -19,6 +19,8 @@ from raftmq.core.partition.producers import (
     advance,
     decide,
 )
+from raftmq.core.records.batch import Sequencing
+from raftmq.core.records.kafka import SEQUENCES
 from raftmq.errors import FencedProducer, InvalidArgument, OutOfOrderSequence, RaftmqError, UnknownProducer
 from raftmq.internal.v1 import storage_pb2
 
@@ -34,6 +36,7 @@ class Batch:
     producer_epoch: int = 1
     producer_id: ProducerId = PRODUCER
     transaction: ProducerId = NOBODY
+    sequencing: Sequencing = Sequencing.STRICT
 
 
 def placement(index: int, log_tick: int = 0) -> LogPosition:
@@ -60,6 +63,25 @@ def test_an_unknown_producer_begins_at_zero() -> None:
     assert decide(None, Batch(0)) == APPEND
     with pytest.raises(UnknownProducer):
         decide(None, Batch(1))
+
+
+def test_an_unknown_producer_resumes_only_if_the_batch_says_so() -> None:
+    assert decide(None, Batch(5, sequencing=Sequencing.RESUMING)) == APPEND
+    with pytest.raises(UnknownProducer):
+        decide(None, Batch(5, sequencing=Sequencing.WRAPPING))
+
+
+@pytest.mark.parametrize("sequencing", [Sequencing.WRAPPING, Sequencing.RESUMING])
+def test_kafka_sequences_wrap_around(sequencing: Sequencing) -> None:
+    last, following = Batch(SEQUENCES - 2, 5, sequencing=sequencing), Batch(3, sequencing=sequencing)
+    assert decide(state_of(last), following) == APPEND
+    state = state_of(last, following)
+    assert [decide(state, batch) for batch in (last, following)] == [Duplicate(known) for known in state.batches]
+    for sequence in (0, 5, SEQUENCES - 3):
+        with pytest.raises(OutOfOrderSequence):
+            decide(state, Batch(sequence, sequencing=sequencing))
+    with pytest.raises(OutOfOrderSequence):
+        decide(state, Batch(3, producer_epoch=2, sequencing=sequencing))
 
 
 def test_the_next_sequence_is_appended() -> None:

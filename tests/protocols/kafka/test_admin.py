@@ -11,92 +11,16 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig, parse
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, UnknownTopic
-from raftmq.node.broker import rpc
-from raftmq.protocols.kafka.admin import BROKER, DELETE, SET, TOPIC, AdminHandlers
+from raftmq.protocols.kafka.admin import AdminHandlers
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2
-from tests.support.kafka.admin import CLUSTER
-
-TOPIC_T = admin_pb2.DescribeTopicResponse(
-    topic=broker_pb2.TopicInfo(name="t", version=4, replication_factor=3, kafka_settings="flush.ms=5 segment.bytes=1")
-)
-
-
-class FakeSession:
-    """Answers each method with what a test has for it: a message, or an error."""
-
-    def __init__(self, **answers: Any) -> None:
-        self._answers = answers
-        self.calls: list[Any] = []
-
-    async def call(self, method: rpc.Rpc[Any, Any], request: Any, within_ms: int = 0) -> Any:
-        self.calls.append(request)
-        answer = self._answers[method.name.rpartition("/")[2]]
-        if isinstance(answer, RaftmqError):
-            raise answer
-        return answer
-
-    def authorize(self, method: rpc.Rpc[Any, Any], request: Any) -> None:
-        self.calls.append(request)
+from tests.support.kafka.admin import CLUSTER, FakeSession
 
 
 @pytest.fixture
 def handlers(tmp_path: Path) -> AdminHandlers:
     config: NodeConfig = parse(CLUSTER.replace("DATA", str(tmp_path))).node(1)
     return AdminHandlers(config, lambda node: None if node == NodeId(3) else ("host", 9700 + node))
-
-
-def config(name: str, value: str | None, operation: int = SET) -> SimpleNamespace:
-    return SimpleNamespace(name=name, value=value, config_operation=operation)
-
-
-def alteration(*configs: SimpleNamespace, kind: int = TOPIC) -> SimpleNamespace:
-    resource = SimpleNamespace(resource_type=kind, resource_name="t", configs=configs)
-    return SimpleNamespace(resources=[resource], validate_only=False)
-
-
-async def test_what_is_not_named_gets_its_default_unless_the_change_is_incremental(handlers: AdminHandlers) -> None:
-    session: Any = FakeSession(AlterTopic=admin_pb2.AlterTopicResponse(), DescribeTopic=TOPIC_T)
-    (answer,) = (await handlers.alter_configs(alteration(config("retention.ms", "5000")), 2, session))["responses"]
-    assert "error_code" not in answer
-    _, request = session.calls
-    assert (request.HasField("kafka_settings"), request.kafka_settings) == (True, "")
-    assert request.retention.ToMilliseconds() == 5000
-    assert request.HasField("retention_bytes"), "unlimited again"
-    changes = alteration(config("retention.bytes", "7"), config("retention.ms", None, DELETE))
-    await handlers.incremental_alter_configs(changes, 1, session)
-    request = session.calls[-1]
-    assert (request.retention_bytes, request.HasField("retention"), request.HasField("min_in_sync_replicas")) == (
-        7, True, False,
-    )  # fmt: skip
-
-
-async def test_what_others_have_set_stays_beside_a_change(handlers: AdminHandlers) -> None:
-    session: Any = FakeSession(AlterTopic=admin_pb2.AlterTopicResponse(), DescribeTopic=TOPIC_T)
-    changes = alteration(config("segment.ms", "7"), config("flush.ms", None, DELETE))
-    await handlers.incremental_alter_configs(changes, 1, session)
-    request = session.calls[-1]
-    assert (request.kafka_settings, request.expected_version) == ("segment.bytes=1 segment.ms=7", 4)
-
-
-@pytest.mark.parametrize(
-    ("request_", "named"),
-    [
-        (alteration(config("segment.bites", "1")), "segment.bites"),
-        (alteration(config("segment.bytes", "1 GB")), "segment.bytes"),
-        (alteration(config("cleanup.policy", "compacted")), "cleanup.policy"),
-        (alteration(config("retention.ms", "soon")), "retention.ms"),
-        (alteration(config("retention.ms", "1", 2)), "as a whole"),
-        (alteration(config("log.retention.ms", "1"), kind=BROKER), "cluster.yml"),
-    ],
-)
-async def test_what_means_nothing_here_is_refused_by_name(
-    handlers: AdminHandlers, request_: SimpleNamespace, named: str
-) -> None:
-    session: Any = FakeSession(DescribeTopic=TOPIC_T)
-    (answer,) = (await handlers.incremental_alter_configs(request_, 1, session))["responses"]
-    assert answer["error_code"] is ErrorCode.INVALID_CONFIG
-    assert named in answer["error_message"]
 
 
 def deletion(offset: int) -> SimpleNamespace:
@@ -144,7 +68,9 @@ async def test_fenced_nodes_are_told_of_only_on_request(handlers: AdminHandlers)
     nodes = [broker_pb2.NodeInfo(node_id=number, fenced=number == 2) for number in (1, 2, 3)]
     session: Any = FakeSession(GetMetadata=broker_pb2.GetMetadataResponse(nodes=nodes, controller_node_id=2))
     for fenced, expected in ((False, [1]), (True, [1, 2])):
-        request = SimpleNamespace(endpoint_type=1, include_fenced_brokers=fenced)
+        request = SimpleNamespace(
+            endpoint_type=1, include_fenced_brokers=fenced, include_cluster_authorized_operations=False
+        )
         answer = await handlers.describe_cluster(request, 2, session)
         assert [broker["broker_id"] for broker in answer["brokers"]] == expected
         assert answer["controller_id"] == 1, "any node takes what is for the controller"

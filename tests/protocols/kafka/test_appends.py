@@ -13,7 +13,7 @@ from raftmq.core.records.batch import make_batch
 from raftmq.errors import NotLeader, RaftmqError
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.kafka.appends import Appends
+from raftmq.protocols.kafka.appends import Appended, Appends
 from raftmq.protocols.kafka.records import RecordHandlers
 from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import broker_pb2, types_pb2
@@ -40,7 +40,8 @@ async def connection() -> AsyncIterator[SimpleNamespace]:
 async def send(connection: SimpleNamespace, *requests: broker_pb2.ProduceRequest) -> list[int | RaftmqError | None]:
     """All at once."""
     answers = (connection.appends.append(request, connection.session, 5_000) for request in requests)
-    return await asyncio.gather(*answers, return_exceptions=True)
+    results = await asyncio.gather(*answers, return_exceptions=True)
+    return [result.base_offset if isinstance(result, Appended) else result for result in results]
 
 
 def small(*values: bytes, partition: int = 0, topic: str = "orders") -> broker_pb2.ProduceRequest:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import struct
 
 import pytest
 
@@ -79,6 +80,39 @@ async def test_a_member_that_was_restarted_under_its_instance_id_goes_on():
     assert (answer.generation, answer.members) == (1, ()), "nobody joins again"
     assert await group.sync("new", "i", 1, {}, 2.0) == b"share"
     assert rejection(group.heartbeat, "old", "i", 1, 2.0) is ErrorCode.FENCED_INSTANCE_ID
+
+
+def subscription(topic: bytes, owned: bytes) -> bytes:
+    return struct.pack(">hih", 1, 1, len(topic)) + topic + owned
+
+
+@pytest.mark.parametrize(
+    ("protocols", "state"),
+    [
+        ({"range": subscription(b"orders", b"")}, State.STABLE),
+        ({"range": subscription(b"orders", b""), "sticky": b""}, State.STABLE),
+        ({"range": subscription(b"bills", b"")}, State.SYNCING),
+        ({"sticky": subscription(b"orders", b"")}, State.SYNCING),
+    ],
+)
+async def test_a_restarted_static_member_rebalances_only_for_other_topics_or_assignors(protocols, state):
+    group = ClassicGroup()
+    joined = join(group, member("old", instance="i", range=subscription(b"orders", b"partitions")), 0.0)
+    group.advance(FIRST_JOIN_S)
+    group.sync("old", "i", (await joined).generation, {"old": b"share"}, 1.0)
+    group.release()
+    group.join(member("new", 2.0, instance="i", **protocols), "consumer", 2.0)
+    group.advance(2.0 + FIRST_JOIN_S)
+    assert group.state is state
+
+
+async def test_the_assignor_is_the_one_that_most_members_prefer():
+    group = ClassicGroup()
+    join(group, member("a", range=b"", sticky=b""), 0.0)
+    join(group, member("b", other=b"", sticky=b"", range=b""), 0.0)
+    join(group, member("c", sticky=b"", range=b""), 0.0)
+    group.advance(FIRST_JOIN_S)
+    assert group.protocol == "sticky"
 
 
 async def test_what_is_refused():

@@ -149,7 +149,9 @@ async def test_members_of_both_protocols_share_a_group(clients: Clients) -> None
     kept = set(answer.assigned[0].partitions)
     taken = set((await clients.beat("kafka", kafka.epoch)).assigned)
     assert (kept & taken, kept | taken, bool(taken)) == (set(), {0, 1, 2}, True)
-    described = await clients.tools.consumer_group_describe(SimpleNamespace(group_ids=[GROUP]), 1, clients.session)
+    described = await clients.tools.consumer_group_describe(
+        SimpleNamespace(group_ids=[GROUP], include_authorized_operations=False), 1, clients.session
+    )
     (group,) = described["groups"]
     assert (group["group_state"], group["assignor_name"]) == ("Stable", "uniform")
     hosts = {member["member_id"]: member["client_host"] for member in group["members"]}
@@ -204,7 +206,9 @@ async def test_what_is_refused(clients: Clients) -> None:
 
 async def test_a_group_that_nobody_reads_is_none_of_this_protocol(clients: Clients) -> None:
     await clients.node.groups.CommitOffsets(commit(("orders", 0, 5)))
-    described = await clients.tools.consumer_group_describe(SimpleNamespace(group_ids=[GROUP]), 1, clients.session)
+    described = await clients.tools.consumer_group_describe(
+        SimpleNamespace(group_ids=[GROUP], include_authorized_operations=False), 1, clients.session
+    )
     assert described["groups"] == [{"group_id": GROUP, "error_code": ErrorCode.GROUP_ID_NOT_FOUND}]
 
 

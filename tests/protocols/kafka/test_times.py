@@ -11,7 +11,7 @@ from raftmq.common.ids import GroupId, LogIndex, Offset, Term
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.core.records.segment import encode_record, record_key, sparse_batches
 from raftmq.node.interfaces import BatchRow
-from raftmq.protocols.kafka.times import SKEW_MS, NewestRecords, Read, first_since, last_batch
+from raftmq.protocols.kafka.times import NewestRecords, Read, TimeIndex, first_since, last_batch
 from raftmq.v1 import types_pb2
 
 
@@ -32,7 +32,7 @@ def log_of(times: Sequence[int], rng: Random, together: int = 5) -> list[BatchRo
 async def test_the_first_that_is_as_late(seed: int) -> None:
     rng = Random(seed)
     count = rng.choice([1, 7, 200])
-    times = [1 + number * 500 + rng.randrange(SKEW_MS // 2) for number in range(count)]
+    times = [1 + number * 500 + rng.randrange(500) for number in range(count)]
     rows, reads = log_of(times, rng), 0
 
     async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
@@ -41,11 +41,33 @@ async def test_the_first_that_is_as_late(seed: int) -> None:
         return [row for row in rows if row.next_offset > offset][: 1 if max_bytes == 1 else 20]
 
     start = rng.randrange(count)
-    for at_ms in (1, *rng.choices(times, k=5), times[-1] + SKEW_MS):
+    for at_ms in (1, *rng.choices(times, k=5), times[-1] + 1_000):
         expected = next((number for number in range(start, count) if times[number] >= at_ms), None)
         found = await first_since(read, Offset(start), Offset(count), at_ms)
         assert found == (None if expected is None else (expected, times[expected]))
     assert reads < 7 * 12
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_late_events_hide_no_record(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftmq.protocols.kafka.times.SPANS_MAX", 4)
+    rng, index = Random(seed), TimeIndex()
+    times = [max(1, offset + rng.choice([0, 0, 10, -100])) for offset in range(200)]  # the offset is the append time
+    rows, scans = log_of(times, rng), 0
+
+    async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
+        nonlocal scans
+        scans += max_bytes > 1
+        return [row for row in rows if row.next_offset > offset][: 1 if max_bytes == 1 else 3]
+
+    for _ in range(30):
+        start, at_ms = rng.choice([0, rng.randrange(200)]), rng.randrange(220)
+        expected = next(((offset, times[offset]) for offset in range(start, 200) if times[offset] >= at_ms), None)
+        assert await first_since(read, Offset(start), Offset(200), at_ms, index=index, ahead_ms=15) == expected
+    for expected_scans in (range(200), range(1)):
+        scans = 0
+        assert await first_since(read, Offset(0), Offset(200), 300, index=index, ahead_ms=300) is None
+        assert scans in expected_scans, "the second search reads nothing again"
 
 
 async def test_records_without_a_time_have_that_of_their_append() -> None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Any
 
 import pytest
 
+from raftmq.core.metadata.topics import TopicPolicy, with_defaults
 from raftmq.errors import ClusterTooOld, InvalidArgument
 from raftmq.node.broker import rpc
+from raftmq.protocols.kafka.config_catalog import ConfigSource
 from raftmq.protocols.kafka.topic_configs import describe, has_time_of_append, read, write
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import admin_pb2, broker_pb2
@@ -16,16 +19,21 @@ STREAMS = {"cleanup.policy": "delete", "segment.bytes": "52428800", "retention.m
 
 
 def described(configs: dict[str, str], replicas: int = 3) -> dict[str, str]:
-    """What a tool finds that has created a topic with `configs`."""
-    topic = broker_pb2.TopicInfo(replication_factor=replicas, min_in_sync_replicas=replicas // 2 + 1)
+    """Return the configs that count as the topic's own, after it was created with `configs`."""
+    topic = broker_pb2.TopicInfo(replication_factor=replicas)
+    TOPIC_SETTINGS.write(asdict(with_defaults(TopicSettings(), TopicPolicy(), replicas)), topic)
     TOPIC_SETTINGS.write(read(configs.items(), replicas), topic)
-    return {config["name"]: config["value"] for config in describe(topic)}
+    return {one["name"]: one["value"] for one in describe(topic) if one["config_source"] is ConfigSource.TOPIC}
 
 
 @pytest.mark.parametrize(
     "configs",
     [
+        {},
         STREAMS,
+        {"retention.ms": "0", "retention.bytes": "0", "max.message.bytes": "20971520", "min.insync.replicas": "4"},
+        {"retention.ms": str(2**63 - 1), "max.message.bytes": "1048576", "min.insync.replicas": "2"},
+        {"min.cleanable.dirty.ratio": "0.005", "preallocate": "false", "remote.copy.lag.ms": "5"},
         {"min.insync.replicas": "1", "unclean.leader.election.enable": "false"},
         {"min.insync.replicas": "3", "min.cleanable.dirty.ratio": "0.5", "preallocate": "true"},
         {"leader.replication.throttled.replicas": "0:1,1:2", "compression.type": "zstd"},
@@ -37,7 +45,17 @@ def described(configs: dict[str, str], replicas: int = 3) -> dict[str, str]:
     ],
 )
 def test_a_tool_finds_what_it_has_set(configs: dict[str, str]) -> None:
-    assert described(configs).items() >= configs.items()
+    assert described(configs) == configs
+
+
+def test_values_outside_the_range_of_a_setting_become_the_nearest() -> None:
+    found = read([("retention.ms", "0"), ("max.message.bytes", "20971520"), ("min.insync.replicas", "4")], 3)
+    assert (found["retention_ms"], found["max_batch_bytes"], found["min_in_sync_replicas"]) == (1, 8 * 2**20, 3)
+
+
+def test_a_setting_that_was_changed_by_other_means_is_shown_as_it_is() -> None:
+    topic = broker_pb2.TopicInfo(replication_factor=3, retention_bytes=7, kafka_settings="retention.bytes=-1")
+    assert [config["value"] for config in describe(topic) if config["name"] == "retention.bytes"] == ["7"]
 
 
 @pytest.mark.parametrize(
@@ -68,7 +86,7 @@ def test_what_was_kept_of_compaction_counts_once_the_topic_is_compacted() -> Non
 def test_less_than_the_majority_is_the_majority() -> None:
     assert read([("min.insync.replicas", "2")], 5)["min_in_sync_replicas"] == 3
     assert read([("min.insync.replicas", "2")], 3, "min.insync.replicas=1") == {
-        "min_in_sync_replicas": 2, "kafka_settings": "",
+        "min_in_sync_replicas": 2, "kafka_settings": "min.insync.replicas=2",
     }  # fmt: skip
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.errors import AlreadyExists, InvalidArgument, NoLeader, PreconditionFailed
 from raftmq.node.broker import rpc
 from raftmq.protocols.kafka.errors import ErrorCode
@@ -26,14 +27,15 @@ class Controller:
 
 
 @pytest.mark.parametrize(
-    ("value", "assignments"), [("compacted", []), ("compact", []), ("delete", [SimpleNamespace()]), ("delete", [])]
+    ("value", "assignments"),
+    [("compacted", []), ("compact", []), ("delete", [SimpleNamespace(partition_index=1)]), ("delete", [])],
 )
 async def test_a_topic_that_exists_is_called_that_whatever_else_is_wrong(value: str, assignments: list[Any]) -> None:
     topic = SimpleNamespace(
         name="orders", num_partitions=1, replication_factor=3, assignments=assignments,
         configs=[SimpleNamespace(name="cleanup.policy", value=value)],
     )  # fmt: skip
-    handlers = TopicHandlers(lambda _: None, 3, creates=True)
+    handlers = TopicHandlers(lambda _: None, TopicPolicy(), creates=True)
     request = SimpleNamespace(topics=[topic], timeout_ms=1, validate_only=False)
     for bare, is_there in ((AlreadyExists("orders exists"), True), (PreconditionFailed("no room"), False)):
         session: Any = Controller(bare)
@@ -50,7 +52,9 @@ async def test_who_creates_a_topic_while_nobody_is_the_controller_is_to_ask_agai
     topic = SimpleNamespace(name="orders", num_partitions=1, replication_factor=3, assignments=[], configs=[])
     request = SimpleNamespace(topics=[topic], timeout_ms=1, validate_only=False)
     session: Any = Nobody()
-    (answer,) = (await TopicHandlers(lambda _: None, 3, creates=True).create_topics(request, 5, session))["topics"]
+    (answer,) = (await TopicHandlers(lambda _: None, TopicPolicy(), creates=True).create_topics(request, 5, session))[
+        "topics"
+    ]
     assert answer["error_code"] == ErrorCode.NOT_CONTROLLER
 
 
@@ -64,7 +68,9 @@ async def test_a_client_is_never_told_that_there_are_no_nodes(monkeypatch: pytes
         async def call(self, _method: rpc.Rpc[Any, Any], _request: Any) -> Any:
             return answers.pop(0)
 
-    handlers = TopicHandlers(lambda _: ("127.0.0.1", 9092), 3, creates=True)
+    handlers = TopicHandlers(lambda _: ("127.0.0.1", 9092), TopicPolicy(), creates=True)
     session: Any = Starting()
-    answer = await handlers.metadata(SimpleNamespace(topics=[]), 9, session)
+    answer = await handlers.metadata(
+        SimpleNamespace(topics=[], include_cluster_authorized_operations=False), 9, session
+    )
     assert ([broker["node_id"] for broker in answer["brokers"]], answer["controller_id"]) == ([1], 1)

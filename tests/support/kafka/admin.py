@@ -2,8 +2,32 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from raftmq.errors import RaftmqError
+from raftmq.node.broker import rpc
+
 CLUSTER = """
 cluster: test
 nodes:
   - {id: 1, host: 127.0.0.1, client_port: 1, peer_port: 2, http_port: 3, data: DATA}
 """
+
+
+class FakeSession:
+    """Answers each method with what a test has for it: a message, an error, or a list of them in turn."""
+
+    def __init__(self, **answers: Any) -> None:
+        self._answers = answers
+        self.calls: list[Any] = []
+
+    async def call(self, method: rpc.Rpc[Any, Any], request: Any, within_ms: int = 0) -> Any:
+        self.calls.append(request)
+        answer = self._answers[method.name.rpartition("/")[2]]
+        answer = answer.pop(0) if isinstance(answer, list) else answer
+        if isinstance(answer, RaftmqError):
+            raise answer
+        return answer
+
+    def authorize(self, method: rpc.Rpc[Any, Any], request: Any) -> None:
+        self.calls.append(request)

@@ -1,0 +1,90 @@
+"""Kafka's topic configs that have no counterpart among raftmq's topic settings, with their types and defaults."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+
+class ConfigType(IntEnum):
+    """The type of a config, as DescribeConfigs reports it."""
+
+    BOOLEAN = 1
+    STRING = 2
+    INT = 3
+    LONG = 5
+    DOUBLE = 6
+    LIST = 7
+
+
+class ConfigSource(IntEnum):
+    """Where the value of a config comes from, as DescribeConfigs reports it."""
+
+    TOPIC = 1
+    NODE = 4
+    DEFAULT = 5
+
+
+class StoredConfig(NamedTuple):
+    """A config that is stored as text. `default` is None if Kafka 4 has dropped it; it is then shown only if set."""
+
+    type: ConfigType
+    pattern: str
+    default: str | None
+
+
+LONG_MAX = 2**63 - 1
+TIMESTAMP_TYPE, LOG_APPEND_TIME = "message.timestamp.type", "LogAppendTime"
+TIMESTAMP_AHEAD = "message.timestamp.after.max.ms"
+
+
+def _number(default: int | None, kind: ConfigType = ConfigType.LONG) -> StoredConfig:
+    return StoredConfig(kind, r"-?\d{1,19}", None if default is None else str(default))
+
+
+def _boolean(default: str | None) -> StoredConfig:
+    return StoredConfig(ConfigType.BOOLEAN, "(?i:true|false)", default)
+
+
+_REPLICAS = StoredConfig(ConfigType.LIST, r"\*|(\d+:\d+(,\d+:\d+)*)?", "")
+
+STORED = {
+    "compression.gzip.level": _number(-1, ConfigType.INT),
+    "compression.lz4.level": _number(9, ConfigType.INT),
+    "compression.type": StoredConfig(ConfigType.STRING, "uncompressed|zstd|lz4|snappy|gzip|producer", "producer"),
+    "compression.zstd.level": _number(3, ConfigType.INT),
+    "errors.deadletterqueue.group.enable": _boolean("false"),
+    "file.delete.delay.ms": _number(60_000),
+    "flush.messages": _number(LONG_MAX),
+    "flush.ms": _number(LONG_MAX),
+    "follower.replication.throttled.replicas": _REPLICAS,
+    "index.interval.bytes": _number(4096, ConfigType.INT),
+    "leader.replication.throttled.replicas": _REPLICAS,
+    "local.retention.bytes": _number(-2),
+    "local.retention.ms": _number(-2),
+    "max.decompressed.message.bytes": _number(2**31 - 9, ConfigType.INT),
+    "message.downconversion.enable": _boolean(None),
+    "message.format.version": StoredConfig(ConfigType.STRING, r"[\w.-]{1,20}", None),
+    TIMESTAMP_AHEAD: _number(3_600_000),
+    "message.timestamp.before.max.ms": _number(LONG_MAX),
+    "message.timestamp.difference.max.ms": _number(None),
+    TIMESTAMP_TYPE: StoredConfig(ConfigType.STRING, f"CreateTime|{LOG_APPEND_TIME}", "CreateTime"),
+    "preallocate": _boolean("false"),
+    "remote.copy.lag.bytes": _number(-1),
+    "remote.copy.lag.ms": _number(0),
+    "remote.log.copy.disable": _boolean("false"),
+    "remote.log.delete.on.disable": _boolean("false"),
+    "remote.storage.enable": _boolean("false"),
+    "segment.bytes": _number(2**30, ConfigType.INT),
+    "segment.index.bytes": _number(10 * 2**20, ConfigType.INT),
+    "segment.jitter.ms": _number(0),
+    "segment.ms": _number(7 * 86_400_000),
+    "unclean.leader.election.enable": _boolean("false"),
+}
+"""The configs that are kept in `TopicSettings.kafka_settings`. Only `TIMESTAMP_TYPE` and `TIMESTAMP_AHEAD` have an
+effect."""
+ALWAYS_FALSE = {
+    "remote.storage.enable": "records stay on the nodes' disks",
+    "unclean.leader.election.enable": "a replica that lacks acknowledged records never leads",
+}
+"""The stored configs that cannot be enabled, each with the reason."""

@@ -1,0 +1,174 @@
+"""DescribeConfigs, AlterConfigs and IncrementalAlterConfigs, for topics and brokers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+from typing import TYPE_CHECKING, Any
+
+from raftmq.common.ids import NodeId
+from raftmq.config import NodeConfig
+from raftmq.errors import InvalidArgument, UnexpectedVersion
+from raftmq.node.broker import rpc
+from raftmq.protocols.kafka import topic_configs
+from raftmq.protocols.kafka.config_catalog import STORED
+from raftmq.protocols.kafka.session import Address, Response, Session
+from raftmq.protocols.kafka.topics import default_policy, respond_each, warn_of_two_replicas
+from raftmq.settings import TOPIC_SETTINGS
+from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
+
+TOPIC, BROKER = 2, 4
+"""The resource types that have configs."""
+ALTER_ATTEMPTS, ALTER_PAUSE_S = 20, 0.05
+"""How often a change is tried while others change the same topic, and the pause between the attempts."""
+_RESOURCE = ("resource_type", "resource_name")
+
+Changes = dict[str, str | None]
+"""The new values of configs by name. None selects the default."""
+
+
+class ConfigOperation(IntEnum):
+    """The operations of IncrementalAlterConfigs. The last two add items to a list and remove them."""
+
+    SET = 0
+    DELETE = 1
+    APPEND = 2
+    SUBTRACT = 3
+
+
+class ConfigHandlers:
+    """Handles the requests for configs. `address_of` returns a node's Kafka address, if it has one."""
+
+    def __init__(self, config: NodeConfig, address_of: Callable[[NodeId], Address | None]) -> None:
+        self._address_of = address_of
+        self._configs = _node_configs(config)
+        self._policy = default_policy(config.cluster)
+        self._node = config.node_id
+        self._protocol = "PLAINTEXT" if config.cluster.tls is None else "SSL"
+
+    async def describe_configs(self, request: requests.DescribeConfigs, _version: int, session: Session) -> Response:
+        def shown(config: dict[str, Any]) -> Response:
+            if request.include_synonyms:
+                config["synonyms"] = [config | {"source": config["config_source"]}]
+            return config if request.include_documentation else config | {"documentation": None}
+
+        async def describe(resource: requests.DescribeConfigsResource) -> Response:
+            wanted, configs = resource.configuration_keys, await self._configs_of(resource, session)
+            return {"configs": [shown(config) for config in configs if not wanted or config["name"] in wanted]}
+
+        return {"results": await respond_each(request.resources, _RESOURCE, describe)}
+
+    async def _configs_of(self, resource: requests.DescribeConfigsResource, session: Session) -> list[dict[str, Any]]:
+        """Return the configs of a resource. Raise InvalidArgument if its type has none."""
+        if resource.resource_type == TOPIC:
+            return topic_configs.describe(await _topic(resource.resource_name, session), self._policy)
+        if resource.resource_type != BROKER:
+            raise InvalidArgument("only topics and brokers have configs")
+        session.authorize(rpc.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
+        if resource.resource_name not in ("", self._configs["node.id"]):
+            raise InvalidArgument(f"this is node {self._configs['node.id']}: ask node {resource.resource_name}")
+        host, port = self._address_of(self._node) or ("", 0)
+        listener = {"advertised.listeners": f"{self._protocol}://{host}:{port}"}
+        return [topic_configs.fixed(name, value) for name, value in {**self._configs, **listener}.items()]
+
+    async def alter_configs(self, request: requests.AlterConfigs, _version: int, session: Session) -> Response:
+        """Replace the configs that Kafka has. Those that are not named return to their defaults, as in Kafka.
+
+        Settings that only raftmq has stay, because the client does not know them. So do the retention and size limits
+        of an AMQP or SQS queue, which belong to its declaration.
+        """
+
+        def changes_of(resource: requests.AlterConfigsResource, topic: broker_pb2.TopicInfo) -> Changes:
+            is_queue = topic.amqp_settings or topic.sqs_settings
+            changes: Changes = dict.fromkeys(STORED if is_queue else [*STORED, *topic_configs.NAMES])
+            return changes | {config.name: config.value for config in resource.configs or ()}
+
+        return await _alter_each(request, session, changes_of)
+
+    async def incremental_alter_configs(
+        self, request: requests.IncrementalAlterConfigs, _version: int, session: Session
+    ) -> Response:
+        def changes_of(resource: requests.IncrementalAlterConfigsResource, topic: broker_pb2.TopicInfo) -> Changes:
+            present = {config["name"]: config["value"] for config in topic_configs.describe(topic)}
+            return {config.name: _changed(config, present.get(config.name, "")) for config in resource.configs or ()}
+
+        return await _alter_each(request, session, changes_of)
+
+
+def _changed(config: requests.IncrementalAlterConfigsResourceConfig, present: str) -> str | None:
+    """Return the value of a config after an incremental change, or None for its default."""
+    operation = config.config_operation
+    if operation in (ConfigOperation.SET, ConfigOperation.DELETE):
+        return config.value if operation == ConfigOperation.SET else None
+    if operation not in (ConfigOperation.APPEND, ConfigOperation.SUBTRACT) or not topic_configs.is_list(config.name):
+        raise InvalidArgument(f"set {config.name} as a whole, or delete it to have the default")
+    items, named = topic_configs.list_items(present), topic_configs.list_items(config.value or "")
+    if operation == ConfigOperation.APPEND:
+        return ",".join(dict.fromkeys([*items, *named]))
+    return ",".join(item for item in items if item not in named)
+
+
+async def _alter_each(
+    request: requests.AlterConfigs | requests.IncrementalAlterConfigs,
+    session: Session,
+    changes_of: Callable[[Any, broker_pb2.TopicInfo], Changes],
+) -> Response:
+    """Alter the configs of each topic. `changes_of` returns the changes for a resource and the topic as it is now.
+
+    A change is computed from this node's metadata, so it names the topic's version, and is repeated if that is stale.
+    """
+
+    async def attempt(resource: requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource) -> Response:
+        topic = await _topic(resource.resource_name, session)
+        changes = changes_of(resource, topic)
+        alteration = admin_pb2.AlterTopicRequest(
+            name=topic.name, validate_only=request.validate_only, expected_version=topic.version
+        )
+        settings = topic_configs.read(changes.items(), topic.replication_factor, topic.kafka_settings)
+        TOPIC_SETTINGS.write(settings, alteration)
+        await topic_configs.write(session, rpc.ALTER_TOPIC, alteration)
+        if not request.validate_only:
+            warn_of_two_replicas(topic.name, topic.replication_factor, changes)
+        return {}
+
+    async def alter(resource: requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource) -> Response:
+        if resource.resource_type != TOPIC:
+            raise InvalidArgument("only topics have settings that can be altered; nodes have cluster.yml")
+        for _ in range(ALTER_ATTEMPTS - 1):
+            try:
+                return await attempt(resource)
+            except UnexpectedVersion:
+                await asyncio.sleep(ALTER_PAUSE_S)
+        return await attempt(resource)
+
+    resources: Sequence[requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource] = request.resources
+    return {"responses": await respond_each(resources, _RESOURCE, alter)}
+
+
+async def _topic(name: str, session: Session) -> broker_pb2.TopicInfo:
+    return (await session.call(rpc.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))).topic
+
+
+def _node_configs(config: NodeConfig) -> dict[str, str]:
+    """Return the broker configs that Kafka tools look for, under Kafka's names."""
+    cluster = config.cluster
+    return {
+        "node.id": str(config.node_id),
+        "broker.id": str(config.node_id),
+        "broker.rack": config.rack,
+        "log.dirs": str(config.data_directory),
+        "auto.create.topics.enable": str(cluster.kafka_create_topics).lower(),
+        "num.partitions": str(cluster.defaults.partitions),
+        "default.replication.factor": str(cluster.replication_factor),
+        "min.insync.replicas": str(cluster.min_in_sync_replicas),
+        "message.max.bytes": str(cluster.limits.max_batch_bytes),
+        "socket.request.max.bytes": str(cluster.limits.kafka_request_bytes),
+        "transaction.max.timeout.ms": str(cluster.timeouts.transaction_timeout_max_ms),
+        "log.retention.ms": "-1",
+        "log.retention.bytes": "-1",
+    }

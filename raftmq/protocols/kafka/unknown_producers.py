@@ -1,0 +1,60 @@
+"""Decides when an idempotent producer that a partition does not know may continue at a sequence other than 0.
+
+A partition forgets a producer that was idle for a day, and a recreated topic knows none. Kafka accepts any sequence
+from such a producer, and clients rely on that. But a new producer looks the same if its first batch was rejected while
+its second was in flight. Accepting the second batch would reorder the records, and the first could never be stored.
+
+So the first attempt is rejected with an error that clients retry. Clients retry in sequence order, beginning with their
+oldest unacknowledged batch. If the lowest sequence seen so far arrives a second time, no earlier batch is outstanding,
+and the producer may resume there.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+PRODUCERS_MAX = 100_000
+"""Maximum number of producers that wait to resume. Beyond it the oldest is dropped, which costs it another retry."""
+ABANDONED_S = 30.0
+"""A rejected batch that is not retried within this time no longer holds back the batches after it."""
+
+
+class ProducerKey(NamedTuple):
+    """Identifies one producer in one partition."""
+
+    topic: str
+    partition: int
+    producer_id: int
+    epoch: int
+
+
+class _Rejection(NamedTuple):
+    sequence: int
+    at_s: float
+
+
+class UnknownProducers:
+    """Remembers the lowest rejected sequence of each unknown producer. The caller passes the time in seconds."""
+
+    def __init__(self) -> None:
+        self._lowest: dict[ProducerKey, _Rejection] = {}
+
+    def may_resume(self, key: ProducerKey, sequence: int, now_s: float) -> bool:
+        """Return whether this batch is the producer's oldest. Call this for every batch, in order of arrival."""
+        lowest = self._lowest.get(key)
+        if lowest is None or sequence > lowest.sequence:
+            return False
+        self._lowest[key] = _Rejection(sequence, now_s)
+        return sequence == lowest.sequence
+
+    def rejected(self, key: ProducerKey, sequence: int, now_s: float) -> None:
+        """Record that a batch was rejected because the partition does not know its producer."""
+        lowest = self._lowest.get(key)
+        if lowest is None and len(self._lowest) >= PRODUCERS_MAX:
+            del self._lowest[next(iter(self._lowest))]
+        if lowest is None or sequence <= lowest.sequence or now_s - lowest.at_s >= ABANDONED_S:
+            self._lowest[key] = _Rejection(sequence, now_s)
+
+    def accepted(self, key: ProducerKey) -> None:
+        """Record that the partition knows the producer."""
+        self._lowest.pop(key, None)

@@ -1,0 +1,21 @@
+"""The operations that are reported as authorized follow the ACL rules."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.rules import Operation, Resource, Rule, with_rules
+from raftmq.protocols.kafka.authorized_operations import NOT_REQUESTED, AclOperation, authorized_operations
+
+
+def test_a_reader_is_told_that_it_may_read_and_describe() -> None:
+    rules = with_rules({}, [Rule("billing", Resource.TOPIC, "orders", allow=Operation.READ)])
+    calls = SimpleNamespace(authorizer=SimpleNamespace(permissions=Permissions([], lambda: rules)))
+    session: Any = SimpleNamespace(calls=calls, caller=Caller.user("billing"))
+    expected = 1 << AclOperation.READ | 1 << AclOperation.DESCRIBE | 1 << AclOperation.DESCRIBE_CONFIGS
+    assert authorized_operations(session, Resource.TOPIC, "orders", requested=True) == expected
+    assert authorized_operations(session, Resource.TOPIC, "wages", requested=True) == 0
+    assert authorized_operations(session, Resource.TOPIC, "orders", requested=False) == NOT_REQUESTED
