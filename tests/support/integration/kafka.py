@@ -7,7 +7,10 @@ from collections.abc import Callable
 
 from confluent_kafka import Producer
 
+import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.core.metadata.features import CLUSTER_VERSION
+from tests.integration.workload import until
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # kafka-python reads its schemas by an old function
@@ -17,6 +20,16 @@ WAIT_S = 60
 
 def bootstrap(cluster: LocalCluster) -> str:
     return ",".join(f"127.0.0.1:{node.kafka_port}" for node in cluster.config.nodes)
+
+
+async def until_newest_version(cluster: LocalCluster) -> None:
+    """Wait until a new cluster has raised its version, which it does shortly after it is ready."""
+    async with raftmq.connect(cluster.bootstrap) as client:
+
+        async def has_risen() -> bool:
+            return (await client.cluster.describe()).version.version == CLUSTER_VERSION
+
+        await until(has_risen)
 
 
 def settings(cluster: LocalCluster, **more: object) -> dict[str, object]:

@@ -6,6 +6,8 @@ import warnings
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # kafka-python reads its schemas by an old function
+    from kafka.record.default_records import DefaultRecordBatchBuilder as DefaultRecordBatchBuilder
+    from kafka.record.memory_records import MemoryRecords as MemoryRecords
     from kafka.record.memory_records import MemoryRecordsBuilder
 
 CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
