@@ -137,7 +137,7 @@ async def test_ctrl_c_says_what_is_waited_for_and_the_next_one_gives_up(cluster:
     told = b"why nothing is acknowledged, which it says first on a slow machine"
     while told and not told.startswith(b"waiting"):
         told = await producing.stderr.readline()
-    assert told == b"waiting for 2 records to be acknowledged; Ctrl-C again gives up\n"
+    assert told == b"waiting for 2 records to be acknowledged; press Ctrl-C again to stop waiting\n"
     producing.send_signal(signal.SIGINT)
     *_, last = (await producing.stderr.read()).splitlines()
     assert last == b"interrupted: 0 records were acknowledged; 2 were not, but may have been stored"
@@ -211,4 +211,4 @@ async def test_a_reader_is_told_why_nothing_comes(client_command: Command, clust
     cluster.script("Fetch", *[Fault(refuse=NoLeader("no quorum", retry_after_ms=1_100))] * 3)
     consumed = await client_command("consume", "orders")
     assert (consumed.code, consumed.out) == (OK, "one\n")
-    assert consumed.err == "orders gives nothing now: trying again (NO_LEADER: no quorum)\n"
+    assert consumed.err == "orders is not readable right now, retrying (NO_LEADER: no quorum)\n"

@@ -40,11 +40,11 @@ app.command("all")(everything)
 def show_floor(seconds: SecondsOption = 3, directory: DirectoryOption = DIRECTORY, as_json: JsonOption = False) -> None:
     """Measure only the machine's baseline: gRPC echo between two processes, and fdatasync.
 
-    --seconds applies to each measurement.
+    --duration applies to each measurement.
     """
 
     async def command() -> None:
-        with output.notices.status("measuring the bare machine"):
+        with output.notices.status("measuring the baseline (raw gRPC and disk)"):
             result = (await measure_floor(directory, seconds)).result(directory)
         if as_json:
             output.show_json(result.as_json())

@@ -33,6 +33,7 @@ from raftmq.cli.commands.bench.produce import produce
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.restart import VOLUME_MEGABYTES, restart
 from raftmq.cli.commands.bench.result import Result
+from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import CommandError, ExitCode, explain
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, run
 from raftmq.errors import RaftmqError
@@ -51,10 +52,12 @@ QUEUED_PER_SECOND = 50_000
 def everything(
     seconds: Annotated[
         float,
-        typer.Option(
-            min=0.1,
-            help="Duration of each timed benchmark, in seconds. The produce and end-to-end benchmarks run three times "
-            "as long.",
+        duration_option(
+            "--duration",
+            "Duration of each timed benchmark. The produce and end-to-end benchmarks run three times as long.",
+            unit="s",
+            low=0.1,
+            whole=False,
         ),
     ] = 20,
     kills: Annotated[int, typer.Option(min=1, help="Number of times that the failover benchmark kills a node.")] = 30,
@@ -113,12 +116,12 @@ def selection(seconds: float, kills: int, partitions: int, volume: int) -> Seque
         ("produce, records of 100 B", produce(sustained)),
         ("produce, records of 1 KB", produce(sustained, size=1000, batch=500)),
         (f"produce to {partitions:,} partitions", produce(sustained, partitions=partitions)),
-        ("produce while a consumer reads along", end_to_end(sustained)),
+        ("produce with a concurrent consumer", end_to_end(sustained)),
         ("read a backlog", consume(max(int(BACKLOG_PER_SECOND * seconds), 1))),
         ("one record at a time", latency(seconds / 2)),
-        ("64 callers, a record in each call", CallsBenchmark(seconds / 2)),
-        ("64 in flight on a stream, a record a message", CallsBenchmark(seconds / 2, stream=True)),
-        ("64 in flight on a stream, packed by the client", CallsBenchmark(seconds / 2, packed=True)),
+        ("64 concurrent callers, one record per call", CallsBenchmark(seconds / 2)),
+        ("64 in flight on a stream, one record per message", CallsBenchmark(seconds / 2, stream=True)),
+        ("64 in flight on a stream, batched by the client", CallsBenchmark(seconds / 2, packed=True)),
         ("queue: receive and acknowledge", QueueBenchmark(seconds / 2, max(int(QUEUED_PER_SECOND * seconds), 1))),
         ("leader killed", failover(kills)),
         ("follower killed", failover(kills, Victim.FOLLOWER)),
