@@ -1417,7 +1417,8 @@ class GetServerInfoResponse(_message.Message):
       ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     - 14: topics are created, and partitions added, while a minority of their replicas is down;
       `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
-      CancelScheduledRequest.
+      CancelScheduledRequest; `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
+      AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

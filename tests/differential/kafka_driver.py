@@ -309,7 +309,7 @@ class Driver:
     # -- offsets -----------------------------------------------------------------------------------------------------
 
     async def commit_offsets(self, committer: str, offsets: dict[int, int], metadata: str | None) -> Any:
-        """Commit as the "current" member or standalone consumer, as a "stranger", as a member with a "stale"
+        """Commit as the "current" member if there is one, as a "standalone" consumer, as a member with a "stale"
         generation, or in a "transaction"."""
         if not self._in_transaction:
             self._pending.clear()
@@ -320,7 +320,7 @@ class Driver:
             for partition, offset in offsets.items()
         ]
         request = {"group_id": self._name, "topics": [{"name": self._data, "partitions": partitions}]}
-        request |= {} if committer == "stranger" else self._member
+        request |= {} if committer == "standalone" else self._member
         if committer == "stale" and self._member:
             request["generation_id"] = self._member["generation_id"] - 1
         if committer == "transaction":

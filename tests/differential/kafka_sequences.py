@@ -133,7 +133,7 @@ def _delete_records(rng: Random) -> Step:
 
 
 def _commit(rng: Random) -> Step:
-    committer = rng.choice(["current", "current", "current", "stranger", "stale", "transaction"])
+    committer = rng.choice(["current", "current", "current", "standalone", "stale", "transaction"])
     offsets = {_partition(rng): _offset(rng) for _ in range(rng.randint(1, 2))}
     if committer == "transaction":  # a documented difference: negative offsets have no effect in a transaction
         offsets = {partition: abs(offset) for partition, offset in offsets.items()}
