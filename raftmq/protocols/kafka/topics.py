@@ -14,6 +14,7 @@ import structlog
 from raftmq.common.auth.rules import Resource
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
+from raftmq.core.metadata.shared_queues import KAFKA
 from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.records.kafka import EPOCH_MAX
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
@@ -173,7 +174,7 @@ class TopicHandlers:
             names = {_uuid(topic): topic.name for topic in (await metadata_of(session)).topics if not topic.internal}
 
         async def delete(topic: SimpleNamespace) -> Response:
-            deletion = admin_pb2.DeleteTopicRequest(name=topic.name)
+            deletion = admin_pb2.DeleteTopicRequest(name=topic.name, protocol=KAFKA)
             if topic.name is None:
                 if topic.topic_id not in names:
                     raise UnknownTopic("there is no topic with this id", field="topic_id")
