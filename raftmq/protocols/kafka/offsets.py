@@ -126,6 +126,9 @@ class OffsetHandlers:
         """
         named = [groups_pb2.OffsetToCommit(topic=topic) for topic in partitions]
         session.authorize(rpc.COMMIT_OFFSETS, groups_pb2.CommitOffsetsRequest(group=name, offsets=named))
+        for topic in () if commit.member_id else partitions:  # for a non-member, this is an administrative change
+            of_topic = groups_pb2.TopicPartitions(topic=topic)
+            session.authorize(rpc.DELETE_OFFSETS, groups_pb2.DeleteOffsetsRequest(group=name, topic=of_topic))
         keys: list[TopicPartition] = []
         codes: dict[tuple[str, int], ErrorCode] = {}
         for topic, numbers in partitions.items():
