@@ -133,6 +133,7 @@ class ProduceRequest(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     RECORD_IDS_FIELD_NUMBER: _builtins.int
     FORMER_RECORD_IDS_FIELD_NUMBER: _builtins.int
+    RESUME_SEQUENCE_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     """If unset, each key's hash slot decides. Records without a key go with the others, or to a
@@ -152,6 +153,11 @@ class ProduceRequest(_message.Message):
     records with the same id fail with INVALID_ARGUMENT. Each partition remembers a limited number
     of ids for a limited time (`TopicInfo.message_id_window`). Without a key or partition, the id
     selects the partition. A batch carries its id in its header instead.
+    """
+    resume_sequence: _builtins.bool
+    """Accept a batch of CODEC_KAFKA at any sequence if the partition does not know its producer. Set
+    this only if no earlier batch of the producer is outstanding. It is ignored before cluster
+    version 13.
     """
     @_builtins.property
     def batch(self) -> _types_pb2.RecordBatch:
@@ -208,10 +214,11 @@ class ProduceRequest(_message.Message):
         transaction: _types_pb2.Transaction | None = ...,
         record_ids: _abc.Iterable[_builtins.str] | None = ...,
         former_record_ids: _abc.Iterable[_builtins.str] | None = ...,
+        resume_sequence: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "batch", b"batch", "expected_offset", b"expected_offset", "partition", b"partition", "timeout", b"timeout", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_offset: _TypeAlias = _typing.Literal["expected_offset"]  # noqa: Y015
     _WhichOneofArgType__expected_offset: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset"]  # noqa: Y015
@@ -1422,7 +1429,9 @@ class GetServerInfoResponse(_message.Message):
       topics are created, and partitions added, while a minority of their replicas is down;
       `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
       CancelScheduledRequest; priorities up to 255, `SeekGroupRequest.forget_record_ids`,
-      `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on.
+      `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on;
+      `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
+      AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

@@ -80,6 +80,9 @@ AMQP_HEADERS = 13  # records of AMQP messages store each header once, without th
 SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
 SHARED_QUEUES = 13  # the controller deletes only a protocol's share of a queue (``shared_queues``)
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
+KAFKA_SEQUENCES = 13  # the sequences of Kafka batches may wrap around, and a forgotten producer may resume at any
+KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
+REPLICA_ASSIGNMENTS = 13  # the controller places new partitions on the nodes that a request names
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
 
