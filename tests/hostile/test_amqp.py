@@ -75,6 +75,7 @@ REFUSED = {
     "an expiration that is no number": (PUBLISH + head(0, write_properties({"expiration": b"-1"})), 406),
     "another's user id": (PUBLISH + head(0, write_properties({"user_id": b"admin"})), 406),
     "copies that are no list": (PUBLISH + head(0, write_properties({"headers": table({"CC": "q"})})), 406),
+    "an invalid consumer of a missing queue": (method("basic.consume", name="gone", arguments={"x-priority": ""}), 404),
     "an acknowledgement of nothing": (method("basic.ack", tag=9), 406),
     "a binding with too many headers": (
         method("queue.declare", exclusive=True)

@@ -353,9 +353,13 @@ async def test_a_commit_reaches_a_queue_that_was_deleted_and_declared_again(plac
 
 
 async def test_a_byte_limit_rejects_only_the_messages_that_do_not_fit(place: Place) -> None:
-    client, queue = place.client, await place.queue(x_max_length_bytes=1_000, x_overflow="reject-publish")
-    await client.publish(queue, *(bytes(size) for size in (1_001, 900, 200, 100, 1)))
-    assert (client.refused, [len(body) for body in await client.drain(queue)]) == ([1, 3, 5], [900, 100])
+    client, (queue, graves) = (
+        place.client,
+        await place.with_graves(x_max_length_bytes=1_000, x_overflow="reject-publish-dlx"),
+    )
+    await client.publish(queue, *(bytes(size) for size in (1_001, 900, 200, 1_002, 100, 1)))
+    assert (client.refused, [len(body) for body in await client.drain(queue)]) == ([1, 3, 4, 6], [900, 100])
+    assert [len(body) for body in await client.drain(graves)] == [1_001, 200, 1_002, 1]
 
 
 async def test_a_length_limit_of_zero_is_the_reason_of_its_dead_letters(place: Place) -> None:

@@ -124,8 +124,9 @@ class ChannelSubscriber:
             raise AmqpError(Code.NOT_ALLOWED, f"attempt to reuse consumer tag '{request.tag}'")
         if len(self.consumers) >= CONSUMERS_MAX:
             raise AmqpError(Code.NOT_ALLOWED, f"a channel has at most {CONSUMERS_MAX} consumers")
+        queue = None if request.name == REPLIES else await self._readable(request.name)
         priority, queues = consumer_priority(request.arguments, request.name), self._vhost.queues
-        queue = self._reply_queue(request) if request.name == REPLIES else await self._readable(request.name)
+        queue = queue or self._reply_queue(request)
         in_use = AmqpError(Code.ACCESS_REFUSED, f"{resource_name('queue', request.name)} in exclusive use")
         if queues.is_in_exclusive_use(queue) or (request.exclusive and queues.consumers(queue.key)):
             raise in_use

@@ -49,6 +49,9 @@ from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 _LEASE = milliseconds(LEASE_MS)
 _Item = tuple[bytes, int, bytes | None]
 """A serialized record, its priority and its key."""
+_NEVER_FITS: _Item = (b"", 0, None)
+"""Stands for a message that even the empty queue rejects. It waits in a batch of its own, so that rejections and their
+dead letters keep the order of publishing."""
 
 
 def declared_of(topic: TopicRecord) -> Declaration:
@@ -100,7 +103,7 @@ class Topic(Outbox[_Item]):
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
         if self._is_always_full or (self._rejects_by_size and self._exceeds_limit(body)):
-            receipt.error = QueueFull(f"the message alone exceeds the length limit of queue {self.declared.name!r}")
+            self._add(_NEVER_FITS, BATCH_BYTES + 1, receipt)
             return
         priority = deliver_at_ms = expires_at_ms = 0
         if requested := envelope.priority:
@@ -145,6 +148,8 @@ class Topic(Outbox[_Item]):
 
     async def _send(self, items: list[_Item]) -> Sequence[RaftmqError | None]:
         """Send each keyed record to its key's partition, and all others to the next partition in turn."""
+        if items[0] is _NEVER_FITS:
+            return [QueueFull(f"the message alone exceeds the length limit of queue {self.declared.name!r}")]
         topic = self._context.cluster.image.topics.get(self._name)
         if (partitions := 1 if topic is None else len(topic.partitions)) == 1:
             return await self._send_to(0, items)
