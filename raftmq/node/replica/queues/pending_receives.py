@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from raftmq.common.ids import LeaseId, QueueId
-from raftmq.core.partition.queues.commands import Granted
+from raftmq.core.partition.queues.commands import GRANT_MAX, Granted
 from raftmq.core.partition.queues.group import QueueGroup
 from raftmq.node.replica.queues.requests import ReceiveRequest
 
@@ -55,45 +56,87 @@ class PendingReceive:
 
 
 class PendingReceives:
-    """The waiting calls of one queue group, in order of arrival.
+    """The waiting calls of one queue group, by the priority of their workers and then in order of arrival.
 
     Thousands of long polls may wait, so serving one call takes the same time however many others there are.
+
+    A worker may stand for several consumers, such as all AMQP consumers of one node. It keeps its turn for as many
+    messages as its weight, so that each consumer gets about the same share. No message is held back for a worker that
+    is between two calls.
     """
 
-    def __init__(self) -> None:
-        self._calls: OrderedDict[PendingReceive, None] = OrderedDict()
+    def __init__(self, calls: Iterable[PendingReceive] = ()) -> None:
+        self._levels: dict[int, OrderedDict[PendingReceive, None]] = {}
+        """The calls of each priority, highest first."""
+        self._weights: dict[int, int] = {}
+        """The total weight of each priority."""
         self._due: dict[PendingReceive, None] = {}
+        self._turn_worker, self._turn_left = "", 0
         self.wanted = 0
         """The number of messages that the calls ask for together."""
+        for call in calls:
+            self.append(call)
 
     def __len__(self) -> int:
-        return len(self._calls)
+        return sum(map(len, self._levels.values()))
 
     def __iter__(self) -> Iterator[PendingReceive]:
-        return iter(self._calls)
+        return chain.from_iterable(self._levels.values())
 
-    def __contains__(self, call: object) -> bool:
-        return call in self._calls
+    def __contains__(self, call: PendingReceive) -> bool:
+        return call in self._levels.get(call.request.priority, ())
+
+    def add(self, call: PendingReceive) -> None:
+        """Add a new call. It goes first within its priority if its worker's turn is not over."""
+        if self._turn_left > 0 and call.request.worker == self._turn_worker:
+            self.appendleft(call)
+        else:
+            self.append(call)
 
     def append(self, call: PendingReceive) -> None:
-        self._calls[call] = None
+        priority = call.request.priority
+        if priority not in self._levels:
+            self._levels[priority], self._weights[priority] = OrderedDict(), 0
+            self._levels = dict(sorted(self._levels.items(), reverse=True))
+        self._levels[priority][call] = None
+        self._weights[priority] += call.request.weight
         self.wanted += call.request.messages
         if call.is_due:
             self._due[call] = None
 
     def appendleft(self, call: PendingReceive) -> None:
         self.append(call)
-        self._calls.move_to_end(call, last=False)
+        self._levels[call.request.priority].move_to_end(call, last=False)
 
     def remove(self, call: PendingReceive) -> None:
-        del self._calls[call]
+        priority = call.request.priority
+        del self._levels[priority][call]
+        self._weights[priority] -= call.request.weight
+        if not self._levels[priority]:
+            del self._levels[priority], self._weights[priority]
         self._due.pop(call, None)
         self.wanted -= call.request.messages
+
+    def shares(self, ready: int) -> Callable[[ReceiveRequest], int]:
+        """Return a function that gives a call's share of `ready` messages. A call without rivals gets all it can."""
+        weights = dict(self._weights)
+
+        def share(request: ReceiveRequest) -> int:
+            total = weights[request.priority]
+            return GRANT_MAX if total == request.weight else -(-ready * request.weight // total)
+
+        return share
+
+    def note_grant(self, request: ReceiveRequest, count: int) -> None:
+        """Count messages toward the turn of the worker that has got them."""
+        if self._turn_left <= 0 or request.worker != self._turn_worker:
+            self._turn_worker, self._turn_left = request.worker, request.weight
+        self._turn_left -= count
 
     def mark_due(self, call: PendingReceive) -> None:
         """End the wait of a call, which may have left this collection for a grant."""
         call.is_due = True
-        if call in self._calls:
+        if call in self:
             self._due[call] = None
 
     def due(self) -> list[PendingReceive]:
