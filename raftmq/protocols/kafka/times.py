@@ -165,7 +165,7 @@ class _Newest:
 
     scanned_until: Offset
     begin: Offset = Offset(-1)
-    time_ms: int = -1
+    time_ms: int = kafka.NO_TIMESTAMP - 1
 
 
 class NewestRecords:

@@ -155,6 +155,15 @@ async def test_a_replaced_newest_record_is_looked_up_again() -> None:
     assert await newest.find(GroupId(7), read, Offset(0), Offset(3)) == (2, 20)
 
 
+async def test_the_first_record_is_the_newest_if_none_has_a_timestamp() -> None:
+    batch = check_batch(make_batch([types_pb2.Record(kafka_timestamp_ms=-1)] * 2), max_batch_bytes=2**20)
+
+    async def read(_offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
+        return [BatchRow(Offset(0), 2, LogIndex(1), Term(1), 5, batch.header_bytes, batch.payload)]
+
+    assert await NewestRecords().find(GroupId(7), read, Offset(0), Offset(2)) == (0, -1)
+
+
 async def test_looking_ends_where_nothing_is_left() -> None:
     async def read(_offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
         return []
