@@ -132,6 +132,7 @@ class ProduceRequest(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
     RECORD_IDS_FIELD_NUMBER: _builtins.int
+    FORMER_RECORD_IDS_FIELD_NUMBER: _builtins.int
     RESUME_SEQUENCE_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
@@ -191,6 +192,13 @@ class ProduceRequest(_message.Message):
         `message_id`, `expected_offset` or `transaction`.
         """
 
+    @_builtins.property
+    def former_record_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Either empty, or a second id for each of `record_ids`. A record is also skipped if the partition
+        remembers this id, but it is never stored under it. This lets a producer change how it derives
+        its ids without creating duplicates.
+        """
+
     def __init__(
         self,
         *,
@@ -205,11 +213,12 @@ class ProduceRequest(_message.Message):
         message_id: _builtins.str = ...,
         transaction: _types_pb2.Transaction | None = ...,
         record_ids: _abc.Iterable[_builtins.str] | None = ...,
+        former_record_ids: _abc.Iterable[_builtins.str] | None = ...,
         resume_sequence: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "batch", b"batch", "expected_offset", b"expected_offset", "partition", b"partition", "timeout", b"timeout", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_offset: _TypeAlias = _typing.Literal["expected_offset"]  # noqa: Y015
     _WhichOneofArgType__expected_offset: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset"]  # noqa: Y015
@@ -1416,9 +1425,12 @@ class GetServerInfoResponse(_message.Message):
       `despite_absent_nodes` of CreateTopicRequest; CreateAccessKey, DeleteAccessKey,
       ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     - 14: `DeleteTopicRequest.protocol`; Publish reaches the transient queues of AMQP clients;
+      `worker_weight` and `worker_priority` of ReceiveRequest;
       topics are created, and partitions added, while a minority of their replicas is down;
       `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
-      CancelScheduledRequest; `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
+      CancelScheduledRequest; priorities up to 255, `SeekGroupRequest.forget_record_ids`,
+      `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on;
+      `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
       AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`.
     """
     boot_count: _builtins.int

@@ -16,6 +16,8 @@ can only follow an event that is checked here. Any other new command must be che
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId, ReplicaId
@@ -28,7 +30,7 @@ from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
-from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
 
 CLUSTER_VERSION = 13
 """The newest cluster version that this code understands."""
@@ -71,6 +73,8 @@ AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each oth
 FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep the time of each first delivery
 RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
 SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
+LARGE_BATCHES = 13  # a topic's `max_batch_bytes` may exceed ``SMALL_BATCH_BYTES``
+REJECT_PUBLISH_DLX = 13  # AMQP queues may be declared with this overflow policy, which older nodes cannot parse
 SEALS = 13  # all nodes seal the headers that they vouch for, so a secured cluster may require seals
 AMQP_HEADERS = 13  # records of AMQP messages store each header once, without the legacy envelope
 SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
@@ -80,6 +84,9 @@ KAFKA_SEQUENCES = 13  # the sequences of Kafka batches may wrap around, and a fo
 KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
 REPLICA_ASSIGNMENTS = 13  # the controller places new partitions on the nodes that a request names
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
+DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
+
+SMALL_BATCH_BYTES = 8 * 1024 * 1024
 
 
 def needed_for(event: Event) -> int:
@@ -102,11 +109,22 @@ def needed_for(event: Event) -> int:
         return USERS
     if isinstance(event, PartitionsAdded):
         return MORE_PARTITIONS
+    if isinstance(event, TopicCreated | TopicAltered) and event.settings.max_batch_bytes > SMALL_BATCH_BYTES:
+        return LARGE_BATCHES
     if isinstance(event, TopicCreated) and event.kind is not TopicKind.RECORDS:
         return 2 if event.kind is TopicKind.CONSUMER_GROUPS else TRANSACTIONS
     if isinstance(event, TopicCreated) and event.name.startswith("__"):
         return max(UNDERSCORES, TOPIC_SETTINGS.since(event.settings))
     return TOPIC_SETTINGS.since(event.settings) if isinstance(event, TopicCreated | TopicAltered) else 1
+
+
+def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:
+    """Return `settings` with defaults in place of those that need DUE_TIMES, unless the cluster may use them. Front
+    ends use this so that their clients can still create queues during an upgrade."""
+    if cluster_version == NEW_CLUSTER or cluster_version >= DUE_TIMES:
+        return settings
+    newer: dict[str, Any] = {one.name: one.default for one in QUEUE_GROUP_SETTINGS if one.since >= DUE_TIMES}
+    return replace(settings, **newer)
 
 
 @frozen

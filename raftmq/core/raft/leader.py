@@ -16,7 +16,7 @@ from raftmq.core.raft.errors import MembershipRefused, NotLeader, TooMuchUncommi
 from raftmq.core.raft.membership import first_step, leave, quorum_value
 from raftmq.core.raft.messages import AppendReply, HeartbeatReply, ReadGrant, TimeoutNow
 from raftmq.core.raft.progress import ProgressTracker
-from raftmq.core.raft.types import Entry, EntryKind, Membership, Role
+from raftmq.core.raft.types import Entry, EntryKind, Membership, Role, earlier
 
 
 @frozen
@@ -40,29 +40,25 @@ class ReadRounds:
     An instance serves one term. It holds the requests that wait for a round, and the rounds that wait for a quorum.
     """
 
-    __slots__ = ("_requests", "_rounds", "newest")
+    __slots__ = ("_rounds", "newest", "requests")
 
     def __init__(self) -> None:
         self.newest = 0
-        self._requests: list[int] = []
+        self.requests: list[int] = []
         self._rounds: deque[_Round] = deque()
-
-    @property
-    def has_requests(self) -> bool:
-        return bool(self._requests)
 
     @property
     def unconfirmed(self) -> bool:
         return bool(self._rounds)
 
     def request(self, request_id: int) -> None:
-        self._requests.append(request_id)
+        self.requests.append(request_id)
 
     def begin(self, commit_index: LogIndex) -> int:
         """Open a round for every request so far; they may be answered from `commit_index` on."""
         self.newest += 1
-        self._rounds.append(_Round(self.newest, commit_index, tuple(self._requests)))
-        self._requests.clear()
+        self._rounds.append(_Round(self.newest, commit_index, tuple(self.requests)))
+        self.requests.clear()
         return self.newest
 
     def confirm(self, number: int) -> list[ReadGrant]:
@@ -75,9 +71,9 @@ class ReadRounds:
 
     def abandon(self) -> list[int]:
         """Leadership is lost: every request that was not answered."""
-        waiting = [request for done in self._rounds for request in done.requests] + self._requests
+        waiting = [request for done in self._rounds for request in done.requests] + self.requests
         self._rounds.clear()
-        self._requests = []
+        self.requests = []
         return waiting
 
 
@@ -94,14 +90,17 @@ class Leader(RoleBehaviour):
         super().__init__(core)
         core.elected()
         self.replication = ProgressTracker(core)
+        self.voter_matches: dict[ReplicaId, LogIndex] = {}
+        """The ``match_index`` of each voter, sorted by voter. It changes with a sync, a reply or the configuration."""
         self.reads = ReadRounds()
         self.transfer_target: ReplicaId | None = None
         self.has_appends = False
-        """Something may have become available from ``next_append`` since the last Ready."""
+        """Something may have become available from ``next_append`` since the host last found append targets."""
         self._transfer_until = core.now
         self._first_index = LogIndex(core.log.last + 1)  # this term's no-op
         self._uncommitted: deque[tuple[LogIndex, int]] = deque()
         self._uncommitted_bytes = 0
+        self._has_other_voters = False
         self._heartbeat_at = core.now
         self._quorum_until = Tick(core.now + core.election_timeout)
 
@@ -149,20 +148,29 @@ class Leader(RoleBehaviour):
         return progress.match_index if progress is not None else LogIndex(0)
 
     def persisted(self) -> None:
-        self._advance_commit()
+        self._matched(self.core.me, self.core.durability.index)
+
+    def _matched(self, member: ReplicaId, index: LogIndex) -> None:
+        """Record that `member` durably holds the log up to `index`."""
+        if member in self.voter_matches:
+            self.voter_matches[member] = index
+        if self.core.commit_index < self.core.log.last:
+            self._advance_commit()
 
     def _advance_commit(self) -> None:
         """Commit what a quorum holds, if it ends with an entry of this term: an older one may still be
         overwritten, however many replicas hold it (section 5.4.2, figure 8)."""
         core = self.core
-        reached = quorum_value(core.membership, self.match_index)
-        if reached is None or reached <= core.commit_index or not core.log.matches(LogIndex(reached), core.term):
+        reached = quorum_value(core.membership, self.voter_matches.__getitem__)
+        if reached is None or reached <= core.commit_index or core.log.term_at(LogIndex(reached)) != core.term:
             return
         core.commit_to(LogIndex(reached))
         self.replication.committed()
         while self._uncommitted and self._uncommitted[0][0] <= reached:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
         self.has_appends = True
+        if self.reads.requests:  # they may have waited for the term's first commit
+            core.has_output = True
         self._configuration_committed()
 
     # -- membership ----------------------------------------------------------------------------------------------
@@ -181,6 +189,8 @@ class Leader(RoleBehaviour):
 
     def membership_changed(self) -> None:
         self.replication.membership_changed()
+        self.voter_matches = {voter: self.match_index(voter) for voter in self.core.membership.voters_in_order}
+        self._has_other_voters = bool(self.voter_matches.keys() - {self.core.me})
         self._confirm_reads()  # a quorum of the new configuration may have answered already
 
     def _configuration_committed(self) -> None:
@@ -232,10 +242,12 @@ class Leader(RoleBehaviour):
 
     def read_index(self, request_id: int) -> None:
         self.reads.request(request_id)
+        if self.commits_own_term:
+            self.core.has_output = True  # the next Ready begins a round
 
     @property
     def read_round_due(self) -> bool:
-        return self.reads.has_requests and self.commits_own_term
+        return bool(self.reads.requests) and self.commits_own_term
 
     def begin_read_round(self) -> None:
         """One round for everything that was asked since the last one."""
@@ -246,7 +258,7 @@ class Leader(RoleBehaviour):
     def _confirm_reads(self) -> None:
         confirmed = quorum_value(self.core.membership, self._round_acked)
         if confirmed is not None:
-            self.core.outbox.reads.extend(self.reads.confirm(confirmed))
+            self.core.end_reads(granted=self.reads.confirm(confirmed))
 
     def _round_acked(self, member: ReplicaId) -> int:
         if member == self.core.me:
@@ -276,7 +288,7 @@ class Leader(RoleBehaviour):
         if progress.accepted(reply.match_index, core.log.start, core.now):
             if reply.source == self.transfer_target:
                 self._hand_over()
-            self._advance_commit()
+            self._matched(reply.source, reply.match_index)
 
     def on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         progress = self.replication.get(reply.source)
@@ -353,28 +365,26 @@ class Leader(RoleBehaviour):
     def deadline(self) -> Tick | None:
         """Return the earlier of the next pending work and the time at which the quorum would be lost."""
         due = self._work_due()
-        if self.core.membership.all_voters - {self.core.me}:
-            due.append(self._quorum_until)
-        return min(due, default=None)
+        if self._has_other_voters and (due is None or self._quorum_until < due):
+            return self._quorum_until
+        return due
 
-    def _work_due(self) -> list[Tick]:
-        """Return the deadlines of the next heartbeat or repeated read round, retry, and end of a transfer."""
-        core, retry_at = self.core, self.replication.retry_at()
-        due = [] if retry_at is None else [retry_at]
+    def _work_due(self) -> Tick | None:
+        """Return the earliest deadline of a retry, a transfer, and the next heartbeat or repeated read round."""
+        core, due = self.core, self.replication.retry_at()
         if self.transfer_target is not None:
-            due.append(self._transfer_until)
-        heartbeats = core.config.group_heartbeats and core.membership.all - {core.me}
-        if heartbeats or self.reads.unconfirmed:
-            due.append(Tick(self._heartbeat_at + core.config.heartbeat_interval))
+            due = earlier(due, self._transfer_until)
+        if self.reads.unconfirmed or (core.config.group_heartbeats and core.membership.all - {core.me}):
+            due = earlier(due, Tick(self._heartbeat_at + core.config.heartbeat_interval))
         return due
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         core = self.core
-        if self._work_due() or self.replication.snapshot_due:
+        if self._work_due() is not None or self.replication.snapshot_due:
             return []
         heard = {member for member in core.others(core.membership.all_voters) if core.host_contact(member) >= since}
         has_quorum = quorum_value(core.membership, lambda member: member == core.me or member in heard)
         return sorted(heard) if has_quorum else []
 
     def retire(self) -> None:
-        self.core.outbox.reads_failed.extend(self.reads.abandon())
+        self.core.end_reads(failed=self.reads.abandon())
