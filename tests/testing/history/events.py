@@ -140,3 +140,8 @@ def good() -> tuple[Events, ...]:
         replica(2, 9, "ab", 5),
         resources(1, 960, threads=24),
     )  # fmt: skip
+
+
+def with_transactions() -> Events:
+    """Return a line that marks the partition as one in which transactions leave offsets without a record."""
+    return [{"t": 0, "f": "transaction", "type": "fail", "name": "t", "partitions": [P], "stored": [], "in_doubt": []}]

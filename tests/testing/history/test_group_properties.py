@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.testing.history import properties
-from tests.testing.history.events import Events, final, run
+from tests.testing.history.events import Events, final, run, with_transactions
 from tests.testing.history.group_lines import ask, commit, given, good_group, owns
 
 GROUP_CHECKS = [name for name in properties.NAMES if name.startswith("group-")]
@@ -129,6 +129,13 @@ def test_o5_a_gap_is_one_although_what_lies_behind_it_was_given() -> None:
     gap = given("a", 0, 2, t=1), given("b", 3, 5, t=2)
     assert violations("group-delivered", *gap, commit(1, "b", 1, 5, t=3, until=4)) == 1
     assert violations("group-delivered", *gap, given("a", 2, 3, t=2), commit(1, "b", 1, 5, t=3, until=4)) == 0
+
+
+def test_o5_transaction_markers_need_no_processing() -> None:
+    log = final(10, 11, end=5), final(12, offset=3, end=5), with_transactions()
+    committed = commit(1, "a", 1, 5, t=3, until=4)
+    assert violations("group-delivered", *log, given("a", 0, 2, t=1), given("a", 3, 4, t=2), committed) == 0
+    assert violations("group-delivered", *log, given("a", 0, 2, t=1), committed) == 1
 
 
 def test_o5_it_must_have_been_given_before() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.testing.history import properties
-from tests.testing.history.events import Events, final, observe, run, send
+from tests.testing.history.events import Events, final, observe, run, send, with_transactions
 from tests.testing.history.queue_lines import counts, deliver, good_queue, left, queue, say, scheduled
 
 QUEUE_CHECKS = [name for name in properties.NAMES if name.startswith("queue-")]
@@ -163,6 +163,12 @@ def test_q5_an_extension_that_is_told_when_it_may_be_over_says_nothing() -> None
 def test_q6_a_record_is_in_no_state() -> None:
     found = run("queue-counts", queue(), final(10, 11), counts(done=1, acked=0))
     assert found.violations[0].startswith("workers, records/0: 2 records, but 1 in all: 1 done, 0 ready")
+
+
+def test_q6_transaction_markers_are_not_messages() -> None:
+    log = queue(), final(10, 11, end=3), with_transactions()
+    assert violations("queue-counts", *log, counts(done=2, acked=0)) == 0
+    assert violations("queue-counts", *log, counts(done=1, acked=0)) == 1
 
 
 def test_q6_more_is_told_than_was_said() -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
-from raftmq.testing.history.history import NOTHING, Commit, Group, History, Outcome, Ownership
+from raftmq.testing.history.history import NOTHING, Commit, FinalLog, Group, History, Outcome, Ownership
 from raftmq.testing.history.properties.findings import Findings, seconds
 
 
@@ -184,6 +185,7 @@ def group_delivered(history: History) -> Findings:
     """
     found = Findings()
     starts = {history.name(partition): log.start for partition, log in history.final.items()}
+    gaps = {history.name(number): _gaps(log) for number, log in history.final.items() if number in history.sparse}
     for group in history.groups.values():
         if group.at_most_once:
             _given_once(group, found)
@@ -192,8 +194,14 @@ def group_delivered(history: History) -> Findings:
             # If records were removed, and the history does not contain the group's first offset, the group may have
             # begun at a later offset than 0.
             if starts.get(partition, 0) == 0 or any(commit.begins for commit in commits):
-                _committed(group, partition, found)
+                _committed(group, partition, gaps.get(partition, {}), found)
     return found
+
+
+def _gaps(log: FinalLog) -> dict[int, int]:
+    """Return the ranges of offsets that hold transaction markers or aborted records, which no member receives."""
+    offsets = [log.start - 1, *log.offset, log.high_watermark]
+    return {before + 1: after for before, after in pairwise(offsets) if after > before + 1}
 
 
 def _given_once(group: Group, found: Findings) -> None:
@@ -210,13 +218,13 @@ def _given_once(group: Group, found: Findings) -> None:
             members[given.partition, offset] = given.member
 
 
-def _committed(group: Group, partition: str, found: Findings) -> None:
+def _committed(group: Group, partition: str, gaps: dict[int, int], found: Findings) -> None:
     processed = [records for records in group.processed if records.partition == partition]
     commits = sorted(
         (commit for commit in group.commits if commit.partition == partition), key=lambda commit: commit.invoked
     )
     reached, position = 0, 0
-    ahead: dict[int, int] = {}
+    ahead = dict(gaps)
     """Processed records beyond a gap: the first offset of each range, and the offset after the range."""
     for commit in commits:
         violation = f"{group.name}, {partition}: {commit.member} commits {commit.offset} at {seconds(commit.invoked)}"

@@ -308,6 +308,8 @@ def queue_counts(history: History) -> Findings:
                 continue
             found.examined += 1
             stored = numbers[partition].high_watermark - counts["start"]
+            if history.partitions.of(partition) in history.sparse:  # markers and aborted records are not messages
+                stored = sum(offset >= counts["start"] for offset in numbers[partition].offset)
             counted = sum(counts[state] for state in STATES)
             if counted != stored:
                 parts = ", ".join(f"{counts[state]} {state}" for state in STATES)
