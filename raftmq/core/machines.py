@@ -12,7 +12,7 @@ from raftmq.core.transactions.machine import TransactionsMachine
 LogMachine = PartitionMachine | GroupsMachine | TransactionsMachine
 """The state machine of any Raft group except the controller's."""
 AnyMachine = LogMachine | MetadataMachine
-"""Pure and deterministic: what it becomes depends on the entries alone."""
+"""Any state machine. Each is deterministic: its state depends only on the applied entries."""
 
 
 def new_machine(kind: TopicKind) -> LogMachine:
@@ -27,5 +27,5 @@ def new_machine(kind: TopicKind) -> LogMachine:
 
 
 def machine_of(group: GroupId, kind: TopicKind) -> AnyMachine:
-    """Like ``new_machine``, but for any Raft group, including the controller's."""
+    """Return a new, empty state machine for any Raft group, including the controller's."""
     return MetadataMachine() if group == CONTROLLER_GROUP else new_machine(kind)

@@ -57,7 +57,7 @@ class _Assignment:
         self._most = _quotas(self._readers.values())
 
     def is_near(self, key: TopicPartition, member_id: str) -> bool:
-        """The member is in a rack that holds a replica."""
+        """Return whether the member is in a rack that holds a replica of the partition."""
         member = self._members.get(member_id)
         return member is not None and bool(member.rack) and member.rack in self._racks.get(key, frozenset())
 

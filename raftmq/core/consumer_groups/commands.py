@@ -254,7 +254,7 @@ _CLASSES: dict[str, type[Change]] = {
     "rest": MarkEmpty,
     "forget": ExpireGroup,
 }
-"""By their fields in ``GroupChange``."""
+"""The change classes, keyed by their fields in ``GroupChange``."""
 _FIELDS = {cls: name for name, cls in _CLASSES.items()}
 
 

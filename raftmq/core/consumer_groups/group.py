@@ -62,9 +62,9 @@ class ConsumerGroup:
     def __init__(self, name: str) -> None:
         self.name = name
         self.is_new = True
-        """No change of it was applied yet."""
+        """Whether no change has been applied to the group yet."""
         self.epoch = 0
-        """Grows with every change of who should read what."""
+        """The group epoch, which rises whenever the target assignment changes."""
         self.resting_since = 0
         """The log tick since which the group is known to be empty, or 0 if it is not."""
         self.assignor = Assignor.STICKY
@@ -107,15 +107,15 @@ class ConsumerGroup:
     # -- assignments ------------------------------------------------------------------------------------------------
 
     def assigned(self, member_id: str) -> tuple[TopicPartition, ...]:
-        """What the member may read."""
+        """Return the partitions that the member may read."""
         return self._view(member_id)[0]
 
     def revoking(self, member_id: str) -> tuple[TopicPartition, ...]:
-        """What the member has to give up, and has not confirmed yet."""
+        """Return the partitions that the member must give up and has not confirmed yet."""
         return self._view(member_id)[1]
 
     def is_settled(self, member_id: str) -> bool:
-        """The member has all that it is to have, and nothing to give up."""
+        """Return whether the member has its full target assignment and nothing to give up."""
         assigned, revoking = self._view(member_id)
         return len(assigned) == self._shares[member_id] and not revoking
 
@@ -181,7 +181,7 @@ class ConsumerGroup:
             )
 
     def leave(self, member_id: str) -> None:
-        """The member has left, or has expired. Raises UnknownMember."""
+        """Remove a member that has left or expired. Raises UnknownMember."""
         self.member(member_id)
         del self.members[member_id]
         self._assign()
@@ -245,7 +245,7 @@ class ConsumerGroup:
         return min(held, key=lambda one: one.member_id, default=None) if instance_id else None
 
     def _succeed(self, old: str, new: str) -> None:
-        """`new` takes over everything that `old` had, which is no member any more."""
+        """Replace the member `old` with `new`, which takes over its partitions."""
         del self.members[old]
         since = self.epoch + 1
         for key, owner in self.owners.items():
@@ -271,7 +271,7 @@ class ConsumerGroup:
         self._settle()
 
     def _settle(self) -> None:
-        """Let go of what has no member any more, and give what nobody owns to its target."""
+        """Release the partitions of departed members, and give unowned partitions to their targets."""
         kept: dict[TopicPartition, Ownership] = {}
         for key, owner in self.owners.items():
             if owner.member_id not in self.members:
@@ -383,7 +383,7 @@ class ConsumerGroup:
         return None
 
     def _keys(self) -> Collection[TopicPartition]:
-        """Partitions of which the group has committed an offset, whether it counts yet or not."""
+        """Return the partitions with a committed offset, including offsets of open transactions."""
         return self.offsets.keys() | set(self.pending) if self.pending else self.offsets.keys()
 
     def set_offsets(self, wanted: Sequence[tuple[TopicPartition, Position]], log_tick: int, wall_ms: int) -> None:
@@ -419,7 +419,7 @@ class ConsumerGroup:
 
     @property
     def last_committed(self) -> int:
-        """Log tick of its newest offset; 0: it has none."""
+        """The log tick of the group's newest commit, or 0 if it has none."""
         return max((committed.log_tick for committed in self.offsets.values()), default=0)
 
     def expect_unread(self, unread_in: int) -> None:

@@ -48,23 +48,23 @@ class PendingOffsets:
         return key in self._producers
 
     def __iter__(self) -> Iterator[TopicPartition]:
-        """The partitions, each once, in any order."""
+        """Iterate over the partitions with a pending offset, each once and in no particular order."""
         return iter(self._producers)
 
     def of(self, producer_id: ProducerId) -> Mapping[TopicPartition, Position]:
-        """What this producer's transaction has committed; empty: it has none open here."""
+        """Return the offsets that this producer's open transaction has committed, if any."""
         return self._offsets.get(producer_id, _NOTHING)
 
     def lowest(self, key: TopicPartition) -> int:
-        """The lowest offset of a partition that is in here."""
+        """Return the lowest pending offset of a partition."""
         return min(self._offsets[producer_id][key].offset for producer_id in self._producers[key])
 
     def metadata_size(self) -> int:
-        """Characters of all metadata."""
+        """Return the total length of all pending offset metadata, in characters."""
         return sum(len(position.metadata) for offsets in self._offsets.values() for position in offsets.values())
 
     def put(self, producer_id: ProducerId, key: TopicPartition, position: Position) -> None:
-        """This producer's transaction has committed an offset."""
+        """Record an offset that this producer's transaction has committed."""
         self._offsets.setdefault(producer_id, {})[key] = position
         self._producers.setdefault(key, set()).add(producer_id)
         self.changed.add(producer_id)

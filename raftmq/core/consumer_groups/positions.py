@@ -29,7 +29,7 @@ class Consumers:
 
     @property
     def behind(self) -> Offset | None:
-        """Where the group is that is furthest behind. None: there is none."""
+        """The offset of the group that is furthest behind, or None if there is no group."""
         return self.lowest if self.slowest is None else self.slowest
 
 
@@ -59,7 +59,7 @@ def consumers_of(
 
 
 def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offset]]:
-    """Where the group may begin in each partition that it has committed an offset of."""
+    """Yield the lowest offset at which the group may resume, for each partition with a committed offset."""
     pending = group.pending
     for key, committed in group.offsets.items():
         offset = committed.position.offset

@@ -25,7 +25,7 @@ def group_key(name: str) -> bytes:
 
 
 def encode_group(group: ConsumerGroup) -> bytes:
-    """Everything but the offsets. Equal groups give equal bytes."""
+    """Encode a group without its offsets. Equal groups give equal bytes."""
     row = groups_pb2.ConsumerGroupRow(
         epoch=group.epoch,
         assignor=group.assignor,

@@ -52,7 +52,7 @@ class Matcher:
         return self
 
     def fitting(self, routing_key: str, headers: Headers) -> Collection[Binding]:
-        """The bindings that match, in the order in which they were added."""
+        """Return the matching bindings, in the order in which they were added."""
         match self.exchange.kind:
             case ExchangeKind.DIRECT:
                 return list(self._direct.get(routing_key, ()))
@@ -84,7 +84,7 @@ class _Place:
 
     next: dict[str, _Place] = field(default_factory=dict)
     ends: dict[Binding, int] = field(default_factory=dict)
-    """With a number that is higher for those that were added later."""
+    """The bindings that end here, each with a number that gives the order in which they were added."""
     repeats: bool = False
     """Whether the node follows a ``#``, so that any word leads back to it."""
 
@@ -95,7 +95,7 @@ class _Place:
         place.ends[binding] = position
 
     def remove(self, binding: Binding, words: Sequence[str]) -> None:
-        """`words`: what is left of its pattern from here on. Places that lead to no binding any more go with it."""
+        """Remove `binding`, whose remaining pattern is `words`, and prune the trie nodes that become empty."""
         if not words:
             del self.ends[binding]
             return
@@ -106,7 +106,7 @@ class _Place:
 
 
 def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
-    """The bindings whose patterns match all of `words`, with their numbers."""
+    """Return the bindings whose patterns match all of `words`, each with its position."""
     places = _with_none(dict.fromkeys((root,)))
     for word in words:
         following: dict[_Place, None] = {}

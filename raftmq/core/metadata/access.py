@@ -50,7 +50,7 @@ def remove_rules(image: MetadataImage, removed: Iterable[Rule]) -> Sequence[Rule
 
 
 def _changes(rules: Rules, given: Iterable[Rule], combine: Callable[[int, int], int]) -> Sequence[RulesSet]:
-    """`combine` makes a rule's new operations of the present and the given ones."""
+    """Return the event that changes the `given` rules. `combine` merges a rule's current and given operations."""
     wanted: dict[tuple[str, Resource, str], Rule] = {}
     for position, rule in enumerate(given):
         check_rule(rule, f"rules[{position}]")

@@ -28,7 +28,7 @@ from raftmq.core.raft.membership import majority
 BAND = 0.1
 """How far a disk may be from the average, as a part of the average."""
 BAND_LEAST = 0.005
-"""The same as a part of the disk: less is not worth a move."""
+"""The minimum band, as a fraction of the disk's size. A smaller difference is not worth a move."""
 UNEVEN = 1.5
 """In bands. Disks are evened out only if one is farther from the average than this: sizes change all the time, and a
 balanced cluster is to stay so."""
@@ -75,7 +75,7 @@ class BalancePlan:
 
 
 def movable(partition: PartitionRecord, in_sync: Collection[NodeId]) -> tuple[ReplicaId, ...]:
-    """The replicas that may be replaced now: then no fewer are in sync than before, whatever happens to the new one."""
+    """Return the replicas that can be replaced now without reducing the number in sync, even if the new one fails."""
     late = tuple(replica for replica in partition.replicas if replica.node not in in_sync)
     if partition.move is not None or len(late) > 1 or len(in_sync) < majority(len(partition.replicas)):
         return ()
@@ -196,8 +196,10 @@ class _Draft:
         return False
 
     def _nearest(self, source: NodeId, ideal: float, least: float) -> Iterator[tuple[int, GroupId]]:
-        """Replicas on `source`: those of the size `ideal` first, then smaller ones, then larger ones. Only such that
-        bring the two disks closer to each other."""
+        """Yield the replicas on `source` whose move would bring two disks closer to each other.
+
+        Those of size `ideal` come first, then smaller ones, then larger ones.
+        """
         held = self._held[source]
         middle = bisect_right(held, ideal, key=lambda item: item[0])
         for item in reversed(held[:middle]):
@@ -233,7 +235,7 @@ class _Draft:
     # -- parts ---------------------------------------------------------------------------------------------------------
 
     def _pairs(self, burden: Mapping[NodeId, float]) -> list[tuple[NodeId, NodeId]]:
-        """Pairs of a node and one with a smaller burden, the greatest difference first."""
+        """Return (source, target) pairs where the target has the smaller load, greatest difference first."""
         pairs = [
             (burden[target] - burden[source], source, target)
             for source in self._held
@@ -246,7 +248,7 @@ class _Draft:
         return (self._bytes[node] + more) / self._capacity[node]
 
     def _excess(self, node: NodeId, more: int) -> float:
-        """How far the disk is outside of the band, with `more` additional bytes."""
+        """Return how far the node's disk would be outside the band with `more` additional bytes."""
         return max(0.0, abs(self._fill(node, more) - self._average) - self._band)
 
     def _has_room(self, node: NodeId, size: int) -> bool:
@@ -274,7 +276,10 @@ class _Draft:
     # -- the result ----------------------------------------------------------------------------------------------------
 
     def moves(self) -> Iterator[PlannedMove]:
-        """The moves that lead to this draft: each replica moves once at most, however often the search has moved it."""
+        """Yield the moves that lead to this draft.
+
+        Each replica moves at most once, however often the search moved it.
+        """
         for group, after in self.after.items():
             now = [replica.node for replica in self.before[group].replicas]
             missing = [node for node in after if node not in now]
@@ -290,7 +295,7 @@ class _Draft:
             self.after[group] = now
 
     def _crowding(self, nodes: Sequence[NodeId]) -> int:
-        """Lower if the nodes are in more racks, and more evenly."""
+        """Return a score that is lower when the nodes are spread over more racks, and more evenly."""
         return sum(count * count for count in Counter(self._racks[node] for node in nodes).values())
 
 

@@ -248,7 +248,7 @@ def decode(body: bytes, version: int) -> list[Event]:
 
 
 def decode_command(body: bytes, version: int) -> tuple[list[Event], LogIndex]:
-    """Like `decode`, but also return the index before which the entry truncates the log, or 0 if it does not."""
+    """Decode like `decode`, and also return the index before which the entry truncates the log, or 0."""
     if version != VERSION:
         raise PoisonEntry(f"events of version {version}; this node understands {VERSION} and must be upgraded")
     try:

@@ -321,8 +321,11 @@ def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -
 def delete_exchange(
     image: MetadataImage, name: str, *, force: bool = False, names: Callable[[str], bool] = lambda _: True
 ) -> list[ExchangeEvent]:
-    """Delete an exchange. Raises UnknownExchange, or PreconditionFailed if other exchanges are bound to it or have it
-    as their alternate, and `force` is False. `names`: whether that error may name an exchange."""
+    """Delete an exchange.
+
+    Raises UnknownExchange, or PreconditionFailed if other exchanges are bound to it or have it as their alternate, and
+    `force` is False. `names` says whether that error may name an exchange.
+    """
     _exchange(image, name, "name")
     users = sorted({user for user, _ in image.ways.get(("", name), ())} - {name})
     if users and not force:

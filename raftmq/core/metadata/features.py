@@ -80,7 +80,7 @@ COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka
 
 
 def needed_for(event: Event) -> int:
-    """The lowest cluster version in which leaders may propose `event`."""
+    """Return the lowest cluster version in which leaders may propose `event`."""
     if isinstance(event, QueueGroupSet):
         return max(2, QUEUE_GROUP_SETTINGS.since(event.settings))
     if isinstance(event, ExchangeDeclared | BindingAdded) and (
@@ -151,8 +151,10 @@ def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequenc
 
 
 def common(image: MetadataImage, members: Iterable[ReplicaId]) -> int:
-    """The newest version that all members and this code understand. 0 if the cluster uses that version already, or a
-    member has not reported yet which version it understands."""
+    """Return the newest version that all members and this code understand.
+
+    Returns 0 if the cluster already uses it, or if a member has not reported its version yet.
+    """
     if not image.nodes or _unheard(image, members):
         return 0
     newest = min(CLUSTER_VERSION, *(node.max_cluster_version for node in image.nodes.values()))
@@ -215,8 +217,10 @@ def hold(
 
 
 def _unheard(image: MetadataImage, members: Iterable[ReplicaId]) -> list[NodeId]:
-    """Nodes that have not reported yet which cluster version they understand. These are initial members that have not
-    registered yet, and nodes whose disk was replaced, as the new process may run another release than the old one.
+    """Return the nodes that have not reported yet which cluster version they understand.
+
+    These are initial members that have not registered yet, and nodes whose disk was replaced, as the new process may
+    run another release than the old one.
 
     A fenced node counts with the version that it reported. A removed node does not count, though it may stay a member
     until another node has taken over its vote.

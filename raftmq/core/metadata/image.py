@@ -129,8 +129,11 @@ def is_vacant(replica: ReplicaId) -> bool:
 
 
 def taken(replicas: Iterable[ReplicaId]) -> tuple[ReplicaId, ...]:
-    """The replicas that have a disk. Only a partition that was recovered without a majority, and has not got all its
-    replicas back yet, has others."""
+    """Return the replicas that have a disk.
+
+    Vacant replicas occur only in a partition that was recovered without a majority and has not regained all of its
+    replicas.
+    """
     return tuple(replica for replica in replicas if not is_vacant(replica))
 
 
@@ -198,7 +201,7 @@ class MetadataImage:
     users: Users = NO_USERS
     rules: Rules = field(default_factory=dict)
     topic_names: Mapping[int, str] = field(default_factory=_empty)
-    """By topic id."""
+    """The topic names, keyed by topic id."""
     loads: Mapping[NodeId, Load] = field(default_factory=_empty)
     """The load of each node that has replicas, as it will be after the moves in progress."""
     queue_groups_by_topic: Mapping[int, tuple[QueueGroupRecord, ...]] = field(default_factory=_empty)
@@ -211,14 +214,14 @@ class MetadataImage:
         return None if name is None else self.topics[name]
 
     def queue_groups_of(self, topic_id: int) -> tuple[QueueGroupRecord, ...]:
-        """Ordered by id."""
+        """Return a topic's queue groups, ordered by id."""
         return self.queue_groups_by_topic.get(topic_id, ())
 
     def partitions(self) -> Iterator[tuple[TopicRecord, PartitionRecord]]:
         return ((topic, partition) for topic in self.topics.values() for partition in topic.partitions)
 
     def partition(self, group: GroupId) -> tuple[TopicRecord, PartitionRecord] | None:
-        """The partition that `group` replicates. None if it does not exist, or was deleted."""
+        """Return the topic and partition that `group` replicates, or None if there is no such partition."""
         found = self.groups.get(group)
         if found is None:
             return None
@@ -226,7 +229,7 @@ class MetadataImage:
         return topic, topic.partitions[found[1]]
 
     def grown_since(self, before: MetadataImage) -> list[GroupId]:
-        """The partitions that were there `before`, of topics that have more partitions now."""
+        """Return the groups of the partitions in `before` whose topics have gained partitions since."""
         return [
             partition.group
             for old, topic in differences(before.topics, self.topics)
@@ -242,11 +245,11 @@ class MetadataImage:
         return topic_id < self.next_topic_id
 
     def running(self) -> list[OperationRecord]:
-        """Operations that have not ended, oldest first."""
+        """Return the operations that have not ended, oldest first."""
         return [operation for _, operation in sorted(self.operations.items()) if not operation.is_over]
 
     def moves_of(self, operation: int) -> list[PartitionRecord]:
-        """Partitions in which a move of this operation is in progress, sorted by group."""
+        """Return the partitions in which this operation has a move in progress, sorted by group."""
         moving = (
             partition
             for _, partition in self.partitions()
@@ -255,7 +258,7 @@ class MetadataImage:
         return sorted(moving, key=lambda partition: partition.group)
 
     def addresses(self) -> dict[NodeId, tuple[str, int]]:
-        """The peer addresses of nodes that are being added or removed."""
+        """Return the peer addresses of the nodes that are being added or removed."""
         return {
             operation.node: (operation.peer_host, operation.peer_port)
             for operation in self.running()
@@ -332,7 +335,7 @@ class MetadataImage:
                 return self._end(event)
 
     def at(self, version: LogIndex) -> MetadataImage:
-        """The same image with another version: the log index of the entry that was replayed."""
+        """Return this image with a new version, which is the log index of the replayed entry."""
         return replace(self, version=version)
 
     def reindexed(self) -> MetadataImage:
@@ -352,8 +355,10 @@ class MetadataImage:
         )
 
     def digest(self) -> str:
-        """A digest of the image, 32 hexadecimal digits. Nodes with the same release of raftmq compute the same digest
-        for equal images."""
+        """Return a digest of the image as 32 hexadecimal digits.
+
+        Nodes that run the same release compute the same digest for equal images.
+        """
         content = (
             self.version,
             sorted(self.nodes.items()),

@@ -84,7 +84,7 @@ class SharedMap(Mapping[KeyT, ValueT]):
         return repr(self._folded())
 
     def changed(self, changes: Mapping[KeyT, ValueT], gone: Iterable[KeyT] = ()) -> SharedMap[KeyT, ValueT]:
-        """The same entries without the keys `gone`, and then with `changes`."""
+        """Return a copy with the keys in `gone` removed, and then `changes` applied."""
         if (len(self._newer) + len(self._gone)) ** 2 > 2 * len(self._bulk):
             self._folded()
         after: SharedMap[KeyT, ValueT] = object.__new__(SharedMap)
@@ -134,7 +134,7 @@ def without(mapping: Mapping[KeyT, ValueT], gone: Iterable[KeyT]) -> Mapping[Key
 
 
 def touched(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
-    """See ``SharedMap.touched_since``."""
+    """Return the keys that changed between two mappings, or None if unknown. See ``SharedMap.touched_since``."""
     return after.touched_since(before) if isinstance(after, SharedMap) else None
 
 

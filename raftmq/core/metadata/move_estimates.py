@@ -42,7 +42,7 @@ class Outlook:
 
 
 def moves_of(image: MetadataImage, operation: OperationRecord) -> list[MoveBegun]:
-    """All moves of an operation that has just begun. The moves of a balance are planned by ``plan_balance``."""
+    """Return all moves of an operation that has just begun. ``plan_balance`` plans those of a balance."""
     in_flight = [partition.move for partition in image.moves_of(operation.id) if partition.move is not None]
     return in_flight + list(moves_to_begin(image, operation))
 

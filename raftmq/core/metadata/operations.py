@@ -247,8 +247,11 @@ def next_moves(image: MetadataImage, operation: OperationRecord) -> list[Event]:
 
 
 def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator[MoveBegun]:
-    """The moves that an operation on a node has yet to begin. Each choice of a target counts the moves before it. A
-    partition that no live node can take is skipped, so it does not delay the others."""
+    """Yield the moves that an operation on a node has yet to begin.
+
+    Each choice of a target counts the moves before it. A partition that no live node can take is skipped, so it does
+    not delay the others.
+    """
     is_repair, target_nodes = operation.kind is OperationKind.REPAIR_NODE, _target_nodes(image, operation.node)
     nodes = [Candidate(node.id, node.rack, node.id.node not in target_nodes) for node in image.nodes.values()]
     held: dict[NodeId, Load] = {}
@@ -270,9 +273,11 @@ def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator
 
 
 def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRecord, PartitionRecord]]:
-    """Partitions with a replica that the operation still has to move, sorted by group. They include partitions of which
-    another operation is moving a replica to the node that this operation empties: that replica is moved on after it has
-    arrived."""
+    """Return the partitions with a replica that the operation still has to move, sorted by group.
+
+    They include partitions of which another operation is moving a replica to the node that this operation empties: that
+    replica is moved on after it has arrived.
+    """
     if operation.kind is OperationKind.MOVE_REPLICA:
         found = image.partition(operation.group)
         moving = found is not None and found[1].move is not None and found[1].move.operation == operation.id
@@ -392,8 +397,9 @@ def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecor
 def _held(
     image: MetadataImage, which: Callable[[ReplicaId], bool], *, is_coming_too: bool = False
 ) -> list[tuple[TopicRecord, PartitionRecord]]:
-    """Partitions with a replica for which `which` is true, sorted by group. `is_coming_too`: consider also replicas
-    that a move in progress is adding.
+    """Return the partitions with a replica that satisfies `which`, sorted by group.
+
+    With `is_coming_too`, replicas that a move is adding count as well.
     """
     return [
         (topic, partition)
@@ -410,7 +416,7 @@ def _is_to_go(image: MetadataImage, operation: OperationRecord, replica: Replica
 
 
 def _target_nodes(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
-    """Nodes that may receive the replicas of the node `leaving`."""
+    """Return the nodes that may receive the replicas of the node `leaving`."""
     return frozenset(number for number, known in image.nodes.items() if not (known.fenced or known.leaving)) - {leaving}
 
 
@@ -471,8 +477,11 @@ def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
 def give_up(
     image: MetadataImage, disks: Collection[ReplicaId], left: Mapping[GroupId, Collection[ReplicaId]], wall_ms: int
 ) -> list[Event]:
-    """Take `disks` out of the cluster. `left`: groups that lost their majority, and the replicas that each of them
-    continues with. Returns no events if the metadata has all these changes already."""
+    """Remove lost `disks` from the cluster.
+
+    `left` has the groups that lost their majority, each with its surviving replicas. Returns no events if the metadata
+    already has all these changes.
+    """
     decided: list[Event] = []
 
     def add(events: Iterable[Event]) -> None:

@@ -238,7 +238,7 @@ def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> Metadata
 def _indexed(
     image: MetadataImage, group: QueueGroupRecord, *, is_gone: bool = False
 ) -> Mapping[int, tuple[QueueGroupRecord, ...]]:
-    """The groups of each topic, with `group` as it is now."""
+    """Return the index of queue groups by topic, with `group` updated or removed."""
     groups = {known.id: known for known in image.queue_groups_of(group.topic_id)} | {group.id: group}
     if is_gone:
         del groups[group.id]

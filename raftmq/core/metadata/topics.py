@@ -78,7 +78,7 @@ class CreateTopic:
     queue_groups: tuple[tuple[str, QueueSettings], ...] = ()
     """Created with the topic: name and settings of each."""
     leader: int = 0
-    """The node that is to lead all partitions, if it may get replicas. 0: leaders are spread."""
+    """The node that should lead all partitions, if it may get replicas. 0 spreads the leaders."""
 
 
 @frozen
@@ -89,7 +89,7 @@ class AlterTopic:
     name: str
     changes: Mapping[str, Value] = field(default_factory=dict)
     partitions: int | None = None
-    """How many the topic is to have. The request is refused if the topic has more."""
+    """The new number of partitions. The request is rejected if the topic has more."""
     replication_factor: int | None = None
     """Cannot be altered: the request is refused if the topic has another number."""
     expected_version: int = 0
@@ -159,14 +159,14 @@ def create_internal_topic(
 
 
 def _candidates(image: MetadataImage) -> list[Candidate]:
-    """The nodes that may get replicas: those that are not drained."""
+    """Return the nodes that may get replicas, which are those that are not drained."""
     return [Candidate(node.id, node.rack, node.fenced) for node in image.nodes.values() if not node.leaving]
 
 
 def _assigned(
     image: MetadataImage, placed: Sequence[Sequence[ReplicaId]], first: int = 0
 ) -> tuple[PartitionAssigned, ...]:
-    """New partitions, numbered from `first` on."""
+    """Return the events that assign new partitions, numbered from `first` on."""
     return tuple(
         PartitionAssigned(GroupId(image.next_group_id + number), PartitionId(first + number), tuple(replicas))
         for number, replicas in enumerate(placed)

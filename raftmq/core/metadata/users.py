@@ -112,7 +112,7 @@ class Users:
     ended: Mapping[str, tuple[int, ...]] = field(default_factory=lambda: MappingProxyType({}))
     """The expiry times of each user's ended sessions, ascending."""
     keys: Mapping[str, AccessKeyMade] = field(default_factory=lambda: MappingProxyType({}))
-    """By id."""
+    """The access keys, keyed by id."""
     seals_since_ms: int = 0
     """The time from which records need seals, or 0 if they do not."""
 
@@ -125,7 +125,7 @@ class Users:
         return sorted({*self.by_name, *(key.user for key in self.keys.values())})
 
     def keys_of(self, name: str) -> list[str]:
-        """The ids of a user's access keys, sorted."""
+        """Return the sorted ids of a user's access keys."""
         return sorted(key.key_id for key in self.keys.values() if key.user == name)
 
     def version(self, name: str) -> int:
@@ -143,7 +143,7 @@ class Users:
         return expires_s in ended or (len(ended) == ENDED_MAX and expires_s < ended[0])
 
     def content(self) -> tuple[object, ...]:
-        """Everything, for the digest of the image."""
+        """Return all user state, for the digest of the image."""
         keys = [
             (verifier.salt, verifier.stored_key, verifier.server_key)
             for _, user in sorted(self.by_name.items())

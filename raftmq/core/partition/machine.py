@@ -318,7 +318,7 @@ class PartitionMachine(StateMachine):
             self.transactions.wrote(batch.transaction, entry.base_offset)
 
     def _remember_records(self, batch: _Batch, entry: LogEntry) -> None:
-        """Like `_remember`, for a batch with an id per record. The leader has left out the duplicates."""
+        """Do the work of `_remember` for a batch with an id per record. The leader has left out the duplicates."""
         try:
             ids = read_record_ids(entry.inline, entry.count)
         except ValueError as error:
@@ -391,7 +391,7 @@ class PartitionMachine(StateMachine):
         return ()
 
     def compactable_before(self) -> Offset:
-        """The highest offset up to which the log may be compacted."""
+        """Return the highest offset up to which the log may be compacted."""
         stable = self.last_stable_offset
         return self.queues.bound(min(stable, self.queues.done_below())) if self.queues else stable
 

@@ -60,7 +60,7 @@ class NamedBatch:
     """What the partition remembers about a batch with a message id."""
 
     number: int
-    """How many ids the partition had remembered before it."""
+    """The sequence number of the id, which counts the ids that the partition remembered before it."""
     message_id: str
     count: int
     crc: int
@@ -91,7 +91,7 @@ class NamedBatch:
         return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
 
     def encode(self) -> bytes:
-        """A serialised MessageIdRow; the number is its key."""
+        """Serialise the batch as a MessageIdRow, whose key is `number`."""
         return storage_pb2.MessageIdRow(
             message_id=self.message_id,
             count=self.count,
@@ -129,7 +129,7 @@ class MessageIdTable:
     def __init__(self, window: Window = DEFAULT_WINDOW, total: int = 0, batches: Iterable[NamedBatch] = ()) -> None:
         self.window = window
         self.total = total
-        """Ids ever remembered: the number that the next one gets."""
+        """The number of ids ever remembered, which is also the number that the next one gets."""
         self._order = deque(sorted(batches, key=lambda batch: batch.number))
         """The batches in order of number, and so of log tick. A dict would be slow here, because it finds its first
         item only after skipping all deleted ones.
@@ -140,7 +140,7 @@ class MessageIdTable:
         return len(self._batches)
 
     def __iter__(self) -> Iterator[NamedBatch]:
-        """Oldest first."""
+        """Iterate over the remembered batches, oldest first."""
         return iter(self._order)
 
     def get(self, message_id: str) -> NamedBatch | None:
@@ -212,12 +212,15 @@ class MessageIdOverlay:
         return self._table.window if self._window is None else self._window
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
-        """See ``MessageIdTable.find``. `log_tick` is that of the entry which is to carry the batch."""
+        """Look up `batch` as ``MessageIdTable.find`` does.
+
+        `log_tick` is that of the entry that will carry the batch.
+        """
         known = self.original(batch.message_id, log_tick)
         return None if known is None else same_batch(known, batch)
 
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
-        """See ``MessageIdTable.original``."""
+        """Return the first applied or proposed batch with this id, if it is in the window at `log_tick`."""
         known = self._batches.get(message_id) or self._table.get(message_id)
         return known if known is not None and self._counts(known, log_tick) else None
 
@@ -226,7 +229,7 @@ class MessageIdOverlay:
         self._note_named([NamedBatch.of(self._total, batch, placement)], placement.index)
 
     def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
-        """Records with these ids, which are new, have been proposed at `placement`."""
+        """Record that records with these new ids were proposed at `placement`."""
         self._note_named(NamedBatch.of_records(self._total, ids, placement), placement.index)
 
     def _note_named(self, named: Sequence[NamedBatch], index: LogIndex) -> None:
@@ -298,11 +301,11 @@ class Overlay:
         self._message_ids.note_records(ids, placement)
 
     def producer(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
-        """See ``ProducerOverlay.get``."""
+        """Return the producer's state, including proposed entries. See ``ProducerOverlay.get``."""
         return self._producers.get(producer_id, log_tick)
 
     def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
-        """See ``ProducerOverlay.note_joined``."""
+        """Record that entry `index` opens the producer's transaction. See ``ProducerOverlay.note_joined``."""
         self._producers.note_joined(producer_id, epoch, index, log_tick)
 
     def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:

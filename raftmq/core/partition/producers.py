@@ -236,7 +236,7 @@ def _not_ended(producer_id: ProducerId) -> NotReady:
 
 
 def advance(state: ProducerState | None, batch: SentBatch, placement: LogPosition) -> ProducerState:
-    """The state after an appended `batch` of an idempotent producer, or of a transaction."""
+    """Return the producer's state after an idempotent or transactional `batch` is appended."""
     before, last_end = _of_epoch(state, batch.producer_epoch)
     transaction = None if state is None else state.transaction
     if batch.transaction and (transaction is None or transaction.first_offset is None):
@@ -326,7 +326,7 @@ class ProducerTable:
         return len(self._states)
 
     def __iter__(self) -> Iterator[tuple[ProducerId, ProducerState]]:
-        """Every producer with its state, by the log tick of its last use."""
+        """Iterate over the producers and their states, least recently used first."""
         return iter(self._states.items())
 
     def is_expired(self, state: ProducerState, log_tick: int) -> bool:
@@ -334,21 +334,21 @@ class ProducerTable:
         return log_tick - state.log_tick >= self.expiry_ms and state.transaction is None
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
-        """The state of a producer as it counts at `log_tick`."""
+        """Return the producer's state, or None if it is unknown or has expired at `log_tick`."""
         state = self._states.get(producer_id)
         return None if state is None or self.is_expired(state, log_tick) else state
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """See `decide`. `log_tick` is that of the entry which is to carry the batch."""
+        """Decide whether to append `batch` (see `decide`). `log_tick` is that of the entry that will carry it."""
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
     def put(self, producer_id: ProducerId, state: ProducerState) -> None:
-        """Set the state of a producer, which thereby is the last one used."""
+        """Set a producer's state, and mark it as the most recently used."""
         self._states.pop(producer_id, None)
         self._states[producer_id] = state
 
     def expire(self, log_tick: int) -> list[ProducerId]:
-        """Forget every producer that no longer counts at `log_tick`; returns them."""
+        """Remove and return the producers that have expired at `log_tick`."""
         expired: list[ProducerId] = []
         for producer_id, state in self._states.items():
             if log_tick - state.log_tick < self.expiry_ms:
@@ -384,7 +384,10 @@ class ProducerOverlay:
         return len(self._noted)
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """See ``producers.decide``. `log_tick` is that of the entry which is to carry the batch."""
+        """Decide whether to append `batch` (see ``producers.decide``).
+
+        `log_tick` is that of the entry that will carry it.
+        """
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
@@ -395,13 +398,15 @@ class ProducerOverlay:
             self._note(producer_id, state, placement.index)
 
     def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
-        """Entry `index` has been proposed, in which messages are acknowledged in the producer's transaction. It was
-        decided by ``joined`` that they may be."""
+        """Record that the proposed entry `index` acknowledges queue messages in the producer's transaction.
+
+        ``joined`` must have allowed that.
+        """
         state = joined(self.get(producer_id, log_tick), producer_id, epoch, log_tick)
         self._note(producer_id, state, index, shared=True)
 
     def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
-        """The end of a producer's transaction has been proposed as entry `index`."""
+        """Record that the producer's transaction marker was proposed as entry `index`."""
         self._note(producer_id, ended(self.get(producer_id, log_tick), epoch, log_tick, number), index)
 
     def _note(self, producer_id: ProducerId, state: ProducerState, index: LogIndex, *, shared: bool = False) -> None:
@@ -419,7 +424,7 @@ class ProducerOverlay:
                 del self._states[producer_id]
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
-        """The state of a producer once everything that was proposed is applied, as it counts at `log_tick`."""
+        """Return the producer's state at `log_tick`, as it will be once all proposed entries are applied."""
         noted = self._states.get(producer_id)
         if noted is None:
             return self._table.get(producer_id, log_tick)

@@ -51,7 +51,7 @@ class Aborted:
     """The offset of its abort marker."""
 
     def encode(self) -> bytes:
-        """A serialised AbortedTransactionRow; `marker` is its key."""
+        """Serialise the transaction as an AbortedTransactionRow, whose key is `marker`."""
         fields = to_fields(self)
         del fields["marker"]
         return storage_pb2.AbortedTransactionRow(**fields).SerializeToString()
@@ -90,7 +90,7 @@ class Transactions:
     def restore(
         self, began: Offset | None, producers: Iterable[tuple[ProducerId, ProducerState]], aborted: Iterable[Aborted]
     ) -> None:
-        """Take over the state of an earlier run."""
+        """Restore the stored state."""
         self.began = began
         self._open.clear()
         found = [
@@ -102,7 +102,7 @@ class Transactions:
         self._aborted = sorted(aborted, key=_END)
 
     def __len__(self) -> int:
-        """How many are open, and have records."""
+        """Return the number of open transactions that have records."""
         return len(self._open)
 
     def __iter__(self) -> Iterator[Aborted]:
@@ -110,7 +110,7 @@ class Transactions:
         return iter(self._aborted)
 
     def last_stable(self, next_offset: Offset) -> Offset:
-        """Where readers end in a log that ends at `next_offset`."""
+        """Return the last stable offset of a log that ends at `next_offset`."""
         return next(iter(self._open.values()), next_offset)
 
     @property
@@ -119,13 +119,13 @@ class Transactions:
         return next(iter(self._open.items()), None)
 
     def wrote(self, producer_id: ProducerId, base_offset: Offset) -> None:
-        """A batch of an open transaction was applied."""
+        """Record that a batch of an open transaction was applied."""
         self._open.setdefault(producer_id, base_offset)
         if self.began is None:
             self.began = base_offset
 
     def end(self, producer_id: ProducerId, marker: Offset, *, commit: bool) -> Aborted | None:
-        """The end of a transaction was applied. Returns what readers are to leave out from now on, if anything."""
+        """Apply a transaction marker, and return the aborted transaction that readers must now skip, if any."""
         if self.began is None:
             self.began = marker
         first = self._open.pop(producer_id, None)
@@ -136,7 +136,7 @@ class Transactions:
         return aborted
 
     def forget(self, below: Offset) -> list[Aborted]:
-        """The log begins at `below` now. Returns the aborted transactions that nobody can meet any more."""
+        """Remove and return the aborted transactions that ended before the new log start, `below`."""
         gone = bisect_left(self._aborted, below, key=_END)
         forgotten, self._aborted = self._aborted[:gone], self._aborted[gone:]
         return forgotten
@@ -149,11 +149,11 @@ class Transactions:
         return self._aborted
 
     def aborted_in(self, first: Offset, end: Offset) -> list[Aborted]:
-        """The aborted transactions that may have records in [first, end), by their beginnings."""
+        """Return the aborted transactions that may have records in [first, end), sorted by first offset."""
         return aborted_in(self._aborted, first, end)
 
 
 def aborted_in(aborted: Sequence[Aborted], first: Offset, end: Offset) -> list[Aborted]:
-    """Those of `aborted` that may have records in [first, end), by their beginnings."""
+    """Return the transactions in `aborted` that may have records in [first, end), sorted by first offset."""
     found = aborted[bisect_left(aborted, first, key=_END) :]
     return sorted((one for one in found if one.first_offset < end), key=attrgetter("first_offset"))

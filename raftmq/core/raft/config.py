@@ -39,7 +39,7 @@ class RaftConfig:
     max_inflight_bytes: int = 4 * 1024 * 1024
     max_append_bytes: int = 256 * 1024
     max_uncommitted_bytes: int = 64 * 1024 * 1024
-    """A leader refuses proposals beyond this: its quorum is gone or slow (back-pressure)."""
+    """A leader rejects proposals beyond this many uncommitted bytes, because its quorum is lost or slow."""
     commit_notify_delay: int = 0
     """The minimum time that a leader waits for entries to carry a new commit index before it sends the index alone. If
     commits are slow, it waits up to a heartbeat interval. 0 means no wait. This delays no response to a producer, but

@@ -90,12 +90,12 @@ class Core:
         self.terms_refused = 0
         """The number of messages dropped for a term that no correct cluster can have reached."""
         self.heard_commit: LogIndex | None = None
-        """The highest commit index that a leader has named to this process, whether the log reaches so far or not."""
+        """The highest commit index that a leader has sent to this process, even if it is beyond the local log."""
         self.leader: ReplicaId | None = None
         self.led_until = LONG_AGO
         """The last tick at which the term of the log's last entry is known to have had its leader."""
         self.snapshot_ordered_in: tuple[Term, int] = (Term(0), 0)
-        """The term of the last order to install a snapshot, and its admission."""
+        """The term and the ``admission`` number of the last InstallSnapshot."""
         self.outbox = PendingReady()
         self._handed_out = restored.last_index  # the end of the log as the host knows it
         self._last_contact = last_contact
@@ -105,7 +105,7 @@ class Core:
         self._timer_start = now
         self._timer_length = 0
         self._quick_elections = 0
-        """How many more timers are drawn short: the leader is known to be gone, and no other has been heard yet."""
+        """The number of elections left that use a short timeout, because the leader is dead and no new one is known."""
         self.draw_timer()
         self.role: RoleBehaviour
         self.roles: Transitions
@@ -132,7 +132,7 @@ class Core:
         return not self.suspect and any(self.me in membership.all_voters for membership in in_doubt)
 
     def others(self, members: frozenset[ReplicaId]) -> list[ReplicaId]:
-        """`members` without this replica, in an order that is the same everywhere."""
+        """Return `members` without this replica, in a deterministic order."""
         return sorted(members - {self.me})
 
     # -- term and vote -------------------------------------------------------------------------------------------
@@ -160,7 +160,10 @@ class Core:
             self.role.membership_changed()
 
     def truncate(self, index: LogIndex) -> None:
-        """Remove what conflicts with the leader's log. Raises HistoryConflict where that is committed."""
+        """Remove the entries that conflict with the leader's log.
+
+        Raises HistoryConflict if one of them is committed.
+        """
         if index <= self.commit_index:
             raise HistoryConflict(f"conflict at {index}, but {self.commit_index} is committed")
         self.log.truncate(index)
@@ -173,7 +176,7 @@ class Core:
             self.role.membership_changed()
 
     def take_entries(self) -> tuple[Entry, ...]:
-        """What is to be appended to the host's log now."""
+        """Return the entries that the host must append to its log now, and clear them from the outbox."""
         entries, self.outbox.entries = tuple(self.outbox.entries), []
         self._handed_out = self.log.last
         return entries
@@ -188,17 +191,19 @@ class Core:
         self.memberships.drop_below(index)
 
     def completed(self, meta: SnapshotMeta) -> SnapshotMeta:
-        """`meta` with the configuration in force, where its sender did not know it.
+        """Return `meta`, with the configuration filled in if its sender did not know it.
 
-        A replica that was created as a newcomer, without one, has read the whole log since: if that holds no
-        configuration up to ``meta.index``, the one that the group was created with is still in force there. Replicas
-        that were there at the time know it; other newcomers learn the next one from the log, like the sender did.
+        A sender that joined the group without a configuration has since read the whole log. If the log holds no
+        configuration up to ``meta.index``, the group's initial one is still in force there. The original replicas know
+        it. Other new members learn the next one from the log, as the sender did.
         """
         return meta if meta.membership.voters else replace(meta, membership=self.memberships.oldest)
 
     def install(self, meta: SnapshotMeta, log: LogTerms | None) -> bool:
-        """A snapshot took the place of the log up to ``meta.index``; `log`: the entries that came with it.
-        Returns False when it came too late."""
+        """Replace the log up to ``meta.index`` with a snapshot, and return False if the snapshot is no longer needed.
+
+        `log` describes the entries that came with it.
+        """
         if not self.wants_snapshot(meta):
             return False
         meta = self.completed(meta)
@@ -218,7 +223,10 @@ class Core:
         return True
 
     def wants_snapshot(self, meta: SnapshotMeta) -> bool:
-        """Whether installing would lead forward. Not when the log holds its last entry: committing suffices."""
+        """Return whether the snapshot would advance this replica.
+
+        If the log holds its last entry, committing suffices.
+        """
         return meta.index > self.commit_index and not self.log.matches(meta.index, meta.term)
 
     # -- time and leader -----------------------------------------------------------------------------------------
@@ -240,7 +248,10 @@ class Core:
 
     @property
     def election_timeout(self) -> int:
-        """The configured one, or what the host finds that the leader, or a majority, needs now: see ``RaftConfig``."""
+        """The configured election timeout, or the host's adaptive timeout for the leader or a majority.
+
+        See ``RaftConfig``.
+        """
         least = self.config.election_timeout
         if self._adaptive_timeout is None:
             return least
@@ -255,11 +266,11 @@ class Core:
         self._timer_start, self._timer_length = self.now, timeout + self.rng.randrange(timeout)
 
     def lost_leader(self, turn: int) -> None:
-        """The leader is gone for certain: ask for votes soon, and soon again if an election comes to nothing.
+        """Shorten the election timer for the next few elections, because the leader is known to be dead.
 
-        The voters that are left do so one after the other, lest they take each other's votes. An election that is lost
-        all the same would otherwise cost a full timeout, although there is no leader to wait for. After some tries the
-        usual pace is better: then it is not bad luck that keeps the group from electing.
+        The remaining voters campaign one after another to avoid a split vote. A lost election would otherwise cost a
+        full timeout, although there is no leader to wait for. After a few attempts the normal timeout applies again,
+        since the failures are then unlikely to be chance.
         """
         if self.leader in (None, self.me):
             return
@@ -280,7 +291,7 @@ class Core:
         return self._timer_length >= self.config.election_timeout
 
     def heard_leader(self, leader: ReplicaId) -> None:
-        """A message of the present term's leader arrived: the election timer starts over."""
+        """Record a message from the current term's leader, and restart the election timer."""
         self.leader = leader
         self._quick_elections = 0
         self._leader_seen = self._timer_start = self.now
@@ -296,7 +307,7 @@ class Core:
             self.draw_timer()
 
     def elected(self) -> None:
-        """This replica leads."""
+        """Record that this replica has become the leader."""
         self.leader = self.me
         self._quick_elections = 0
 
@@ -307,7 +318,7 @@ class Core:
         self._leader_seen = LONG_AGO
 
     def merge_leader_contact(self) -> Tick:
-        """When the leader was last known alive, by what the core saw and what the host knows."""
+        """Merge the host's last contact with the leader into the core's, and return the later of the two ticks."""
         if self.leader is None:
             return LONG_AGO
         self._leader_seen = max(self._leader_seen, self.host_contact(self.leader))
@@ -342,7 +353,7 @@ class Core:
 
 
 Handlers = Mapping[type[Message], Callable[[Any, Any], None]]
-"""What a role does with each kind of message: its methods, called with the role and the message."""
+"""Maps each message type to the role's method that handles it."""
 
 
 class RoleBehaviour:
@@ -365,7 +376,7 @@ class RoleBehaviour:
         self.core = core
 
     def step(self, message: Message) -> None:
-        """Take a message of the present term. What the role has no handler for is stale, and dropped."""
+        """Handle a message of the current term. A message that the role has no handler for is stale, and is dropped."""
         handler = self.handlers.get(type(message))
         if handler is not None:
             handler(self, message)
@@ -378,18 +389,21 @@ class RoleBehaviour:
         return None
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Replicas that the host heard of at `since` or later: as long as it hears of all of them again within every
-        election timeout, ``tick`` would do nothing. Empty: there is something else that time alone brings about."""
+        """Return the replicas whose liveness is the only reason to tick, or [] if there are other reasons.
+
+        The host has heard from each at `since` or later. As long as it hears from all of them within every election
+        timeout, ``tick`` would do nothing.
+        """
         return []
 
     def persisted(self) -> None:
-        """More of the log, or a newer hard state, is durable."""
+        """React to more of the log, or a newer hard state, becoming durable."""
 
     def membership_changed(self) -> None:
-        """A configuration came into force, or was rolled back."""
+        """React to a configuration that took effect or was rolled back."""
 
     def asked_for_vote(self, candidate: ReplicaId) -> None:
-        """`candidate` believes that there is no leader."""
+        """React to a vote request, which shows that `candidate` knows of no leader."""
 
     def retire(self) -> None:
-        """The role ends: give up what waits in it."""
+        """Fail the role's pending work, because the role is ending."""

@@ -17,7 +17,7 @@ class RaftError(Exception):
 
 
 class NotLeader(RaftError):
-    """This replica does not lead, or is handing its leadership over."""
+    """This replica is not the leader, or is transferring its leadership."""
 
 
 class TooMuchUncommitted(RaftError):
@@ -33,5 +33,8 @@ class TransferRefused(RaftError):
 
 
 class HistoryConflict(AssertionError):
-    """The leader's log contradicts an entry that is committed here. With disks that keep what they synced this cannot
-    happen: a majority of the group's disks lost entries, or was put back from copies that do not fit this one."""
+    """The leader's log contradicts an entry that is committed here.
+
+    This cannot happen if disks keep what they synced: a majority of the group's disks lost entries, or was restored
+    from copies that do not match this one.
+    """

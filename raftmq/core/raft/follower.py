@@ -1,4 +1,4 @@
-"""A follower: takes what its leader sends, and asks for an election when it hears none (Raft, section 5)."""
+"""The follower role, which accepts the leader's entries and campaigns when the leader is silent (Raft, section 5)."""
 
 from __future__ import annotations
 
@@ -52,8 +52,10 @@ class Follower(RoleBehaviour):
         self._reply(message, verified)
 
     def _take(self, entry: Entry) -> None:
-        """Append `entry` unless it is here. Only a different term at its index is a conflict: a message that is
-        short, late or doubled says nothing about what follows its last entry, so nothing is cut on its account.
+        """Append `entry` unless the log has it.
+
+        Only a different term at its index is a conflict. A short, late or duplicated message says nothing about later
+        entries, so it never truncates them.
         """
         log = self.core.log
         if entry.index < log.start or log.matches(entry.index, entry.term):
@@ -63,16 +65,17 @@ class Follower(RoleBehaviour):
         self.core.append(entry)
 
     def _commit(self, leader_commit: LogIndex, verified: LogIndex) -> None:
-        """The leader's commit index, but no further than this message has shown the logs to be equal."""
+        """Advance to the leader's commit index, but only as far as this message has shown the logs to match."""
         index = min(leader_commit, verified)
         if index > self.core.commit_index:
             self.core.commit_to(index)
 
     def _clear_suspicion(self, message: AppendEntries, verified: LogIndex) -> None:
-        """A suspect never voted in this term (the host raised it above every vote), so this leader was elected
-        without it, after the loss, and holds every committed entry. Once the leader has committed an entry of
-        its own term, its commit index covers all of them; once this log is verified up to there, nothing that
-        was lost is missing any more.
+        """Clear the suspect flag once this replica has recovered every committed entry.
+
+        A suspect never voted in this term (the host raised its term above every vote), so this leader was elected
+        without it, after the loss, and holds every committed entry. Once the leader has committed an entry of its own
+        term, its commit index covers all of them. Once this log is verified up to that index, nothing is missing.
         """
         commit = message.commit_index
         if commit <= verified and self.core.log.matches(commit, message.term):
@@ -102,7 +105,7 @@ class Follower(RoleBehaviour):
         core.send_after_persist(reply)
 
     def on_heartbeat(self, message: Heartbeat) -> None:
-        """The leader has capped the commit index by what this replica acknowledged to it in this term."""
+        """Handle a heartbeat. The leader has capped its commit index at what this replica acknowledged in this term."""
         core = self.core
         core.heard_leader(message.source)
         self._commit(message.commit_index, core.log.last)
@@ -123,7 +126,9 @@ class Follower(RoleBehaviour):
         self._reply(message, meta.index)
 
     def on_timeout_now(self, message: TimeoutNow) -> None:
-        """The leader hands over: no pre-vote, because its answer is known (dissertation, section 3.10)."""
+        """Campaign without a pre-vote, because the leader is transferring its leadership (dissertation, section
+        3.10).
+        """
         core = self.core
         if core.leader == message.source and core.may_campaign:
             core.roles.campaign(transfer=True)
@@ -137,8 +142,7 @@ class Follower(RoleBehaviour):
 
 
 def snapshot_reply(core: Core, index: LogIndex) -> None:
-    """Tell the leader that the snapshot it ordered is installed. Another leader than the one that ordered it learns it
-    when it asks."""
+    """Tell the leader that the snapshot it ordered is installed. A different leader learns this when it next probes."""
     if core.leader is not None and core.leader != core.me:
         term, admission = core.snapshot_ordered_in
         reply = AppendReply(

@@ -38,18 +38,20 @@ from raftmq.core.raft.leader import Leader
 from raftmq.core.raft.types import Membership
 
 ERA = 1 << 20
-"""Terms in an era: more elections than a group has between two recoveries, or than lost replicas held by themselves."""
+"""The number of terms in an era. It exceeds the elections that a group holds between two recoveries, and those that
+lost replicas can hold on their own.
+"""
 _PART = 1 << 10
 """The terms of an era that are reserved for each node."""
 
 
 def era(term: Term) -> int:
-    """How many recoveries went before this term."""
+    """Return the number of forced recoveries that preceded `term`."""
     return term // ERA
 
 
 def next_era(newest: Term, leader: ReplicaId) -> Term:
-    """The term in which `leader` is to lead alone. `newest`: the highest that any replica which is left knows."""
+    """Return the term in which `leader` is to lead alone. `newest` is the highest term of any surviving replica."""
     return Term((era(newest) + 1) * ERA + leader.node * _PART % ERA)
 
 
@@ -59,7 +61,10 @@ class ForcedReconfiguration:
     _core: Core
 
     def stand_back(self, term: Term, now: Tick) -> None:
-        """Step 1. Raises MembershipRefused where this replica knows of `term`, or of a later one."""
+        """Enter `term` as a follower (step 1).
+
+        Raises MembershipRefused if this replica knows of it or of a later term.
+        """
         core = self._core
         core.advance_clock(now)
         if term <= core.term:
@@ -68,7 +73,10 @@ class ForcedReconfiguration:
         core.suspect = True
 
     def lead_alone(self, term: Term, learners: frozenset[ReplicaId], now: Tick) -> None:
-        """Step 2, once every replica that is left has stood back in `term` durably. Raises MembershipRefused."""
+        """Become the only voter and the leader (step 2).
+
+        Every surviving replica must have durably completed ``stand_back`` in `term`. Raises MembershipRefused.
+        """
         core = self._core
         core.advance_clock(now)
         if core.term != term or not core.suspect or core.hard_state.vote is not None or core.leader is not None:

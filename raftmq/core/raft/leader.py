@@ -1,4 +1,4 @@
-"""A leader: orders appends, commits what a quorum holds, confirms reads (Raft, sections 5.3, 5.4, 6, 8).
+"""The leader role, which replicates and commits entries and confirms reads (Raft, sections 5.3, 5.4, 6 and 8).
 
 Its own disk is a voter like any other: its match index is what ``persisted`` reported. Appends may leave
 before that (dissertation, section 10.2.1), so a follower's disk may well be first.
@@ -66,7 +66,7 @@ class ReadRounds:
         return self.newest
 
     def confirm(self, number: int) -> list[ReadGrant]:
-        """A quorum has answered round `number` or a later one."""
+        """Return the reads that are granted now that a quorum has answered round `number` or a later one."""
         granted: list[ReadGrant] = []
         while self._rounds and self._rounds[0].number <= number:
             done = self._rounds.popleft()
@@ -74,7 +74,7 @@ class ReadRounds:
         return granted
 
     def abandon(self) -> list[int]:
-        """Leadership is lost: every request that was not answered."""
+        """Remove and return all unanswered read requests, because leadership is lost."""
         waiting = [request for done in self._rounds for request in done.requests] + self._requests
         self._rounds.clear()
         self._requests = []
@@ -82,7 +82,7 @@ class ReadRounds:
 
 
 ALWAYS = 2**62
-"""What this replica counts for in quorums over contacts and read rounds: it always agrees with itself."""
+"""The leader's own value in quorums over contact times and read rounds, since it always agrees with itself."""
 
 
 class Leader(RoleBehaviour):
@@ -134,7 +134,7 @@ class Leader(RoleBehaviour):
 
     @property
     def commits_own_term(self) -> bool:
-        """Its no-op is committed, and with it everything that earlier leaders have committed."""
+        """Whether the leader's no-op is committed, and with it everything that earlier leaders committed."""
         return self.core.commit_index >= self._first_index
 
     @property
@@ -184,7 +184,7 @@ class Leader(RoleBehaviour):
         self._confirm_reads()  # a quorum of the new configuration may have answered already
 
     def _configuration_committed(self) -> None:
-        """Leave a joint configuration as soon as it is committed; go when committed out of the group."""
+        """Leave a joint configuration once it is committed, and step down once this replica's removal is committed."""
         core = self.core
         if core.memberships.current_index > core.commit_index:
             return
@@ -195,8 +195,11 @@ class Leader(RoleBehaviour):
             self._depart()
 
     def _depart(self) -> None:
-        """Removed, and the removal is committed (section 6). The voter that holds most of the log is asked to
-        take over at once; if it cannot, the rest elect a leader when their timers run out."""
+        """Step down after this replica's removal is committed (section 6).
+
+        The voter with the longest log is asked to take over at once. If it cannot, the others elect a leader when their
+        timers expire.
+        """
         core = self.core
         best = max(core.membership.voters, key=lambda voter: (self.match_index(voter), voter))
         core.send_now(TimeoutNow(core.me, best, core.term))
@@ -238,7 +241,7 @@ class Leader(RoleBehaviour):
         return self.reads.has_requests and self.commits_own_term
 
     def begin_read_round(self) -> None:
-        """One round for everything that was asked since the last one."""
+        """Start one heartbeat round for all reads that were requested since the last round."""
         self.replication.heartbeat(self.reads.begin(self.core.commit_index))
         self._heartbeat_at = self.core.now
         self._confirm_reads()
@@ -289,7 +292,7 @@ class Leader(RoleBehaviour):
     handlers: ClassVar[Handlers] = {AppendReply: on_append_reply, HeartbeatReply: on_heartbeat_reply}
 
     def asked_for_vote(self, candidate: ReplicaId) -> None:
-        """A member that looks for a leader does not know that there is one: it gets a message at once."""
+        """Contact a member that asks for votes at once, since it does not know that there is a leader."""
         progress = self.replication.get(candidate)
         if progress is not None:
             progress.poke()
@@ -321,8 +324,10 @@ class Leader(RoleBehaviour):
             self.has_appends = True
 
     def _has_quorum(self) -> bool:
-        """Whether a quorum answered within the last election timeout; a leader without one steps down, so that
-        the other side of a partition is not alone in knowing (dissertation, section 6.2)."""
+        """Return whether a quorum responded within the last election timeout.
+
+        A leader without one steps down (CheckQuorum; dissertation, section 6.2).
+        """
         core = self.core
         heard = quorum_value(core.membership, self._last_contact)
         if heard is None:

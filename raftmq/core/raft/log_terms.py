@@ -1,4 +1,4 @@
-"""The log as the core knows it: which term each index has. No entries, no sizes, no payloads.
+"""The core's view of the log, which holds only the term of each index and no entries.
 
 Terms never fall along a log, so a handful of *runs* (term, first index) says all there is:
 
@@ -21,7 +21,7 @@ from raftmq.common.ids import LogIndex, Term
 
 
 class LogTerms:
-    """Term runs over ``start`` .. ``last``; empty when ``last == start - 1``."""
+    """The terms of the entries from ``start`` to ``last``, run-length encoded. It is empty if ``last == start - 1``."""
 
     __slots__ = ("_firsts", "_terms", "last", "start", "start_term")
 
@@ -49,7 +49,7 @@ class LogTerms:
         return self._terms[-1] if self._terms else self.start_term
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """The term of the entry at `index`, from ``start - 1`` to ``last``; None outside."""
+        """Return the term of the entry at `index`, or None unless `index` is between ``start - 1`` and ``last``."""
         if index == self.start - 1:
             return self.start_term
         if not self.start <= index <= self.last:
@@ -61,7 +61,7 @@ class LogTerms:
         return self.term_at(index) == term
 
     def is_up_to_date(self, last_index: LogIndex, last_term: Term) -> bool:
-        """Whether a log that ends so is at least as up to date as this one (Raft, section 5.4.1)."""
+        """Return whether a log with this last entry is at least as up to date as this one (Raft, section 5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last)
 
     def append(self, index: LogIndex, term: Term) -> None:
@@ -101,7 +101,7 @@ class LogTerms:
         self._firsts, self._terms = [], []
 
     def runs_between(self, first: LogIndex, last: LogIndex) -> tuple[tuple[Term, LogIndex], ...]:
-        """The runs that cover `first` .. `last`; the first of them is cut to begin at `first`."""
+        """Return the term runs that cover `first` to `last`. The first run is cut to begin at `first`."""
         if last < first:
             return ()
         assert self.start <= first <= last <= self.last, f"{first}..{last} of {self.start}..{self.last}"
@@ -111,7 +111,8 @@ class LogTerms:
         return tuple(zip(self._terms[low:high], firsts, strict=True))
 
     def conflict_hint(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
-        """The largest index at or below `index` where a log with `term` at `index` may still agree with this one.
+        """Return the largest index up to `index`, with its term, where a log with `term` at `index` may still agree
+        with this one.
 
         Terms never fall along a log, so the other log has nothing above `term` at or below `index`: wherever
         this log has a higher term there, the two differ, and whole runs are skipped at once (Raft, end of
@@ -135,7 +136,7 @@ class _Mark:
     durable_to: LogIndex
     """The index that the mark vouches for. Invariant: it is <= index, and no truncation has touched it since."""
     count: int = 1
-    """How many Readies in a row had this very mark (an idle group must not gather marks)."""
+    """The number of consecutive Readies with this mark. Counting keeps an idle group from accumulating marks."""
 
 
 class Durability:
@@ -176,7 +177,7 @@ class Durability:
         return len(self._in_flight)
 
     def issue(self, term: Term, last: LogIndex) -> None:
-        """A Ready goes out with this mark."""
+        """Record that a Ready was issued with this persistence mark."""
         newest = self._in_flight[-1] if self._in_flight else None
         if newest is not None and (newest.term, newest.index, newest.durable_to) == (term, last, last):
             newest.count += 1
@@ -184,14 +185,14 @@ class Durability:
             self._in_flight.append(_Mark(term, last, last))
 
     def withdraw(self) -> None:
-        """The mark that was issued last will not come back."""
+        """Withdraw the most recent mark, which the host will not report as persisted."""
         newest = self._in_flight[-1]
         newest.count -= 1
         if newest.count == 0:
             self._in_flight.pop()
 
     def truncated(self, index: LogIndex) -> None:
-        """Entries at or after `index` have left the log: no mark issued so far speaks for them any more."""
+        """Record that entries from `index` on were truncated, so that no mark issued so far vouches for them."""
         kept = LogIndex(index - 1)
         self.index = min(self.index, kept)
         for mark in self._in_flight:
@@ -213,5 +214,5 @@ class Durability:
         return True
 
     def snapshot(self, index: LogIndex) -> None:
-        """Everything up to `index` is durable by other means."""
+        """Record that a snapshot has made everything up to `index` durable."""
         self.index = max(self.index, index)

@@ -26,7 +26,7 @@ from raftmq.core.raft.types import Membership
 
 
 class VoteResult(Enum):
-    """What a set of votes amounts to so far."""
+    """The outcome of an election, given the votes so far."""
 
     WON = "won"
     LOST = "lost"
@@ -34,7 +34,7 @@ class VoteResult(Enum):
 
 
 def halves(membership: Membership) -> tuple[frozenset[ReplicaId], ...]:
-    """The sets of voters each of which must agree."""
+    """Return the voter sets that each need a majority: two in a joint configuration, and otherwise one."""
     return (membership.voters, membership.outgoing) if membership.is_joint else (membership.voters,)
 
 
@@ -44,7 +44,7 @@ def majority(voters: int) -> int:
 
 
 def quorum_value(membership: Membership, value_of: Callable[[ReplicaId], int]) -> int | None:
-    """The largest number that a quorum has reached. None: there are no voters.
+    """Return the largest value that a quorum has reached, or None if there are no voters.
 
     For match indexes, this is the index that is safe to commit. For contact ticks, it is when a quorum was last heard.
     For acknowledged rounds, it is the last read round that a quorum confirmed.
@@ -59,7 +59,7 @@ def quorum_value(membership: Membership, value_of: Callable[[ReplicaId], int]) -
 
 
 def vote_result(membership: Membership, votes: Mapping[ReplicaId, bool]) -> VoteResult:
-    """WON when every half has a majority of yes, LOST when some half can no longer get one."""
+    """Return WON if every voter set has a majority in favour, and LOST if one of them can no longer get it."""
     results = [_half_result(voters, votes) for voters in halves(membership)]
     if VoteResult.LOST in results:
         return VoteResult.LOST
@@ -77,7 +77,7 @@ def _half_result(voters: frozenset[ReplicaId], votes: Mapping[ReplicaId, bool]) 
 
 
 def first_step(current: Membership, target: Membership) -> Membership:
-    """The configuration to append now in order to get from `current` to `target`.
+    """Return the configuration to append next in order to get from `current` to `target`.
 
     It is `target` itself when at most one voter is added or removed: any majority of the one then meets any
     majority of the other. Else it is the joint configuration of both. Raises MembershipRefused.
@@ -97,7 +97,7 @@ def first_step(current: Membership, target: Membership) -> Membership:
 
 
 def leave(joint: Membership) -> Membership:
-    """The second half of a joint change: the incoming voters alone."""
+    """Return the configuration that follows a joint one, which drops the outgoing voters."""
     assert joint.is_joint, "only a joint configuration can be left"
     return Membership(voters=joint.voters, learners=joint.learners)
 
@@ -125,16 +125,16 @@ class MembershipLog:
 
     @property
     def oldest(self) -> Membership:
-        """The newest applied one."""
+        """The oldest configuration that is kept, which is the most recently applied one."""
         return self._memberships[0]
 
     def at(self, index: LogIndex) -> Membership | None:
-        """The configuration in force at `index`. None: it was dropped."""
+        """Return the configuration in force at `index`, or None if it was dropped."""
         position = bisect_right(self._indexes, index) - 1
         return self._memberships[position] if position >= 0 else None
 
     def since(self, index: LogIndex) -> list[Membership]:
-        """The configuration in force at `index`, and every later one."""
+        """Return the configuration in force at `index` and every later one."""
         return self._memberships[max(bisect_right(self._indexes, index) - 1, 0) :]
 
     def append(self, index: LogIndex, membership: Membership) -> None:

@@ -22,7 +22,7 @@ from raftmq.core.raft.types import Entry, HardState, Role, SnapshotMeta
 
 @frozen
 class Message:
-    """What all messages carry."""
+    """The fields that all Raft messages share."""
 
     source: ReplicaId
     target: ReplicaId
@@ -104,8 +104,10 @@ class HeartbeatReply(Message):
 
 @frozen
 class InstallSnapshot(Message):
-    """The follower needs entries that the leader no longer has: it is to fetch the snapshot named here.
-    ``admission`` as in ``AppendEntries``."""
+    """Tells a follower to fetch the named snapshot, because the leader no longer has the entries that it needs.
+
+    ``admission`` has the same meaning as in ``AppendEntries``.
+    """
 
     snapshot: SnapshotMeta
     admission: int = 0
@@ -152,19 +154,19 @@ class Ready:
     """One round's work, in the order in which the host must do it. See ``RaftNode`` for the contract."""
 
     hard_state: HardState | None
-    """To be written with ``entries``, in one atomic batch. None: unchanged."""
+    """The hard state to write in one atomic batch with ``entries``, or None if it is unchanged."""
     truncate_from: LogIndex | None
     """Every entry at or after this index is to be removed in the same batch, before ``entries``."""
     entries: tuple[Entry, ...]
-    """To be appended, contiguous, starting at ``truncate_from`` or at the end of the log."""
+    """The contiguous entries to append, starting at ``truncate_from`` or at the end of the log."""
     snapshot: SnapshotMeta | None
-    """A snapshot that a leader orders this replica to fetch and install. None: nothing ordered. The order is repeated
-    while the leader hears nothing: a fetch that is in progress continues.
+    """The snapshot that the leader has ordered this replica to fetch and install, if any. The leader repeats the order
+    until it gets a reply, and a fetch that is in progress then continues.
     """
     send_now: tuple[Message, ...]
-    """May leave before the batch is durable."""
+    """Messages that may be sent before the batch is durable."""
     send_after_persist: tuple[Message, ...]
-    """Must not leave before hard state and entries of this and every earlier Ready are durable."""
+    """Messages that must wait until the hard state and entries of this and every earlier Ready are durable."""
     committed_to: LogIndex
     """Entries above the applied index up to here may be applied."""
     reads: tuple[ReadGrant, ...]
@@ -175,6 +177,6 @@ class Ready:
     leader: ReplicaId | None
     term: Term
     suspect: bool
-    """False after True: the replica has been cleared; the host writes that down."""
+    """Whether the replica is suspect. When this changes to False, the host must persist the change."""
     persist_mark: LogIndex
     """The last index of the log after this Ready: to be handed back by ``persisted(term, persist_mark)``."""

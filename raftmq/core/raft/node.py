@@ -47,7 +47,7 @@ from raftmq.core.raft.types import Entry, EntryKind, HardState, InitialState, Me
 from raftmq.core.raft.voting import Candidate, PreCandidate
 
 LIMIT = 2**62
-"""No term or index of an honest cluster comes anywhere near."""
+"""An upper bound on terms and indexes, which no correct cluster comes near."""
 TERM_JUMP_MAX = 2**32
 """The most that a message's term may exceed the replica's own. One election per second takes a century to get there.
 Without this limit, one forged message could use up all terms, and the group could never elect again.
@@ -102,7 +102,9 @@ def _indexes(*numbers: int) -> bool:
 
 
 def _entries_fit(message: AppendEntries) -> bool:
-    """Contiguous after ``prev_index``, terms that never fall nor exceed the leader's, configurations complete."""
+    """Return whether the entries follow ``prev_index`` without gaps, their terms neither decrease nor exceed the
+    leader's, and their configurations are complete.
+    """
     if (
         not _indexes(message.prev_index, message.commit_index, message.admission)
         or not 0 <= message.prev_term <= message.term
@@ -121,7 +123,7 @@ def _entries_fit(message: AppendEntries) -> bool:
 
 
 class Transitions:
-    """How roles replace each other. The one module that knows them all, so that they need not know each other.
+    """Switches between roles. Only this class knows all roles, so that they need not know each other.
 
     Each of these replaces ``core.role``: a role must do nothing more after it called one.
     """
@@ -142,8 +144,10 @@ class Transitions:
             core.heard_leader(leader)
 
     def pre_campaign(self) -> None:
-        """Ask whether an election could be won, without changing the term. Where the host has other elections to hold
-        first: wait, without the leader that was silent for too long."""
+        """Start a pre-vote, which does not change the term.
+
+        If the host has other elections to hold first, forget the silent leader and wait.
+        """
         if not self._core.campaign_allowed():
             self.follow()
             self._core.forget_leader()
@@ -154,7 +158,7 @@ class Transitions:
         standing.start()
 
     def campaign(self, transfer: bool = False) -> None:
-        """Enter a new term and ask for votes. `transfer`: on the order of the leader."""
+        """Enter a new term and ask for votes. `transfer` means that the leader ordered the election."""
         standing = Candidate(self._core)
         self._enter(standing)
         standing.start(transfer)
@@ -208,7 +212,7 @@ class RaftNode(ForcedReconfiguration):
 
     # -- inputs ------------------------------------------------------------------------------------------------
     def tick(self, now: Tick) -> None:
-        """Time has passed. May be called at any time; needs to be called when ``deadline()`` is reached."""
+        """Advance the clock and run due timers. Call this when ``deadline()`` is reached; extra calls are harmless."""
         self._core.advance_clock(now)
         self._core.role.tick()
 
@@ -240,7 +244,9 @@ class RaftNode(ForcedReconfiguration):
         core.role.step(message)
 
     def _answers_pre_vote(self, message: Message) -> bool:
-        """A granted pre-vote names the term that was asked about, which no replica has entered."""
+        """Return whether `message` is a granted pre-vote, whose term is the proposed one that no replica has
+        entered.
+        """
         return isinstance(message, VoteReply) and message.pre_vote and message.granted
 
     def _answer_stale(self, message: Message) -> None:
@@ -294,14 +300,18 @@ class RaftNode(ForcedReconfiguration):
             core.roles.pre_campaign()
 
     def leader_lost(self, now: Tick, turn: int = 0) -> None:
-        """The host has proof that the leader's process is gone. The voters that are left ask for votes in turns; all
-        replicas of a group must be given the same `turn`, which decides whose is the first."""
+        """Report that the host has proof that the leader's process is gone.
+
+        The remaining voters campaign one after another. `turn` decides which goes first, and must be the same for all
+        replicas of the group.
+        """
         self._core.advance_clock(now)
         self._core.lost_leader(turn)
 
     def member_restarted(self, member: ReplicaId, is_new_process: bool = True) -> None:
-        """The host saw a new boot count of `member`, or (not `is_new_process`) a new stream to the same one: its
-        progress goes back to probe.
+        """Report that `member` has restarted or, if not `is_new_process`, reconnected.
+
+        Its progress returns to PROBE.
 
         What it acknowledged before stays counted (it was durable), but is probed again. A new process is not in sync
         before its first answer (``member_suspect``): its disk may have lost what the one before had synced.
@@ -310,17 +320,25 @@ class RaftNode(ForcedReconfiguration):
             self._core.role.member_restarted(member, is_new_process)
 
     def persisted(self, term: Term, index: LogIndex) -> None:
-        """The batches of every Ready up to the one with this mark are durable. To be called at most once for each, in
-        their order: marks may look alike, and the oldest is meant. Late or stale marks are ignored."""
+        """Report that every Ready up to the one with this mark is durable.
+
+        Call this at most once per Ready, in order, because equal marks are matched to the oldest Ready. Late or stale
+        marks are ignored.
+        """
         if self._core.durability.persisted(term, index):
             self._core.role.persisted()
 
     def nothing_to_persist(self) -> None:
-        """The newest Ready has no hard state, truncation or entries, and its mark will not come back."""
+        """Report that the latest Ready has no hard state, truncation or entries, so ``persisted`` will not be
+        called.
+        """
         self._core.durability.withdraw()
 
     def applied(self, index: LogIndex) -> None:
-        """The state machine has taken everything up to `index` (at most the commit index; never less than before)."""
+        """Report that the state machine has applied the log up to `index`.
+
+        The index must not decrease or exceed the commit index.
+        """
         self._core.applied(index)
         if isinstance(self._core.role, Leader):
             self._core.role.has_appends = True
@@ -330,7 +348,7 @@ class RaftNode(ForcedReconfiguration):
         return self._core.wants_snapshot(meta)
 
     def begin_install(self, meta: SnapshotMeta) -> bool:
-        """Whether a snapshot that was ordered a while ago is still of use. Then there may be a new Ready.
+        """Return whether a snapshot that was ordered earlier is still needed. The call may produce a new Ready.
 
         To be asked right before the host puts it in place of the log: meanwhile the log may have caught up, and the
         snapshot would throw away what this replica has acknowledged. It may also be of a term that this replica has
@@ -344,9 +362,9 @@ class RaftNode(ForcedReconfiguration):
         return True
 
     def snapshot_installed(self, meta: SnapshotMeta, log: LogTerms | None = None) -> None:
-        """The snapshot that a Ready ordered (or a newer one) is durable in place of the log up to ``meta.index``.
+        """Report that the ordered snapshot, or a newer one, has durably replaced the log up to ``meta.index``.
 
-        `log`: entries up to there that came with it, and can be sent on. None: there are none.
+        `log` describes the entries that came with the snapshot and can be sent to others, or is None if there are none.
 
         Everything that the log held is gone: it ended before the snapshot, or conflicted with it (otherwise
         ``begin_install`` said no, and the host did nothing but call this). Readies taken before are durable too.
@@ -357,7 +375,7 @@ class RaftNode(ForcedReconfiguration):
         snapshot_reply(core, meta.index)
 
     def compact(self, start_index: LogIndex) -> None:
-        """The host no longer has entries below ``start_index`` (which must not exceed applied + 1)."""
+        """Report that the host has removed the entries below ``start_index``, which must not exceed applied + 1."""
         assert start_index <= self._core.applied_index + 1, "entries that are not applied are still needed"
         self._core.log.compact(start_index)
 
@@ -379,7 +397,7 @@ class RaftNode(ForcedReconfiguration):
         )
 
     def ready(self) -> Ready:
-        """Hand over everything that waits."""
+        """Return all pending work as a Ready."""
         core = self._core
         if isinstance(core.role, Leader):
             core.role.has_appends = False
@@ -412,22 +430,24 @@ class RaftNode(ForcedReconfiguration):
         return core.commit_index, core.role.role, core.leader, core.hard_state, core.suspect
 
     def append_targets(self) -> Iterable[ReplicaId]:
-        """Members for whom ``next_append`` has something, in order. Empty unless leader."""
+        """Return the members for which ``next_append`` has a message, in order. Only a leader has any."""
         role = self._core.role
         return role.replication.targets() if isinstance(role, Leader) else []
 
     def next_append(self, target: ReplicaId, bare: bool = False) -> AppendOrder | None:
-        """The next message to `target`; the same one again until ``sent`` was called for it. ``bare``: without entries,
-        if there is one to be sent. It may find that `target` needs a snapshot instead: then there is a new Ready."""
+        """Return the next append for `target`, which stays the same until ``sent`` is called for it.
+
+        With `bare`, the append carries no entries. If `target` needs a snapshot instead, there is a new Ready.
+        """
         role = self._core.role
         return role.replication.next_append(target, bare) if isinstance(role, Leader) else None
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
-        """The message for `order`, with `entries`: all of its range or a beginning of it, at least one."""
+        """Build the message for `order` and record it as sent. `entries` is the order's range or a non-empty prefix."""
         return self._leader().replication.sent(order, entries)
 
     def deadline(self) -> Tick | None:
-        """The next tick at which ``tick`` matters. None: only an input can change anything."""
+        """Return the next tick at which ``tick`` must be called, or None if only an input can change anything."""
         return self._core.role.deadline()
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
@@ -439,7 +459,7 @@ class RaftNode(ForcedReconfiguration):
         return self._core.role.idle_while_alive(since)
 
     def status(self) -> RaftStatus:
-        """A consistent picture of this replica."""
+        """Return a consistent view of this replica's state."""
         core = self._core
         leader = core.role if isinstance(core.role, Leader) else None
         learners = core.membership.learners
@@ -462,7 +482,7 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def terms_refused(self) -> int:
-        """Messages dropped since the start for a term that no honest cluster can have come to: they are forged."""
+        """The number of messages dropped as forged since the start, for a term that no correct cluster can reach."""
         return self._core.terms_refused
 
     # cheap views, for the host's every round
@@ -475,7 +495,7 @@ class RaftNode(ForcedReconfiguration):
         return self._core.role.role
 
     def leads(self, term: Term) -> bool:
-        """This replica is the leader of `term`, and that is the present one."""
+        """Return whether `term` is the current term and this replica is its leader."""
         core = self._core
         return core.role.role is Role.LEADER and core.hard_state.term == term
 
@@ -489,7 +509,7 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def persisted_index(self) -> LogIndex:
-        """The end of what is known to be durable of the log as it is now."""
+        """The highest index of the current log that is known to be durable."""
         return self._core.durability.index
 
     @property
@@ -498,7 +518,7 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def heard_commit(self) -> LogIndex | None:
-        """The highest commit index that a leader has named to this process; None: none has. Not capped by this log."""
+        """The highest commit index that a leader has sent to this process, if any. It may be beyond the local log."""
         return self._core.heard_commit
 
     @property
@@ -519,23 +539,29 @@ class RaftNode(ForcedReconfiguration):
         return self._core.suspect
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """The term of the entry at `index`. None: not in the log (any more)."""
+        """Return the term of the entry at `index`, or None if it is not in the log."""
         return self._core.log.term_at(index)
 
     def membership_at(self, index: LogIndex) -> Membership | None:
-        """The configuration in force at `index`, applied or later. None: it is not known any more."""
+        """Return the configuration in force at `index` (the applied index or later), or None if it was dropped."""
         return self._core.memberships.at(index)
 
     def match_index(self, member: ReplicaId) -> LogIndex:
-        """Leader only: what `member` is known to hold durably (for itself: its own persisted index)."""
+        """Return the highest index that `member` holds durably, which for the leader is its persisted index.
+
+        Only a leader may call this.
+        """
         return self._leader().match_index(member)
 
     def member_suspect(self, member: ReplicaId) -> bool:
-        """Leader only: whether `member` called itself suspect, or has not answered since it restarted."""
+        """Return whether `member` reported itself suspect or has not responded since it restarted.
+
+        Only a leader may call this.
+        """
         progress = self._leader().replication.get(member)
         return progress is not None and progress.suspect
 
     def can_serve(self) -> bool:
-        """Leader, and its own term's no-op is committed AND applied."""
+        """Whether this replica is the leader and the no-op of its term is both committed and applied."""
         role = self._core.role
         return isinstance(role, Leader) and role.can_serve

@@ -59,28 +59,28 @@ class Progress:
     config: RaftConfig
     next_index: LogIndex
     contact: Tick
-    """When it last answered in this term (as seen by the core alone)."""
+    """The tick of the member's last response in this term, not counting the host's heartbeats."""
     stretched: Callable[[int], int] = int
-    """How long a wait has to be now, given its length where no node is late: see ``Core.stretched``."""
+    """Scales a timeout by the adaptive election timeout. See ``Core.stretched``."""
     admission: int = 0
-    """Counts the newcomers of this term; 0: a member since the leader was elected."""
+    """The number of the membership change that added the member in this term, or 0 if it was there at the election."""
     match_index: LogIndex = LogIndex(0)
     state: ProgressState = ProgressState.PROBE
     suspect: bool = False
-    """Not to be counted as in sync: it called itself suspect, or its process is new and has not said a word yet."""
+    """Whether the member must not count as in sync: it reported itself suspect, or restarted and has not responded."""
     _cleared: bool = False
     pending_snapshot: LogIndex = LogIndex(0)
     commit_known: LogIndex = LogIndex(0)
     """The commit index that the member has confirmed."""
     round_acked: int = 0
-    """The newest read round that it answered."""
+    """The latest read round that the member has acknowledged."""
     _commit_sent: LogIndex = LogIndex(0)
     _window: deque[tuple[LogIndex, int]] = field(default_factory=deque)
     _window_bytes: int = 0
     _waiting_since: Tick | None = None
-    """PROBE, SNAPSHOT: when the message that waits for an answer was sent. None: free to send, or to be repeated."""
+    """In PROBE and SNAPSHOT, when the unanswered message was sent. None means that a message may be sent."""
     _ordered_at: Tick = Tick(0)
-    """SNAPSHOT: when the order was sent last."""
+    """In SNAPSHOT, when InstallSnapshot was last sent."""
     _unanswered: int = 0
     """The number of consecutive unanswered probes (PROBE) or loss checks (REPLICATE)."""
     _is_loss_check_due: bool = False
@@ -126,7 +126,7 @@ class Progress:
 
     @property
     def wants_entries(self) -> bool:
-        """False for the repetition of an unanswered probe, and for a loss check."""
+        """Whether the next append carries entries. A repeated probe and a loss check do not."""
         return not (self._unanswered if self.state is ProgressState.PROBE else self._is_loss_check_due)
 
     @property
@@ -135,7 +135,7 @@ class Progress:
         return Tick(self._moved_at + (self._timeout if self._unanswered else self._timeout // 2))
 
     def retry_at(self, commit: LogIndex) -> Tick | None:
-        """When ``retry`` has something to do. None: nothing waits for an answer."""
+        """Return the tick at which ``retry`` is due, or None if nothing awaits a response."""
         if self.state is ProgressState.SNAPSHOT:
             return self._ordered_at if self._waiting_since is None else Tick(self._waiting_since + self._timeout)
         if self.state is ProgressState.PROBE:
@@ -162,7 +162,7 @@ class Progress:
     # -- what was sent -------------------------------------------------------------------------------------------
 
     def sent(self, last: LogIndex, size: int, commit: LogIndex, now: Tick) -> None:
-        """A message left whose last entry is `last` (``next_index - 1`` if it is empty), of `size` bytes."""
+        """Record a sent append of `size` bytes. `last` is its last index, or ``next_index - 1`` if it is empty."""
         assert last >= self.next_index - 1, "entries are sent in order"
         assert self.state is not ProgressState.SNAPSHOT, "nothing is appended under a snapshot"
         self._is_loss_check_due = False
@@ -180,7 +180,7 @@ class Progress:
             self.next_index = LogIndex(last + 1)
 
     def snapshot_ordered(self, index: LogIndex, now: Tick) -> None:
-        """The member needs a snapshot, and was told to fetch the one at `index`."""
+        """Record that the member was told to fetch the snapshot at `index`."""
         self._enter(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self._waiting_since = self._ordered_at = now
@@ -191,7 +191,10 @@ class Progress:
         self.contact = max(self.contact, now)
 
     def accepted(self, match: LogIndex, log_start: LogIndex, now: Tick) -> bool:
-        """It holds the log up to `match`. Returns whether ``match_index`` rose; an older claim changes nothing."""
+        """Record that the member holds the log up to `match`, and return whether ``match_index`` rose.
+
+        A stale acknowledgement changes nothing.
+        """
         if match < self.match_index:
             return False
         rose = match > self.match_index
@@ -208,7 +211,10 @@ class Progress:
         return rose
 
     def rejected(self, prev: LogIndex, agreed: LogIndex) -> bool:
-        """It refused entries after `prev`; the logs may agree at `agreed`. Returns whether that changed anything."""
+        """Record that the member rejected the entries after `prev`, and return whether that changed anything.
+
+        `agreed` is the highest index at which the logs may match.
+        """
         if self.state is ProgressState.SNAPSHOT or prev <= self.match_index:
             return False
         if self.state is ProgressState.PROBE and prev != self.next_index - 1:
@@ -220,13 +226,17 @@ class Progress:
         return True
 
     def reported(self, suspect: bool) -> None:
-        """It called itself suspect or not. Once cleared it stays so in this term, whatever comes in late."""
+        """Record whether the member reports itself suspect.
+
+        Once cleared, it stays so in this term despite late replies.
+        """
         self._cleared = self._cleared or not suspect
         self.suspect = not self._cleared
 
     def committed(self, now: Tick) -> None:
-        """The commit index rose. With the next entries it costs nothing to send; alone it costs a message and its
-        answer.
+        """Schedule the notification of a new commit index.
+
+        It costs nothing with the next entries, but a round trip on its own.
 
         A producer that waits for each acknowledgement sends its next record in about the time that the last one took to
         its commit, so the new index waits for twice that: longer where the cluster is slow, which extra messages would
@@ -247,8 +257,10 @@ class Progress:
     # -- starting over -------------------------------------------------------------------------------------------
 
     def new_process(self) -> None:
-        """Another process speaks for it. What the one before acknowledged still counts towards the commit index, but
-        whether it is all there this one must say first: its disk may have lost something while it was down.
+        """Record that the member has restarted.
+
+        Its earlier acknowledgements still count towards the commit index, but it is suspect until it responds, because
+        its disk may have lost entries while it was down.
         """
         self.restart()
         self.suspect, self._cleared = True, False
@@ -269,7 +281,7 @@ class Progress:
             self.restart()
 
     def retry(self, commit: LogIndex, now: Tick) -> bool:
-        """At ``retry_at``: give up waiting. Returns whether something became available."""
+        """Stop waiting for a response if ``retry_at`` has passed, and return whether there may be something to send."""
         at = self.retry_at(commit)
         if at is None or now < at:
             return False
@@ -287,7 +299,7 @@ class Progress:
 
     @property
     def snapshot_due(self) -> bool:
-        """SNAPSHOT: the order stayed unanswered and is to be repeated."""
+        """Whether an unanswered InstallSnapshot must be repeated."""
         return self.state is ProgressState.SNAPSHOT and self._waiting_since is None
 
     def _free(self, now: Tick) -> None:
@@ -322,7 +334,7 @@ class ProgressTracker:
         self._admissions = -1
 
     def membership_changed(self) -> None:
-        """Newcomers are probed at the end of the log; they say themselves how far back it must go."""
+        """Track the current members. New ones are probed at the end of the log, and reply with where to continue."""
         core, known = self._core, self._progress
         self._admissions += 1  # the first time these are no newcomers: all of them have number 0
         self._progress = {
@@ -344,8 +356,9 @@ class ProgressTracker:
         return [member for member, p in self.items() if p.may_send(log.last, commit, now)]
 
     def next_append(self, member: ReplicaId, bare: bool) -> AppendOrder | None:
-        """The next message for `member`. A member that needs trimmed entries gets a snapshot order instead. ``bare``:
-        as if the log ended where the member is.
+        """Return the next append for `member`, or order a snapshot if it needs trimmed entries.
+
+        With `bare`, act as if there were no further entries to send.
         """
         core, progress = self._core, self._progress.get(member)
         if progress is None:
@@ -373,12 +386,12 @@ class ProgressTracker:
         )
 
     def committed(self) -> None:
-        """The commit index rose."""
+        """Tell each member's progress that the commit index has advanced."""
         for progress in self._progress.values():
             progress.committed(self._core.now)
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
-        """The host has filled `order` with `entries` (all of the range or its beginning)."""
+        """Build the message for `order` and record it as sent. `entries` is the order's range or a prefix of it."""
         core, progress = self._core, self._progress[order.target]
         last = LogIndex(order.prev_index + len(entries))
         assert (order.term, order.first) == (core.term, progress.next_index), "the order is out of date"
@@ -402,7 +415,7 @@ class ProgressTracker:
     # -- snapshots -----------------------------------------------------------------------------------------------
 
     def _order_snapshot(self, member: ReplicaId, progress: Progress) -> None:
-        """Name what this replica can vouch for: its applied state. The bytes may come from any member."""
+        """Order a snapshot at this replica's applied index. The member may fetch the data from any replica."""
         core = self._core
         index = core.applied_index
         term, membership = core.log.term_at(index), core.memberships.at(index)
@@ -434,8 +447,11 @@ class ProgressTracker:
         return found
 
     def heartbeat(self, round_number: int, unanswered_only: bool = False) -> None:
-        """Tell every member that its leader lives. The commit index is capped by what the member acknowledged:
-        beyond that, what it holds may not be the leader's log."""
+        """Send a heartbeat to every member.
+
+        The commit index is capped at what the member acknowledged, since its later entries may differ from the
+        leader's.
+        """
         core = self._core
         for member, progress in self.items():
             if unanswered_only and progress.round_acked >= round_number:

@@ -52,17 +52,17 @@ class Membership:
 
     @property
     def all(self) -> frozenset[ReplicaId]:
-        """Everyone who receives the log."""
+        """All members that receive the log, including learners."""
         return self.voters | self.outgoing | self.learners if self.outgoing or self.learners else self.voters
 
     @property
     def all_voters(self) -> frozenset[ReplicaId]:
-        """Everyone whose vote counts in one of the two halves."""
+        """All voters, including the outgoing ones of a joint configuration."""
         return self.voters | self.outgoing if self.outgoing else self.voters
 
     @property
     def voters_in_order(self) -> tuple[ReplicaId, ...]:
-        """``all_voters``, in an order that is the same everywhere."""
+        """The members of ``all_voters``, in a deterministic order."""
         return _in_order(self.all_voters)
 
 
@@ -97,7 +97,7 @@ class Entry:
 
 @frozen
 class SnapshotMeta:
-    """What a snapshot stands for: everything up to and including ``index``."""
+    """Describes a snapshot, which covers the log up to and including ``index``."""
 
     index: LogIndex
     term: Term

@@ -20,7 +20,7 @@ from raftmq.core.raft.types import Role
 
 
 def answer(core: Core, request: RequestVote) -> None:
-    """Grant or refuse. A pre-vote changes neither term nor vote here, whatever the answer."""
+    """Grant or deny a vote. A pre-vote never changes this replica's term or vote."""
     if request.pre_vote:
         _answer_pre_vote(core, request)
         return
@@ -53,8 +53,8 @@ def _answer_pre_vote(core: Core, request: RequestVote) -> None:
 
 
 def _goes_first(rival: RequestVote, core: Core) -> bool:
-    """Whether this replica is to give up its own pre-vote for that of `rival`: for a later term, a longer log, or else
-    the lower id.
+    """Return whether this replica must yield its pre-vote to `rival`, which has a later term, a longer log, or else the
+    lower id.
 
     Where messages take nearly as long as timers differ, all voters ask at once. All would be granted their pre-votes,
     vote for themselves, and do the same again a timeout later. Of those that hear each other, only one goes on now.
@@ -73,7 +73,7 @@ def knows_live_leader(core: Core) -> bool:
 
 
 def _reply(core: Core, request: RequestVote, term: Term, granted: bool) -> None:
-    """The term and the vote must be durable before the candidate may count on them."""
+    """Queue the reply until the term and the vote are durable, since the candidate relies on them."""
     reply = VoteReply(core.me, request.source, term, granted, request.pre_vote)
     core.send_after_persist(reply)
 
@@ -88,7 +88,7 @@ class _CandidateBase(RoleBehaviour):
         core.draw_timer()
 
     def tick(self) -> None:
-        """Undecided for a whole timeout: try again, with a new random timer (a split vote, a lost message)."""
+        """Retry with a new random timeout if the election is undecided, as after a split vote or a lost message."""
         if self.core.now >= self.core.election_deadline:
             if self.core.may_campaign:
                 self.core.roles.pre_campaign()
@@ -110,7 +110,7 @@ class _CandidateBase(RoleBehaviour):
         return vote_result(self.core.membership, self._votes)
 
     def on_leader(self, message: Message) -> None:
-        """Another replica leads this term: its message is for a follower."""
+        """Become a follower of this term's leader, and handle its message in that role."""
         self.core.roles.follow(leader=message.source)
         self.core.role.step(message)
 

@@ -54,9 +54,9 @@ FLAG_UNNUMBERED = 16
 """Set in a transactional batch that the broker built, whose producer uses no sequence numbers."""
 
 GAP_MAX = 2**31
-"""Most offsets that one gap stands for."""
+"""The maximum number of offsets that one gap batch covers."""
 COUNT_MAX = 2**20
-"""Most records in a batch."""
+"""The maximum number of records in a batch."""
 HEADER_BYTES_MAX = 1024
 """The maximum size of a serialised BatchHeader, which every scan of the log reads."""
 MESSAGE_ID_BYTES_MAX = 256
@@ -99,11 +99,11 @@ class CheckedBatch:
     message_id: str = ""
     """The deduplication id, or "" if there is none."""
     priority: int = 0
-    """The highest of its records', as its header says."""
+    """The highest priority of the batch's records, according to its header."""
     transaction: ProducerId = ProducerId(0)
     """The producer whose transaction the batch belongs to, or 0."""
     record_ids: tuple[str, ...] = ()
-    """One for each record, or none; `header_bytes` ends with them."""
+    """The deduplication id of each record, or empty. The ids are stored at the end of `header_bytes`."""
 
     @property
     def version(self) -> int:
@@ -127,7 +127,7 @@ def make_batch(
     codec: types_pb2.Codec.ValueType = types_pb2.CODEC_UNSPECIFIED,
     field: str = "records",
 ) -> types_pb2.RecordBatch:
-    """A batch of `records`, with its CRC; compressed with `codec` unless that would make it larger.
+    """Build a batch of `records` with its CRC, compressed with `codec` unless that would make it larger.
 
     Raises InvalidArgument naming the record under `field` (``records[3].priority``) where one breaks a limit.
     """
@@ -150,8 +150,10 @@ def make_batch(
 def seal_batch(
     header: types_pb2.BatchHeader, raw: bytes, codec: types_pb2.Codec.ValueType = types_pb2.CODEC_UNSPECIFIED
 ) -> types_pb2.RecordBatch:
-    """A batch of the records in `raw`, a serialised ``RecordSet``; compressed with `codec` unless that would make it
-    larger. `header` gets what follows from it; the rest of it is the caller's."""
+    """Build a batch from `raw`, a serialised ``RecordSet``, compressed with `codec` unless that makes it larger.
+
+    This sets the codec, raw size and CRC in `header`. The caller sets the other fields.
+    """
     payload = raw
     if codec != types_pb2.CODEC_UNSPECIFIED:
         compressed = compress(codec, raw)
@@ -161,13 +163,14 @@ def seal_batch(
 
 
 def decode_records(header: types_pb2.BatchHeader, payload: bytes) -> list[types_pb2.Record]:
-    """The records of a batch, in order. Raises as ``open_records``."""
+    """Decode the records of a batch, in order. Raises the same errors as ``open_records``."""
     return list(open_records(header, payload))
 
 
 def open_records(header: types_pb2.BatchHeader, payload: bytes) -> Sequence[types_pb2.Record]:
-    """Like ``decode_records``, but lazy: each record object, the most expensive part, is built on access. Inflates no
-    more than the header declares, and no more than RAW_SIZE_MAX.
+    """Decode the records of a batch lazily: each record object, the most expensive part, is built on access.
+
+    Inflates no more than the header declares, and no more than RAW_SIZE_MAX.
 
     Raises Unimplemented for a codec that this version cannot undo, CorruptBatch where `payload` is not what `header`
     says. The CRC is the caller's to check, which knows whether that has been done.
@@ -176,7 +179,7 @@ def open_records(header: types_pb2.BatchHeader, payload: bytes) -> Sequence[type
 
 
 def open_record_set(header: types_pb2.BatchHeader, payload: bytes) -> tuple[types_pb2.RecordSet, bytes]:
-    """The parsed records of a batch, and the bytes that were parsed. Raises as ``open_records``."""
+    """Return a batch's parsed records and the bytes they were parsed from. Raises the errors of ``open_records``."""
     if header.codec == types_pb2.CODEC_KAFKA:
         found = kafka.record_set(payload, header.count)
         return found, found.SerializeToString()
@@ -236,9 +239,9 @@ def check_batch(
 
 
 def in_transaction(batch: CheckedBatch, transaction: types_pb2.Transaction) -> CheckedBatch:
-    """`batch`, made of plain records, as a part of `transaction`.
+    """Return `batch`, which was built from plain records, as a part of `transaction`.
 
-    Its message id counts in this transaction alone: what was sent in one that was aborted is new in the next.
+    Its message id applies only within this transaction, so a message from an aborted one is new in the next.
     """
     assert not batch.producer_id, "who counts sequences makes its own batches"
     header = types_pb2.BatchHeader.FromString(batch.header_bytes)
@@ -286,8 +289,10 @@ def transaction_end(
 
 
 def gap_batch(size: int) -> types_pb2.RecordBatch:
-    """A batch that stands where `size` offsets have no records for a reader. Consumers skip it as they would the end of
-    a transaction, and so can tell records that were left out from records that were lost."""
+    """Build a placeholder batch for `size` offsets that have no records for a reader.
+
+    Consumers skip it like a transaction marker, which lets them tell omitted records from lost ones.
+    """
     assert 1 <= size <= GAP_MAX
     raw = types_pb2.RecordSet(records=[types_pb2.Record(offset_delta=size - 1)]).SerializeToString()
     return seal_batch(types_pb2.BatchHeader(count=1, flags=FLAG_CONTROL | FLAG_SPARSE), raw)
@@ -306,7 +311,7 @@ def check_records(records: Sequence[types_pb2.Record], field: str = "records") -
 
 
 def _checked(records: Sequence[types_pb2.Record], field: str) -> tuple[bytes, int]:
-    """`records` as a serialised ``RecordSet``, and their highest priority. Raises as ``check_records``."""
+    """Validate `records` as ``check_records`` does, and return their serialised form and highest priority."""
     listed, priority = records[:], 0
     raw = types_pb2.RecordSet(records=listed).SerializeToString()
     if len(listed) < FEW or not _are_ordinary(listed, raw):
@@ -494,7 +499,7 @@ def slot_of(key: bytes) -> int:
 
 
 def partition_of(slot: int, partitions: int) -> PartitionId:
-    """The partition that `slot` belongs to: p with ``p * 16384 // n <= slot < (p + 1) * 16384 // n``."""
+    """Return the partition p that owns `slot`, where ``p * 16384 // n <= slot < (p + 1) * 16384 // n``."""
     assert 0 <= slot < HASH_SLOTS
     assert 1 <= partitions <= HASH_SLOTS
     # p * S // n <= slot  <=>  p * S < (slot + 1) * n, and the largest such p is wanted.
@@ -534,7 +539,7 @@ class PlainRecords:
     first_timestamp_ms: int
     last_timestamp_ms: int
     priority: int
-    """The highest of them."""
+    """The highest priority of the records."""
 
     @property
     def size(self) -> int:
@@ -542,14 +547,17 @@ class PlainRecords:
 
 
 def plain_records(records: Sequence[types_pb2.Record], field: str = "records") -> PlainRecords:
-    """`records` (1 to COUNT_MAX), checked. Raises InvalidArgument naming the record where one breaks a limit."""
+    """Validate and serialise 1 to COUNT_MAX `records`.
+
+    Raises InvalidArgument, naming the record that breaks a limit.
+    """
     assert 1 <= len(records) <= COUNT_MAX
     payload, priority = _checked(records, field)
     return PlainRecords(payload, len(records), records[0].timestamp_ms, records[-1].timestamp_ms, priority)
 
 
 def merge_records(parts: Sequence[PlainRecords]) -> CheckedBatch:
-    """One batch of all records of `parts` (at least one part), in order. Nothing of it needs to be checked again."""
+    """Merge one or more `parts` into one batch, in order. The result needs no further validation."""
     payload = parts[0].payload if len(parts) == 1 else b"".join([part.payload for part in parts])
     count, crc = sum(part.count for part in parts), crc32c(payload)
     header = types_pb2.BatchHeader(

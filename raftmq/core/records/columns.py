@@ -42,7 +42,7 @@ class Columns(NamedTuple):
 
 
 def decode_columns(header: types_pb2.BatchHeader, payload: bytes) -> Columns:
-    """The records of a batch, in order. Raises as ``open_records``."""
+    """Decode the records of a batch into columns. Raises the same errors as ``open_records``."""
     record_set, raw = open_record_set(header, payload)
     joined, records = _joined(record_set, raw), record_set.records
 
@@ -64,7 +64,7 @@ def decode_columns(header: types_pb2.BatchHeader, payload: bytes) -> Columns:
 
 
 def _headers(joined: columns_pb2.HeaderColumns, records: Sequence[types_pb2.Record]) -> list[tuple[Header, ...]]:
-    """The headers of each record. Records are asked only how many they have, unless a name or a value is empty."""
+    """Return the headers of each record. Only their count is read per record, unless a name or a value is empty."""
     counts = list(map(len, map(attrgetter("headers"), records[:])))
     if not len(joined.name) == len(joined.value) == sum(counts):
         return [tuple([(header.name, header.value) for header in record.headers[:]]) for record in records]
@@ -73,7 +73,7 @@ def _headers(joined: columns_pb2.HeaderColumns, records: Sequence[types_pb2.Reco
 
 
 def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | None:
-    """The position of the first record without a key; None: all have one. Raises as ``open_records``."""
+    """Return the position of the first record without a key, if any. Raises the errors of ``open_records``."""
     if header.codec == types_pb2.CODEC_KAFKA:
         return kafka.first_without_key(payload, header.count)
     record_set, raw = open_record_set(header, payload)
@@ -97,7 +97,7 @@ def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field:
 
 
 def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes | None]:
-    """The keys of all records, as ``open_record_set`` returns them."""
+    """Return the keys of all records, given the result of ``open_record_set``."""
     keys, records = _joined(record_set, raw).key, record_set.records
     if len(keys) == len(records):
         return keys

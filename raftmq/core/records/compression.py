@@ -33,7 +33,7 @@ def codec_name(codec: int) -> str:
 
 
 def compress(codec: types_pb2.Codec.ValueType, raw: bytes) -> bytes:
-    """One frame that holds `raw` and says so in its header."""
+    """Compress `raw` into one frame whose header declares the uncompressed size."""
     if codec == types_pb2.CODEC_ZSTD:
         return zstandard.ZstdCompressor(level=_ZSTD_LEVEL).compress(raw)
     assert codec == types_pb2.CODEC_LZ4, f"{codec_name(codec)} is not for compressing"
@@ -99,7 +99,7 @@ def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
 
 
 def _zstd_size(payload: bytes, field: str) -> int | None:
-    """The size that a zstd frame declares; None: it declares none."""
+    """Return the uncompressed size that a zstd frame declares, or None if it declares none."""
     try:
         frame = zstandard.get_frame_parameters(payload)
     except zstandard.ZstdError:
@@ -116,7 +116,7 @@ def _zstd_size(payload: bytes, field: str) -> int | None:
 
 
 def _lz4_size(payload: bytes, field: str) -> int | None:
-    """The size that an lz4 frame declares; None: it declares none."""
+    """Return the uncompressed size that an lz4 frame declares, or None if it declares none."""
     try:
         frame = lz4.frame.get_frame_info(payload)
     except RuntimeError:
@@ -127,7 +127,7 @@ def _lz4_size(payload: bytes, field: str) -> int | None:
 
 
 def _zstd_end(payload: bytes) -> int | None:
-    """Where the frame at the beginning ends (RFC 8878, section 3.1.1). None: it is cut short, or none."""
+    """Return where the first zstd frame ends (RFC 8878, section 3.1.1), or None if it is truncated or invalid."""
     at, size = zstandard.frame_header_size(payload), len(payload)
     for _ in range(BLOCKS_MAX):
         if at + 3 > size:
@@ -144,7 +144,7 @@ def _zstd_end(payload: bytes) -> int | None:
 
 
 def _lz4_end(payload: bytes) -> int | None:
-    """Where the frame at the beginning ends (LZ4 Frame Format 1.6). None: it is cut short."""
+    """Return where the first lz4 frame ends (LZ4 Frame Format 1.6), or None if it is truncated."""
     flags, size = payload[4], len(payload)
     has_dictionary, has_checksum, has_size, has_block_checksums = (flags >> bit & 1 for bit in (0, 2, 3, 4))
     at = 7 + 8 * has_size + 4 * has_dictionary
@@ -161,13 +161,13 @@ def _lz4_end(payload: bytes) -> int | None:
 
 
 def _unzstd(payload: bytes, raw_size: int) -> bytes:
-    """Writes into a buffer of `raw_size` bytes, so a frame that holds more fails."""
+    """Decompress a zstd frame into a buffer of `raw_size` bytes, so that a larger frame fails."""
     decompressor = zstandard.ZstdDecompressor(max_window_size=RAW_SIZE_MAX)
     return decompressor.decompress(payload, max_output_size=raw_size, allow_extra_data=False)
 
 
 def _unlz4(payload: bytes, raw_size: int) -> bytes:
-    """At most one byte more than `raw_size`. The frame must end with the payload."""
+    """Decompress an lz4 frame to at most `raw_size` + 1 bytes. The frame must end where the payload does."""
     decompressor = lz4.frame.LZ4FrameDecompressor()
     raw = bytes(decompressor.decompress(payload, max_length=raw_size + 1))
     if len(raw) <= raw_size and (not decompressor.eof or decompressor.unused_data):

@@ -81,7 +81,7 @@ class LogEntry:
 
     @property
     def size(self) -> int:
-        """Bytes that it costs in a frame."""
+        """The number of bytes that the entry takes in a frame."""
         return len(self.row) + len(self.payload)
 
     @property
@@ -151,7 +151,9 @@ def chain_follows(previous_chain: bytes, entry: LogEntry) -> bool:
 
 
 def decode(row: bytes, payload: bytes | None) -> LogEntry:
-    """The entry of a row and its payload; ``payload=None`` for a scan of headers (``payload`` is then empty).
+    """Decode an entry from its row and payload.
+
+    To scan headers only, pass ``payload=None``, which gives an empty payload.
 
     Raises CorruptEntry when a length, a checksum or a number does not fit.
     """

@@ -40,7 +40,7 @@ _LOG_APPEND_TIME = 0x08
 _TRANSACTIONAL = 0x10
 _CONTROL = 0x20
 _HEADER_TRANSACTIONAL = 1
-"""``batch.FLAG_TRANSACTIONAL``."""
+"""The value of ``batch.FLAG_TRANSACTIONAL``."""
 EPOCH_MAX = 2**31 - 1
 SEQUENCES = 2**31
 """Kafka's sequence numbers wrap around to 0 at this value."""
@@ -51,7 +51,7 @@ _SNAPPY_FRAMES_FROM = 16
 
 
 def split_batches(data: bytes) -> list[bytes]:
-    """The batches in `data`, one after the other. Raises CorruptBatch."""
+    """Split `data` into its Kafka batches. Raises CorruptBatch, or InvalidArgument for another message format."""
     batches, at = [], 0
     while at < len(data):
         if at + PREFIX_BYTES + _FIXED.size > len(data):
@@ -68,9 +68,9 @@ def split_batches(data: bytes) -> list[bytes]:
 
 
 def read_batch(batch: bytes) -> types_pb2.RecordBatch:
-    """The batch as raftmq stores it. Raises CorruptBatch and InvalidArgument.
+    """Convert a Kafka batch to the form that raftmq stores. Raises CorruptBatch or InvalidArgument.
 
-    Its records are not looked at, as with other compressed batches: readers find out whether they are whole.
+    As with other compressed batches, the records are not parsed, so only readers find out whether they are intact.
     """
     *_, crc = _PREFIX.unpack_from(batch)
     payload = batch[PREFIX_BYTES:]
@@ -80,7 +80,7 @@ def read_batch(batch: bytes) -> types_pb2.RecordBatch:
 
 
 def _header(payload: bytes, crc: int) -> types_pb2.BatchHeader:
-    """What `payload` says of itself. Raises as ``read_batch``."""
+    """Build the batch header from the fixed fields of `payload`. Raises the same errors as ``read_batch``."""
     attributes, last_delta, first_ms, last_ms, producer, epoch, sequence, count = _FIXED.unpack_from(payload)
     if attributes & _CONTROL:
         raise InvalidArgument("only coordinators end transactions")
@@ -128,7 +128,7 @@ _MARKER_VALUE = struct.Struct(">hi")
 
 
 def control_payload(producer_id: int, epoch: int, coordinator: int, wall_ms: int, *, commit: bool) -> bytes:
-    """The part that is stored of a control batch, which ends a transaction."""
+    """Build the stored part of a control batch, which ends a transaction."""
     fixed = _FIXED.pack(_TRANSACTIONAL | _CONTROL, 0, wall_ms, wall_ms, producer_id, epoch, -1, 1)
     body = [b"\0", _zigzag(0), _zigzag(0)]
     _put(body, _MARKER_KEY.pack(0, commit))
@@ -151,8 +151,10 @@ def length(payload: bytes) -> int:
 
 
 def record_set(payload: bytes, count: int) -> types_pb2.RecordSet:
-    """The records of a stored Kafka batch. Raises CorruptBatch where there are not `count` of them, or where they would
-    inflate to more than RAW_SIZE_MAX."""
+    """Decode the records of a stored Kafka batch.
+
+    Raises CorruptBatch if there are not `count` of them, or if they would decompress to more than RAW_SIZE_MAX.
+    """
     attributes, _, first_ms, last_ms, *_ = _FIXED.unpack_from(payload)
     body = _inflate(attributes & _CODEC_BITS, payload[_FIXED.size :])
     found = types_pb2.RecordSet()
@@ -179,8 +181,10 @@ def record_set(payload: bytes, count: int) -> types_pb2.RecordSet:
 
 
 def first_without_key(payload: bytes, count: int) -> int | None:
-    """The position of the first record without a key in a stored Kafka batch; None: all have one. Steps from record to
-    record, and makes none of them. Raises CorruptBatch where there are not `count` records."""
+    """Return the position of the first record without a key in a stored Kafka batch, or None if all have one.
+
+    This builds no record objects. Raises CorruptBatch if there are not `count` records.
+    """
     body = _inflate(_FIXED.unpack_from(payload)[0] & _CODEC_BITS, payload[_FIXED.size :])
     at = 0
     try:
@@ -201,7 +205,7 @@ def first_without_key(payload: bytes, count: int) -> int | None:
 
 
 def _signed(data: bytes, at: int) -> tuple[int, int]:
-    """A number in zigzag form, and the position behind it."""
+    """Read a zigzag varint, and return it with the position after it."""
     byte = data[at]
     if byte < 0x80:
         return byte >> 1 ^ -(byte & 1), at + 1
@@ -226,7 +230,7 @@ def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
 
 
 def _inflated(stream: Any, data: bytes) -> bytes:
-    """`stream`: a new decompressor of zlib or lz4."""
+    """Decompress `data` with `stream`, a new zlib or lz4 decompressor."""
     raw = bytes(stream.decompress(data, RAW_SIZE_MAX + 1))
     if len(raw) <= RAW_SIZE_MAX and not stream.eof:
         raise EOFError
@@ -268,7 +272,7 @@ _INFLATE: tuple[Callable[[bytes], bytes], ...] = (
     lambda data: _inflated(lz4.frame.LZ4FrameDecompressor(), data),
     _unzstd,
 )
-"""By the number of the codec. All but the first return RAW_SIZE_MAX + 1 bytes at most."""
+"""The decompressors, indexed by Kafka's codec number. All but the first return at most RAW_SIZE_MAX + 1 bytes."""
 
 
 def _inflate(codec: int, data: bytes) -> bytes:
@@ -285,8 +289,11 @@ def _inflate(codec: int, data: bytes) -> bytes:
 
 
 def write_batch(stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | None, *, by_log: bool = False) -> bytes:
-    """A stored batch as Kafka's clients read it. `records`: its records; None: it is one of Kafka's batches. `by_log`:
-    its records have the time at which they were appended, and not what their producer says."""
+    """Encode a stored batch for Kafka clients.
+
+    `records` holds its records, or is None if the batch is already in Kafka's format. `by_log` stamps the records with
+    LogAppendTime instead of the producer's time.
+    """
     payload = stored.records if records is None else _payload(stored, records)
     if by_log:
         attributes, last_delta, first_ms, _, *others = _FIXED.unpack_from(payload)
@@ -305,15 +312,20 @@ def write_batch(stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | No
 
 
 def write_gap(end: int, leader_epoch: int) -> bytes:
-    """An empty batch whose last offset is `end` - 1. It moves a client's position to `end`, past offsets whose records
-    were removed by log compaction. Kafka keeps such a batch at the end of a compacted log for the same purpose."""
+    """Build an empty batch whose last offset is `end` - 1.
+
+    It moves a client's position to `end`, past offsets whose records were removed by log compaction. Kafka keeps such a
+    batch at the end of a compacted log for the same purpose.
+    """
     payload = _FIXED.pack(0, 0, -1, -1, -1, -1, -1, 0)
     return _PREFIX.pack(end - 1, length(payload), min(leader_epoch, EPOCH_MAX), MAGIC, crc32c(payload)) + payload
 
 
 def _payload(stored: types_pb2.StoredBatch, found: types_pb2.RecordSet) -> bytes:
-    """The records without compression, and with their producer only if they belong to a transaction: readers compare it
-    with those whose transactions were aborted."""
+    """Encode the records as an uncompressed Kafka payload.
+
+    The producer id is included only for a transactional batch, since readers compare it with the aborted transactions.
+    """
     first_ms = stored.header.first_timestamp_ms or stored.append_time_ms
     highest_ms, delta = first_ms, 0
     parts: list[bytes] = []

@@ -22,7 +22,7 @@ _STORE_ID_MAX = 2**63 - 1
 
 
 def membership_to_proto(membership: Membership) -> peer_pb2.Membership:
-    """`membership` as it goes into other messages (snapshots, rows)."""
+    """Convert `membership` to the protobuf message that snapshots and rows embed."""
     return peer_pb2.Membership(
         voters=_members_to_proto(membership.voters),
         outgoing=_members_to_proto(membership.outgoing),
@@ -31,7 +31,7 @@ def membership_to_proto(membership: Membership) -> peer_pb2.Membership:
 
 
 def membership_from_proto(message: peer_pb2.Membership) -> Membership:
-    """The configuration in `message`. Raises CorruptEntry where it cannot be one."""
+    """Convert `message` to a configuration. Raises CorruptEntry if it is invalid."""
     voters = _members_from_proto(message.voters, "voters")
     outgoing = _members_from_proto(message.outgoing, "outgoing")
     learners = _members_from_proto(message.learners, "learners")
@@ -44,14 +44,14 @@ def membership_from_proto(message: peer_pb2.Membership) -> Membership:
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """The body of a MEMBERSHIP entry. Equal configurations give equal bytes."""
+    """Encode the body of a MEMBERSHIP entry. Equal configurations give equal bytes."""
     return membership_to_proto(membership).SerializeToString(deterministic=True)
 
 
 def decode_membership(body: bytes) -> Membership:
-    """The configuration in a MEMBERSHIP entry's body.
+    """Decode the configuration in a MEMBERSHIP entry's body.
 
-    Raises CorruptEntry where it is none, or has parts that this version does not know: a configuration that is only
+    Raises CorruptEntry if it is invalid, or has parts that this version does not know: a configuration that is only
     half understood would count the wrong majority.
     """
     try:

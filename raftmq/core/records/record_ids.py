@@ -32,7 +32,7 @@ def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") 
 
 
 def named_batch(records: Sequence[types_pb2.Record], ids: Sequence[str], max_batch_bytes: int) -> CheckedBatch:
-    """A batch of `records` under `ids`, which are checked. Raises InvalidArgument, MessageTooLarge."""
+    """Build a batch of `records` with their validated `ids`. Raises InvalidArgument or MessageTooLarge."""
     batch = merge_records([plain_records(records)])
     header_bytes = batch.header_bytes + storage_pb2.BatchRecordIds(ids=ids).SerializeToString()
     batch = replace(batch, header_bytes=header_bytes, record_ids=tuple(ids))
@@ -42,7 +42,7 @@ def named_batch(records: Sequence[types_pb2.Record], ids: Sequence[str], max_bat
 
 
 def only(batch: CheckedBatch, positions: Sequence[int]) -> CheckedBatch:
-    """The records of a ``named_batch`` at some `positions`, which ascend, with their ids."""
+    """Return a batch with only the records and ids at the ascending `positions` of a ``named_batch``."""
     if len(positions) == batch.count:
         return batch
     records = types_pb2.RecordSet.FromString(batch.payload).records
@@ -51,7 +51,7 @@ def only(batch: CheckedBatch, positions: Sequence[int]) -> CheckedBatch:
 
 
 def read_record_ids(stored: bytes, count: int) -> tuple[str, ...]:
-    """The ids behind the header of a batch of `count` records. Raises ValueError where no leader writes that."""
+    """Decode the ids after the header of a batch of `count` records. Raises ValueError if they are invalid."""
     try:
         ids = tuple(storage_pb2.BatchRecordIds.FromString(stored).ids)
     except DecodeError:

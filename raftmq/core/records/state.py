@@ -100,7 +100,7 @@ class StateMachine:
 
     @property
     def last_stable_offset(self) -> Offset:
-        """Readers end here: where the first open transaction begins, or at `next_offset`."""
+        """The offset at which readers stop: the start of the first open transaction, or else `next_offset`."""
         return self.next_offset
 
     @property
@@ -143,7 +143,7 @@ def parse_strictly(message_class: type[MessageT], body: bytes) -> MessageT:
 
 
 def unknown_field(message: Message) -> str | None:
-    """Name of the first field in `message`, or in a message inside it, that its definition does not have."""
+    """Return the name of the first unknown field in `message` or in a message nested in it."""
     unknown_fields = UnknownFieldSet(message)
     if len(unknown_fields):
         return f"field {unknown_fields[0].field_number} of {message.DESCRIPTOR.name}"

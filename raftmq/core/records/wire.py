@@ -29,7 +29,7 @@ _SHORT = [bytes([number]) for number in range(_MORE)]
 
 
 def varint(number: int) -> bytes:
-    """`number`, not below 0, as protobuf writes it."""
+    """Encode a non-negative `number` as a protobuf varint."""
     if number < _MORE:
         return _SHORT[number]
     groups = bytearray()
@@ -41,7 +41,7 @@ def varint(number: int) -> bytes:
 
 
 def _read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number at `at`, and where the next byte is."""
+    """Read the varint at `at`, and return it with the position after it."""
     byte = data[at]
     if byte < _MORE:
         return byte, at + 1
@@ -61,7 +61,7 @@ _RECORDS, _KEY, _VALUE, _HEADERS, _TIMESTAMP = b"\x0a", b"\x0a", b"\x12", b"\x1a
 """Tags of ``RecordSet.records`` and of the fields of ``Record``: number and wire type, as in the proto file. Name and
 value of a ``Header`` have those of key and value."""
 RECORD_HEADERS_MAX = 256
-"""Most headers on a record."""
+"""The maximum number of headers on a record."""
 HEADER_NAME_BYTES_MAX = 256
 HEADER_VALUE_BYTES_MAX = 64 * 1024
 
@@ -77,7 +77,7 @@ def encode_record(key: bytes | None, value: bytes | None, timestamp_ms: int = 0)
 
 
 def encode_with_headers(key: bytes | None, value: bytes | None, headers: bytes, timestamp_ms: int = 0) -> bytes:
-    """As ``encode_record``. `headers`: a serialised ``Record`` that has only them."""
+    """Encode a record as ``encode_record`` does, with `headers`, a serialised ``Record`` that has only headers."""
     rest = headers + _TIMESTAMP + varint(timestamp_ms) if timestamp_ms else headers
     if value is None:
         body = rest if key is None else _KEY + varint(len(key)) + key + rest
@@ -108,7 +108,7 @@ def encode_headers(headers: Sequence[tuple[str, bytes]]) -> bytes | None:
 
 @lru_cache(maxsize=4096)
 def _before_header_value(name: str, size: int) -> bytes:
-    """Everything of a header but its value. Programs use few names, and values have few sizes. Raises ValueError."""
+    """Encode the part of a header before its value. It is cached, as names and sizes repeat. Raises ValueError."""
     text = name.encode()
     if not 1 <= len(text) <= HEADER_NAME_BYTES_MAX or size > HEADER_VALUE_BYTES_MAX:
         raise ValueError("beyond a limit")
@@ -117,7 +117,7 @@ def _before_header_value(name: str, size: int) -> bytes:
 
 
 def encode_records(keys: Sequence[bytes | None], values: Sequence[bytes]) -> bytes:
-    """What ``encode_record`` returns for each key and value, joined."""
+    """Encode each key and value as ``encode_record`` does, and join the results."""
     if keys.count(None) < len(keys):
         return b"".join([encode_record(key, value) for key, value in zip(keys, values, strict=True)])
     if len(set(map(len, values))) == 1:  # as with many a program's records: all begin alike
@@ -128,7 +128,7 @@ def encode_records(keys: Sequence[bytes | None], values: Sequence[bytes]) -> byt
 
 @lru_cache(maxsize=4096)
 def encoded_size(key_size: int | None, value_size: int) -> int:
-    """How long ``encode_record`` makes a record whose key (None: it has none) and value have these sizes."""
+    """Return the size that ``encode_record`` produces for these sizes. `key_size` is None if there is no key."""
     if key_size is None:
         return len(_before_value(value_size)) + value_size
     return sum(map(len, _around_key(key_size, value_size))) + key_size + value_size
@@ -136,14 +136,14 @@ def encoded_size(key_size: int | None, value_size: int) -> int:
 
 @lru_cache(maxsize=4096)
 def _before_value(size: int, behind: int = 0) -> bytes:
-    """Everything before the value of a record without a key. `behind`: the size of the fields that follow it."""
+    """Encode what precedes the value of a record without a key. `behind` is the size of the fields after the value."""
     inner = _VALUE + varint(size)
     return _RECORDS + varint(len(inner) + size + behind) + inner
 
 
 @lru_cache(maxsize=4096)
 def _around_key(key_size: int, value_size: int, behind: int = 0) -> tuple[bytes, bytes]:
-    """What comes before the key, and between key and value. `behind`: the size of the fields that follow."""
+    """Encode the bytes before the key and between key and value. `behind` is the size of the fields after the value."""
     before_key, before_value = _KEY + varint(key_size), _VALUE + varint(value_size)
     body_size = len(before_key) + key_size + len(before_value) + value_size + behind
     return _RECORDS + varint(body_size) + before_key, before_value
@@ -152,7 +152,7 @@ def _around_key(key_size: int, value_size: int, behind: int = 0) -> tuple[bytes,
 # -- counting the records of a batch ---------------------------------------------------------------------------------
 
 ELEMENTS_MAX = 2**21
-"""Most records and headers in a batch, together."""
+"""The maximum total number of records and headers in a batch."""
 _RECORD, _HEADER = 1 << 3 | _BYTES, 3 << 3 | _BYTES
 """Tags: field 1 of a RecordSet, field 3 of a Record."""
 
@@ -211,7 +211,7 @@ def _count_elements(raw: bytes, count: int) -> None:
 # -- parsing requests ------------------------------------------------------------------------------------------------
 
 FIELDS_MAX = 100_000
-"""Most fields in a request, those of its records and of their headers counted one by one."""
+"""The maximum number of fields in a request, counting those of each record and header."""
 UNCOUNTED_BYTES = FIELDS_MAX
 """A request up to this size is parsed as it is: nothing that is counted has less than a byte."""
 
@@ -231,7 +231,7 @@ class _TooManyFields(Exception):
 
 
 def parse_request(request_class: type[Message], data: bytes) -> Message:
-    """`data` as a request. Raises InvalidArgument where it is none, MessageTooLarge where it has too many fields."""
+    """Parse a request. Raises InvalidArgument if it is malformed, and MessageTooLarge if it has too many fields."""
     name = request_class.DESCRIPTOR.name
     try:
         if len(data) > UNCOUNTED_BYTES:
@@ -246,8 +246,10 @@ def parse_request(request_class: type[Message], data: bytes) -> Message:
 
 
 def _count_fields(data: bytes, at: int, end: int, descriptor: Descriptor, left: int) -> int:
-    """`left`, less the fields of the message in ``data[at:end]``. Raises _TooManyFields; IndexError where the bytes end
-    early."""
+    """Return `left` minus the number of fields in the message ``data[at:end]``.
+
+    Raises _TooManyFields, or IndexError if the bytes end early.
+    """
     fields = _fields(descriptor)
     while at < end:
         tag = data[at]
@@ -274,7 +276,7 @@ def _count_fields(data: bytes, at: int, end: int, descriptor: Descriptor, left: 
 
 
 def _count_within(data: bytes, at: int, end: int, field: Field | None, left: int) -> int:
-    """`left`, less what lies within a field that has a length."""
+    """Return `left` minus the number of fields or packed numbers inside a length-delimited field."""
     if field is None:
         return left
     name, inner, packed = field
@@ -290,7 +292,7 @@ def _count_within(data: bytes, at: int, end: int, field: Field | None, left: int
 
 @cache
 def _fields(descriptor: Descriptor) -> dict[int, Field]:
-    """The fields of a message by number."""
+    """Return the fields of a message type, keyed by field number."""
     return {
         field.number: (
             field.name,

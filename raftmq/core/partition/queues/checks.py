@@ -17,7 +17,7 @@ def check_group(group: QueueGroup, now: Now) -> None:
 
 
 def check_numbers(group: QueueGroup) -> None:
-    """The cheap part of ``check_group``. Raises AssertionError."""
+    """Check that the group's counts add up, which is the cheap part of ``check_group``. Raises AssertionError."""
     counted = GroupCounts.of(group)
     opened = counted.ready + counted.waiting + counted.leased + counted.delayed + counted.parked
     assert opened == len(group.open), f"{opened} records are in an open state, {len(group.open)} are open"

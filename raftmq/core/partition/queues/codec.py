@@ -47,18 +47,21 @@ def command_to_proto(command: QueueCommand) -> queues_pb2.QueueCommand:
 
 
 def command_from_proto(message: queues_pb2.QueueCommand) -> QueueCommand:
-    """The command of a message. Raises ValueError where no correct leader proposes one of its ops."""
+    """Decode a queue command. Raises ValueError for an op that no correct leader proposes."""
     return QueueCommand(tuple([_op_from_proto(op) for op in message.ops]))
 
 
 def add_settles(header: bytes, settles: Sequence[Settle]) -> bytes:
-    """A batch's serialised header with ops that are applied in the same entry. They replace those that it had."""
+    """Return a serialised batch header with `settles` appended, to be applied in the same entry.
+
+    They replace any settlements that the header had.
+    """
     command = command_to_proto(QueueCommand(tuple(settles))).SerializeToString()
     return header + queues_pb2.BatchVerdicts(command=command).SerializeToString()
 
 
 def read_settles(stored: bytes) -> tuple[Settle, ...]:
-    """The ops behind a batch's header. Raises ValueError where no correct leader writes that."""
+    """Decode the settlements that follow a batch header. Raises ValueError if no correct leader writes them."""
     try:
         command = queues_pb2.BatchVerdicts.FromString(stored).command
     except DecodeError:

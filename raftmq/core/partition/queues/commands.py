@@ -33,7 +33,7 @@ class SettleKind(IntEnum):
     RETRY = 3
     """The record failed. It is ready again after the back-off, or is parked or dropped if it has failed too often."""
     PARK = 4
-    """Not delivered any more until it is redriven."""
+    """The record is not delivered again until it is redriven."""
 
 
 # -- ops ---------------------------------------------------------------------------------------------------------------
@@ -100,9 +100,9 @@ class Grant:
     group: QueueId
     worker: str
     max: int
-    """1 to GRANT_MAX."""
+    """The maximum number of records to lease, from 1 to GRANT_MAX."""
     secret: bytes
-    """SECRET_BYTES of randomness."""
+    """The lease's secret, which is SECRET_BYTES random bytes."""
     lease_ms: int = 0
     """The duration of the lease. 0 uses the group's setting."""
     run_max: int = 0
@@ -267,7 +267,7 @@ class Hold:
 
     offset: Offset
     record: bytes = field(repr=False)
-    """In the form of ``raftmq.node.replica.queues.records.pack_held``."""
+    """The record, as encoded by ``raftmq.node.replica.queues.records.pack_held``."""
 
 
 QueueOp = (
@@ -291,7 +291,7 @@ QueueOp = (
 
 
 def bytes_at_most(op: QueueOp) -> int:
-    """An upper estimate of the bytes that `op` adds to an entry, without encoding it."""
+    """Return an upper estimate of the bytes that `op` adds to an entry, without encoding it."""
     match op:
         case Settle():
             texts = 4 * (len(op.reason) + len(op.error))
@@ -353,16 +353,16 @@ class Granted:
     again: Mapping[int, tuple[int, int]]
     """(attempt, failures) of records that were delivered before."""
     wall_ms: int = 0
-    """When it was granted; 0: the group's rules do not keep such times."""
+    """The wall-clock time of the grant, or 0 if the group does not record delivery times."""
     first_ms: Mapping[int, int] = field(default_factory=dict)
     """When the records in `again` were first delivered, as far as that is known."""
 
     def attempt(self, offset: int) -> int:
-        """Which delivery of this record it is, from 1."""
+        """Return the number of this delivery of the record, counting from 1."""
         return self.again.get(offset, (1, 0))[0]
 
     def failures(self, offset: int) -> int:
-        """How often this record has failed so far."""
+        """Return how often the record has failed so far."""
         return self.again.get(offset, (1, 0))[1]
 
 
@@ -385,7 +385,7 @@ class Status(IntEnum):
 @frozen
 class Settled:
     statuses: Sequence[Status]
-    """In the order of the op's offsets."""
+    """The status of each record, in the order of the op's offsets."""
 
 
 @frozen
@@ -412,7 +412,7 @@ class Redriven:
     offsets: Sequence[int]
     not_parked: Sequence[int]
     looping: Sequence[int]
-    """Left parked, because they were redriven as often as the group's settings allow."""
+    """The offsets that stay parked, because they have reached the group's redrive limit."""
 
 
 @frozen

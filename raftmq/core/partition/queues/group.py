@@ -41,17 +41,17 @@ class QueueCounter(IntEnum):
     PARKED = 5
     REDRIVEN = 6
     DROPPED = 7
-    """After too many failures, in a group that drops such records."""
+    """Records dropped after too many failures."""
     EXPIRED = 8
-    """Not leased before their time of expiry: closed, or parked under this name."""
+    """Records that expired before they were leased. They are closed, or parked with this reason."""
     CANCELLED = 9
     SKIPPED = 10
-    """Trimmed from the log before they were leased."""
+    """Records trimmed from the log before they were leased."""
     BREAKER_OPENED = 11
     ROUTED = 12
-    """Copied to the dead-letter topic."""
+    """Records copied to the dead-letter topic."""
     OVERFLOWED = 13
-    """Closed, or parked under this name, because the group was deeper than its limit. Since cluster version 5."""
+    """Records closed or parked because the group exceeded its depth limit. Counted since cluster version 5."""
     HIDDEN = 14
     """Offsets since the group's start at which there is no message. Since cluster version 10."""
     PURGED = 15
@@ -63,12 +63,12 @@ class RecordState(Enum):
 
     READY = "ready"
     WAITING = "waiting"
-    """Behind an earlier record of its key."""
+    """The record waits for an earlier record of its key."""
     DELAYED = "delayed"
-    """Until a time: scheduled, or after a failure."""
+    """The record waits for its scheduled time, or for the back-off after a failure."""
     LEASED = "leased"
     PARKED = "parked"
-    """Not delivered any more, until it is redriven."""
+    """The record is not delivered again until it is redriven."""
     CLOSED = "closed"
     """Final: acknowledged, dropped, expired, cancelled, purged or skipped."""
 
@@ -103,11 +103,11 @@ class QueueGroup:
     def __init__(self, settings: QueueSettings, start: int, held: HeldRecords) -> None:
         self.settings = settings
         self.start = start
-        """Where the group's state began."""
+        """The offset at which the group started."""
         self.frontier = start
         """The next offset to be enqueued: the group knows all records before it."""
         self.closed = 0
-        """Offsets in [start, frontier) that are final."""
+        """The number of closed offsets in [start, frontier)."""
         self.expired_below = 0
         """Records before this offset are older than the group allows. The log's times never go back, so one number says
         it of any number of records; the leader, which can read those times, raises it."""
@@ -162,11 +162,14 @@ class QueueGroup:
 
     @property
     def breaker_until(self) -> int:
-        """The log tick until which the breaker is open, or was without a success since; 0: it is closed."""
+        """The log tick until which the circuit breaker is or was open, or 0 if it is closed.
+
+        Only a success closes it.
+        """
         return self.breaker.until if self.settings.breaker_failures else 0
 
     def offsets_in(self, state: RecordState, first: int = 0) -> Iterator[int]:
-        """Offsets of the records in an open state, from `first` on, ascending."""
+        """Iterate over the offsets of the records in an open `state`, ascending from `first`."""
         match state:
             case RecordState.READY:
                 return self.dispatch.ready.offsets(first)
@@ -183,23 +186,27 @@ class QueueGroup:
                 raise ValueError("closed records are not listed")
 
     def is_idle(self, offset: int) -> bool:
-        """Ready, waiting or delayed."""
+        """Return whether the record is idle, which means ready, waiting or delayed."""
         return offset in self.dispatch.ready or offset in self.waiting or offset in self.delayed
 
     def idle(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
-        """Ready, waiting and (`delayed`) delayed records in [first, below), ascending."""
+        """Return the ready and waiting records in [first, below) in ascending order, and the delayed ones if
+        `delayed`.
+        """
         places = (self.dispatch.ready, self.waiting, *([self.delayed] if delayed else ()))
         return takewhile(below.__gt__, merge(*(place.offsets(first) for place in places if place)))
 
     def parks(self, how: QueueCounter) -> bool:
-        """Whether idle records that are taken from the group in this way are parked, and not closed."""
+        """Return whether idle records that leave the group for this reason are parked rather than closed."""
         if how is QueueCounter.EXPIRED:
             return self.settings.parks_expired
         return how is QueueCounter.OVERFLOWED and self.settings.parks_overflowed
 
     def set_aside(self) -> Iterator[int]:
-        """Records that are leased, delayed or parked, and not held, ascending. They are found as the open ones in no
-        other state, so that the number of leases costs nothing."""
+        """Yield the leased, delayed and parked records that are not held, in ascending order.
+
+        They are found as the open records in no other state, so the cost does not depend on the number of leases.
+        """
         for page in self.open.pages():
             others = self.dispatch.ready.page(page) | self.waiting.page(page) | self.held.offsets.page(page)
             yield from members(page, self.open.page(page) & ~others)
@@ -219,7 +226,9 @@ class QueueGroup:
         return was_delayed and not (self.settings.rules and self.has_come(offset, now))
 
     def waiting_with_time(self, below: int, now: Now) -> Iterator[int]:
-        """Waiting records before an offset, ascending, that will be delayed after that."""
+        """Return the waiting records before an offset that will be delayed once they stop waiting, in ascending
+        order.
+        """
         for number, page in sorted(self.records.due.pages.items()):
             first = number << SHIFT
             if first >= below:
@@ -229,7 +238,7 @@ class QueueGroup:
                 yield from (at for at in timed if self.has_its_time(at, now))
 
     def grantable(self, log_tick: int, run_max: int = 1) -> int:
-        """How many records a grant at `log_tick` would get at most, of each key up to `run_max`."""
+        """Return the most records that a grant at `log_tick` could get, with up to `run_max` per key."""
         settings = self.settings
         count = self.ready * run_max
         if count and settings.drain_per_s:
@@ -255,17 +264,17 @@ class QueueGroup:
         return at
 
     def next_tick(self) -> int | None:
-        """The first log tick at which the state changes by time alone."""
+        """Return the log tick of the next time-driven change, or None if there is none."""
         return _first(self.leases.next_deadline(), self.due_ticks.next_time())
 
     def next_wall(self) -> int | None:
-        """The first wall-clock time at which the state changes by time alone."""
+        """Return the wall-clock time of the next time-driven change, or None if there is none."""
         return _first(self.due_walls.next_time(), self.expiries.next_time())
 
     # -- moves -----------------------------------------------------------------------------------------------------
 
     def admit(self, offset: int, now: Now) -> None:
-        """A record that is new, or was parked, becomes ready, waiting or delayed."""
+        """Make a new or redriven record ready, waiting or delayed."""
         key = self._key(offset)
         if key:
             head = self.keys.head(key)
@@ -275,7 +284,7 @@ class QueueGroup:
         self._place_idle(offset, key, now)
 
     def give_back(self, offset: int, now: Now) -> None:
-        """A record whose lease was taken from it becomes ready, waiting or delayed."""
+        """Make a record ready, waiting or delayed again after its lease has ended."""
         self._place_idle(offset, self._key(offset), now)
 
     def lease(self, offset: int) -> None:
@@ -311,7 +320,7 @@ class QueueGroup:
             self._promote(key, now)
 
     def close_idle(self, offset: int, how: QueueCounter, now: Now) -> bool:
-        """As ``lose``, if the record is idle. Returns whether it was."""
+        """Close or park the record as ``lose`` does if it is idle, and return whether it was."""
         if not self._withdraw(offset):
             return False
         self.lose(offset, how, now)
@@ -328,7 +337,7 @@ class QueueGroup:
             self.close(offset, how, now)
 
     def close_all_idle(self, offsets: Sequence[int], how: QueueCounter, now: Now) -> None:
-        """As ``lose``, for records that are idle, ascending; there may be very many."""
+        """Close or park many idle records as ``lose`` does. `offsets` must be ascending."""
         self.dispatch.discard_sorted(offsets, self.records)
         for place in (self.waiting, self.delayed):
             if place:
@@ -367,7 +376,7 @@ class QueueGroup:
         self._close(offset, how, 0)
 
     def close_many(self, offsets: Sequence[int], how: QueueCounter) -> None:
-        """Close `offsets`, ascending, which are in no state any more, nor in the queue of a key."""
+        """Close the ascending `offsets`, which must already be removed from their states and key queues."""
         closed = self.open.discard_sorted(offsets)
         assert closed == len(offsets), "only open records are closed"
         self.closed += closed
@@ -379,8 +388,10 @@ class QueueGroup:
                 self._drop_page(page)
 
     def pass_time(self, now: Now, most: int) -> int:
-        """Let up to `most` delayed records become ready, or idle ones expire, whose time has come. Returns how many.
-        Leases: see ``ops.expire``."""
+        """Make due records ready and expire overdue ones, up to `most` in all, and return how many changed.
+
+        ``ops.expire`` handles leases.
+        """
 
         def expire(offset: int) -> None:
             self.close_idle(offset, QueueCounter.EXPIRED, now)  # a leased one expires when its lease has ended
@@ -449,7 +460,7 @@ class QueueGroup:
                 self._offer(head, now)
 
     def _offer(self, offset: int, now: Now) -> None:
-        """A record that waits for no other becomes ready or delayed."""
+        """Make a record that waits for no other record ready, or delayed if it is not due yet."""
         if self.has_come(offset, now):
             self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
         else:
@@ -468,7 +479,7 @@ class QueueGroup:
         return self.dispatch.discard(offset, self.records.priorities[offset], self.records.lanes[offset])
 
     def _leave_key_queue(self, offset: int) -> int:
-        """Take a record out of the queue of its key. Returns the key; 0: it has none."""
+        """Remove a record from its key's queue, and return the key, or 0 if it has none."""
         if key := self._key(offset):
             self.keys.remove(key, offset)
         return key
@@ -506,22 +517,22 @@ class GroupCounts:
     start: int
     frontier: int
     floor: int
-    """Everything below is final."""
+    """The offset below which every record is closed."""
     closed: int
     ready: int
     waiting: int
-    """Behind an earlier record of their key."""
+    """The number of records that wait for an earlier record of their key."""
     leased: int
     delayed: int
     parked: int
     routed: int
-    """Parked, and copied to the dead-letter topic."""
+    """The number of parked records that were copied to the dead-letter topic."""
     leases: int
     counters: dict[QueueCounter, int]
 
     @property
     def done(self) -> int:
-        """Messages that are final."""
+        """The number of closed messages."""
         return self.closed - self.counters[QueueCounter.HIDDEN]
 
     @classmethod

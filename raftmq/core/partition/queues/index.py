@@ -146,7 +146,7 @@ class KeyQueues(OffsetsByHash):
         """How many records of a key are leased: more than one only if they were leased before the group was ordered."""
 
     def behind_head(self, key: int) -> Iterator[int]:
-        """The records of a key but the first, ascending."""
+        """Iterate over all records of a key except the first, in ascending order."""
         line = self._lines.get(key)
         return islice(line, 1, None) if isinstance(line, Line) else iter(())
 
@@ -186,7 +186,7 @@ class _Lanes(OffsetsByHash):
             self._order = [lane for lane in self._order if lane in self]
 
     def take(self, cursor: int) -> tuple[int, int]:
-        """(lane, offset) of the next one after the lane `cursor`, which is taken out. There has to be one."""
+        """Remove and return (lane, offset) of the next record after the lane `cursor`. There must be one."""
         at = bisect_right(self._order, cursor)
         while True:
             lane = self._order[at if at < len(self._order) else 0]
@@ -206,11 +206,11 @@ class Dispatch:
         """The lane that was served last."""
         self.ready = OffsetSet()
         self._lanes: dict[int, _Lanes] = {}
-        """By priority."""
+        """The lanes of each priority."""
 
     @property
     def has_lanes(self) -> bool:
-        """Some records may be in other places than ``ready``."""
+        """Whether some records may be indexed by lane or priority, besides ``ready``."""
         return bool(self._lanes)
 
     def add(self, offset: int, priority: int, lane: int) -> None:
@@ -309,7 +309,7 @@ class Schedule:
         return None if moment is None else moment.time
 
     def pass_time(self, now: int, most: int, happens: Callable[[int], object]) -> int:
-        """Call ``happens`` with each offset whose time has come, `most` of them. Returns how many there were."""
+        """Call ``happens`` for up to `most` offsets that are due, and return how many there were."""
         count = 0
         while (moment := self.next()) is not None and moment.time <= now:
             if count == most:

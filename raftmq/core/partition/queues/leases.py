@@ -30,7 +30,7 @@ NOBODY = ProducerId(0)
 RESERVED = 0
 """The settlement kind of a record that a transaction will decide. The other kinds are in ``SettleKind``."""
 SETTLED_MAX = 4096
-"""Settled leases that are kept, the newest. Never change it: all replicas must forget the same."""
+"""The number of most recently settled leases that are kept. Never change it: all replicas must forget the same ones."""
 
 
 class Lease:
@@ -57,22 +57,24 @@ class Lease:
         self.worker = worker
         self.secret = secret
         self.deadline = deadline
-        """Log tick at which the lease ends; 0 if a transaction ends it: then nobody can settle or extend it."""
+        """The log tick at which the lease ends. It is 0 if a transaction ends the lease, which then cannot be settled
+        or extended.
+        """
         self.producer_id = producer_id
         """The producer whose transaction ends the lease, or NOBODY if it is a worker's lease."""
         self.origin = LeaseId(0)
-        """The lease that its one record has moved out of; 0: none."""
+        """The lease from which this lease's single record was split off, or 0 if there is none."""
         self.granted_ms = 0
-        """Wall stamp of the entry that delivered its records; 0: the group's rules do not keep it."""
+        """The wall-clock time of the entry that delivered the records, or 0 if the group does not record it."""
         self.offsets = offsets
-        """Ascending."""
+        """The offsets of the leased records, in ascending order."""
         self.outstanding = (1 << len(offsets)) - 1
         """Mask of the positions that are not settled."""
         self.settled: dict[int, int] | None = None
         """Masks of positions by ``SettleKind`` or RESERVED. It is None until something is settled, to save memory."""
 
     def part(self, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY) -> Lease:
-        """A lease for those of its records that move out of it."""
+        """Return a new lease of the same worker for records that are split off from this one."""
         part = Lease(self.worker, self.secret, deadline, offsets, producer_id)
         part.granted_ms = self.granted_ms
         return part
@@ -83,7 +85,7 @@ class Lease:
         return at if at < len(self.offsets) and self.offsets[at] == offset else None
 
     def outstanding_mask(self, offsets: array[int]) -> int:
-        """The positions of `offsets`, which ascend; 0 unless each is outstanding, and there once."""
+        """Return the position mask of the ascending `offsets`, or 0 unless all are outstanding and distinct."""
         first = bisect_left(self.offsets, offsets[0]) if offsets else 0
         if self.offsets[first : first + len(offsets)] == offsets:
             mask = (1 << len(offsets)) - 1 << first
@@ -104,14 +106,14 @@ class Lease:
         return bool((self.settled or {}).get(kind, 0) >> position & 1)
 
     def open_offsets(self) -> list[int]:
-        """Offsets that are not settled, ascending."""
+        """Return the offsets that are not settled, in ascending order."""
         mask = self.outstanding
         if mask == (1 << len(self.offsets)) - 1:
             return self.offsets.tolist()
         return [offset for position, offset in enumerate(self.offsets) if mask >> position & 1]
 
     def encode(self) -> bytes:
-        """A serialised QueueLeaseRow; the lease's number is its key."""
+        """Serialise the lease as a QueueLeaseRow, whose key is the lease id."""
         settled = (self.settled or {}).get
         return queues_pb2.QueueLeaseRow(
             worker=self.worker,
@@ -166,22 +168,22 @@ class Leases:
         self._settled: list[LeaseId] = []
         self._settled_count = 0
         self.outstanding = 0
-        """Records that are leased."""
+        """The number of leased records."""
         self.holders = Counter[str]()
-        """How many leases with such records each worker has; none has 0."""
+        """The number of leases with outstanding records per worker. Workers with none are left out."""
         self.moved: dict[LeaseId, dict[int, LeaseId]] = {}
         """Leases of records with a deadline of their own, by origin and offset."""
         self._reserved: dict[ProducerId, dict[LeaseId, Lease]] = {}
         """Leases that end with a producer's transaction."""
         self.reserved_records = Counter[ProducerId]()
-        """How many records are in these."""
+        """The number of records in each producer's reserved leases."""
         self.changed: set[LeaseId] = set()
 
     def __len__(self) -> int:
         return len(self._leases)
 
     def __iter__(self) -> Iterator[tuple[LeaseId, Lease]]:
-        """By number."""
+        """Iterate over the leases in order of id."""
         return iter(sorted(self._leases.items(), key=lambda item: item[0]))
 
     def get(self, lease_id: LeaseId) -> Lease | None:
@@ -193,7 +195,10 @@ class Leases:
         return None if lease is None or lease.origin or lease.secret != secret or lease.deadline <= log_tick else lease
 
     def holding(self, lease_id: LeaseId, secret: bytes, offset: int, log_tick: int) -> tuple[LeaseId, Lease | None]:
-        """As ``named``, but the lease that the record of the token has moved into, if it has; with its number."""
+        """Return the id and the lease that hold the record now, following a split.
+
+        The lease is None as in ``named``.
+        """
         own_id = self.moved.get(lease_id, {}).get(offset)
         if own_id is None:
             return lease_id, self.named(lease_id, secret, log_tick)
@@ -232,7 +237,7 @@ class Leases:
         self.changed.add(lease_id)
 
     def next_deadline(self) -> int | None:
-        """The first log tick at which a lease with outstanding records ends."""
+        """Return the earliest deadline, in log ticks, of a lease with outstanding records."""
         while self._due:
             deadline, lease_id = self._due[0]
             lease = self._leases.get(lease_id)
@@ -312,7 +317,7 @@ class Leases:
 
 
 def to_bytes(mask: int) -> bytes:
-    """A mask in as few bytes as possible, little-endian."""
+    """Encode a mask in as few bytes as possible, little-endian."""
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
 
@@ -323,7 +328,7 @@ _RECORD = 1000
 """Tokens that a record costs. A rate of n records a second adds n tokens a millisecond. Where several partitions share
 the rate, a record costs as many times more in each."""
 BURST_MS = 100
-"""Unused tokens of so much time are kept."""
+"""The bucket keeps the unused tokens of at most this many milliseconds."""
 
 
 class Rate(NamedTuple):
@@ -349,7 +354,7 @@ class TokenBucket:
         """The log tick at which the tokens were counted."""
 
     def allowed(self, rate: Rate, log_tick: int) -> int:
-        """How many records may be leased at `log_tick`."""
+        """Return how many records may be leased at `log_tick`."""
         return self._at(rate, log_tick) // rate.record
 
     def take(self, rate: Rate, log_tick: int, count: int) -> None:
@@ -358,7 +363,7 @@ class TokenBucket:
         self.tick = log_tick
 
     def next_tick(self, rate: Rate) -> int:
-        """The first log tick at which a record may be leased."""
+        """Return the first log tick at which a record may be leased."""
         return self.tick + max(0, -(-(rate.record - self.tokens) // rate.per_s))
 
     def _at(self, rate: Rate, log_tick: int) -> int:
@@ -378,11 +383,11 @@ class Breaker:
         """Log tick until which nothing is leased; 0: it has not opened since the last success."""
 
     def succeeded(self) -> None:
-        """A record was acknowledged."""
+        """Record an acknowledgement, which closes the breaker."""
         self.failures = self.until = 0
 
     def failed(self, limit: int, log_tick: int, pause_ms: int) -> bool:
-        """A record failed. Returns whether the breaker has opened; with `limit` 0 it never does."""
+        """Record a failure, and return whether it opened the breaker. With a `limit` of 0 the breaker never opens."""
         self.failures = min(self.failures + 1, 2**31)
         if limit == 0 or self.failures < limit or log_tick < self.until:
             return False
@@ -390,7 +395,7 @@ class Breaker:
         return True
 
     def allowed(self, log_tick: int, leased: int, wanted: int) -> int:
-        """How many of `wanted` records may be leased while `leased` others are."""
+        """Return how many of `wanted` records may be leased while `leased` others are in flight."""
         if self.until == 0:
             return wanted
         if log_tick < self.until or leased:

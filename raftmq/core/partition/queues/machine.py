@@ -77,8 +77,11 @@ class Queues:
     # -- for leaders -----------------------------------------------------------------------------------------------
 
     def due(self) -> Due:
-        """When leases end, or records become ready or expire. A leader proposes an entry (a tick, if it has nothing
-        else) once the log tick or the wall stamp of that entry has reached it."""
+        """Return when the next lease ends, or the next record becomes ready or expires.
+
+        The leader proposes an entry (a tick, if it has nothing else) once that entry's log tick or wall-clock time
+        would reach it.
+        """
         if self._due is None:
             groups = list(self.groups.values())
             ticks = [tick for group in groups if (tick := group.next_tick()) is not None]
@@ -90,16 +93,20 @@ class Queues:
         return GroupCounts.of(self.groups[queue_id])
 
     def pinned(self, below: Offset, most: int) -> list[Offset]:
-        """Up to `most` records below an offset, ascending, that a trim there would take from a queue and that are not
-        held yet: leased, delayed and parked ones. A leader proposes a Hold for each before the trim."""
+        """Return up to `most` leased, delayed or parked records below an offset that are not held yet, ascending.
+
+        A trim would take them from a queue, so the leader first proposes a Hold for each.
+        """
         found: set[int] = set()
         for queue_id in sorted(self.groups):
             found.update(self._pinned(self.groups[queue_id], below, most))
         return [Offset(offset) for offset in sorted(found)[:most]]
 
     def needed_from(self) -> Offset | None:
-        """The first record that is needed by groups which delete on acknowledgement, or keep until all groups have
-        acknowledged: no trim takes anything from there on. None: there are no such groups."""
+        """Return the first offset that queue retention protects from trimming, or None if no group protects any.
+
+        This concerns groups that delete on acknowledgement, or keep records until all groups have acknowledged them.
+        """
         groups = list(self.groups.values())
         kinds = {group.settings.retention for group in groups}
         if kinds <= {QueueRetention.KEEP}:
@@ -117,8 +124,10 @@ class Queues:
         return Offset(min(map(self._first_idle, self.groups.values())))
 
     def known_below(self) -> Offset:
-        """Every group knows all records before this. A trim for age or size takes none from here on: they may be
-        scheduled."""
+        """Return the offset below which every group has enqueued all records.
+
+        A trim for age or size stops here, because later records may be scheduled.
+        """
         return Offset(min(group.frontier for group in self.groups.values()))
 
     def keeps_for_all(self) -> bool:
@@ -153,8 +162,7 @@ class Queues:
     # -- entries ---------------------------------------------------------------------------------------------------
 
     def pass_time(self, now: Now) -> None:
-        """An entry with these stamps, and without a command for queues, is being applied. Costs next to nothing where
-        nothing is due."""
+        """Advance time for an entry without a queue command. This is nearly free if nothing is due."""
         self._now = now
         if self.groups and self.due().is_over(now):
             self._pass_time(now)
@@ -181,7 +189,7 @@ class Queues:
         return answers
 
     def end_transaction(self, producer_id: ProducerId, now: Now, *, commit: bool) -> None:
-        """A producer's transaction has ended; time has passed."""
+        """Settle the records that are reserved for a producer's ended transaction. Time must already be advanced."""
         for queue_id in sorted(self.groups):
             if ops.end_transaction(self.groups[queue_id], producer_id, now, commit=commit):
                 self._note(queue_id)
@@ -209,13 +217,13 @@ class Queues:
         return start
 
     def bound(self, wanted: Offset) -> Offset:
-        """`wanted`, or the first record before it that is pinned."""
+        """Return `wanted`, or the first pinned offset before it."""
         return Offset(min([wanted, *self.pinned(wanted, 1)]))
 
     # -- rows ------------------------------------------------------------------------------------------------------
 
     def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
-        """Rows that changed since the last call, by kind and key."""
+        """Return the rows that changed since the last call, sorted by kind and key."""
         if not (self._changed or self._gone or self.held.changed):
             return []
         changed: dict[tuple[StateKind, bytes], bytes | None] = {**self._gone}
@@ -370,7 +378,7 @@ class Queues:
             yield from _first_not_held(offsets, below, most, self.held)
 
     def _first_idle(self, group: QueueGroup) -> int:
-        """The first record that is ready or waiting, or else the first one that the group does not know."""
+        """Return the first ready or waiting record that is not held, or else the group's frontier."""
         lowest = [
             offset
             for offsets in (group.dispatch.ready, group.waiting)

@@ -46,17 +46,20 @@ class OffsetSet:
     __hash__ = None  # type: ignore[assignment]
 
     def runs(self, first: int = 0) -> Iterator[tuple[int, int]]:
-        """[first, after) of every run of neighbours, ascending, from the page of `first` on; cut at page bounds."""
+        """Yield [first, after) for each run of consecutive offsets, from the page of `first` on.
+
+        Runs end at page bounds.
+        """
         for number in self._order[bisect_left(self._order, first >> SHIFT) :]:
             yield from _runs(number, self._pages.get(number, 0))
 
     def offsets(self, first: int = 0) -> Iterator[int]:
-        """From `first` on, ascending."""
+        """Yield the offsets from `first` on, in ascending order."""
         for begin, after in self.runs(first):
             yield from range(max(begin, first), after)
 
     def count_from(self, first: int) -> int:
-        """How many offsets are `first` or higher."""
+        """Return the number of offsets that are `first` or higher."""
         numbers = self._order[bisect_left(self._order, first >> SHIFT) :]
         return sum((self._pages[number] >> max(0, first - (number << SHIFT))).bit_count() for number in numbers)
 
@@ -110,7 +113,7 @@ class OffsetSet:
         return taken
 
     def part(self, first: int, width: int) -> int:
-        """The bits of [first, first + width), which lies within one page."""
+        """Return the bits of [first, first + width), which must lie within one page."""
         return self._pages.get(first >> SHIFT, 0) >> (first & _LAST) & ((1 << width) - 1)
 
     def page(self, number: int) -> int:
@@ -127,7 +130,7 @@ class OffsetSet:
         return self._take(number, bits)
 
     def pages(self) -> list[int]:
-        """Numbers of the pages with an offset, ascending."""
+        """Return the numbers of the non-empty pages, in ascending order."""
         return list(self._order)
 
     def _put(self, number: int, mask: int) -> None:
@@ -172,7 +175,7 @@ class StoredOffsetSet(OffsetSet):
 
 
 def members(number: int, bits: int) -> Iterator[int]:
-    """The offsets that `bits` of a page stand for, ascending."""
+    """Yield the offsets that the `bits` of page `number` represent, in ascending order."""
     for first, after in _runs(number, bits):
         yield from range(first, after)
 
@@ -189,7 +192,7 @@ def _runs(number: int, bits: int) -> Iterator[tuple[int, int]]:
 
 
 def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
-    """(page, bits) that make up [first, after)."""
+    """Yield the (page, bits) pairs that make up [first, after)."""
     while first < after:
         number = first >> SHIFT
         end = min(after, (number + 1) << SHIFT)
@@ -198,7 +201,7 @@ def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
 
 
 def _gathered(offsets: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """(page, bits) that make up `offsets`, which ascend."""
+    """Group the ascending `offsets` into (page, bits) pairs."""
     number, mask = offsets[0] >> SHIFT, 0
     for offset in offsets:
         if offset >> SHIFT != number:

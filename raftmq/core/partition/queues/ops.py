@@ -15,11 +15,11 @@ from raftmq.core.partition.queues.leases import RESERVED, Lease
 from raftmq.core.partition.queues.settings import TIMED_RULES, AtEnd
 
 LEASE_EXPIRED = "LEASE_EXPIRED"
-"""Why a record is parked whose last lease ran out."""
+"""The reason for parking a record whose last lease expired."""
 TOO_MANY_FAILURES = "TOO_MANY_FAILURES"
 """The reason for parking a record that failed too often, if the worker gave none."""
 TOO_MANY_DELIVERIES = "TOO_MANY_DELIVERIES"
-"""Why a record is parked that came back after its last delivery."""
+"""The reason for parking a record that was requeued after its last allowed delivery."""
 UNWORKED = frozenset({QueueCounter.EXPIRED.name, QueueCounter.OVERFLOWED.name})
 """The reasons for parking a record that do not come from a worker's failure."""
 SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 2_000
@@ -101,7 +101,7 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
 
 
 def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:
-    """Up to `count` records: the next ready ones, each with those that wait behind it as far as their time has come."""
+    """Take up to `count` records: the next ready ones, each followed by the due records that wait for it."""
     taken, records = array("Q"), group.records
     while len(taken) < count and group.ready:
         taken += _take(group, 1, len(taken))
@@ -132,7 +132,10 @@ def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
 
 
 def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
-    """Those of `offsets`, which were ready, that have not expired. More records may be due than one entry expires."""
+    """Expire the overdue records among the ready `offsets`, and return the rest.
+
+    This is needed because more records may be overdue than one entry expires.
+    """
     late = [offset for offset in offsets if 0 < group.records.expires[offset] <= now.wall_ms]
     for offset in late:
         group.lose(offset, QueueCounter.EXPIRED, now)
@@ -223,7 +226,7 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
 
 
 def reserve(group: QueueGroup, op: commands.Reserve, now: Now) -> commands.Settled:
-    """Records of a lease move into one that ends with a producer's transaction."""
+    """Move records from their lease into one that ends with a producer's transaction."""
     if op.lease not in group.leases.moved:
         return _reserve(group, op, group.leases.named(op.lease, op.secret, now.log_tick))
     statuses: list[Status] = []
@@ -257,8 +260,10 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
 
 
 def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, commit: bool) -> bool:
-    """A producer's transaction has ended: acknowledge what is reserved for it, or give it back as a worker does who
-    releases it. Returns whether there was anything."""
+    """Acknowledge the records reserved for a transaction if it committed, and otherwise release them.
+
+    Returns whether there were any.
+    """
     leases = group.leases.end_reserved(producer_id)
     for lease in leases:
         if commit and not group.is_ordered:
@@ -278,7 +283,7 @@ def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, com
 
 
 def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int | None, salt: int, now: Now) -> Status:
-    """A delivery has failed: the record is retried after a delay, or parked or dropped."""
+    """Handle a failed delivery: retry the record after a delay, or park or drop it."""
     settings, records = group.settings, group.records
     failures = records.failures[offset] + 1
     records.set(records.failures, offset, failures)
@@ -292,7 +297,7 @@ def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int
 
 
 def _come_back(group: QueueGroup, offset: int, error: str, now: Now) -> Status:
-    """A delivery has ended, and is counted: the record is idle again, unless that was its last one."""
+    """Requeue a record whose delivery has ended and is counted, unless that was its last allowed delivery."""
     records, limit = group.records, group.settings.deliveries_max
     if limit and records.deliveries[offset] >= limit * (1 + records.redrives[offset]):
         return _end(group, offset, TOO_MANY_DELIVERIES, error, now)
@@ -336,7 +341,7 @@ def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extende
 
 
 def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed:
-    """Give records a deadline of their own. One that is over at once takes effect with the next entry, as any other."""
+    """Give records their own deadline. One that has already passed takes effect with the next entry, like any other."""
     leases, deadline, statuses = group.leases, now.log_tick + op.lease_ms, dict[int, Status]()
     for offset in dict.fromkeys(op.offsets):
         lease_id, lease = leases.holding(op.lease, op.secret, offset, now.log_tick)
@@ -401,14 +406,17 @@ def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Rejected:
 
 
 def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.Overflowed:
-    """Close or park records that are too many for the group: those that are idle and wait for no time."""
+    """Close or park records that exceed the group's depth limit.
+
+    Only idle records that are not scheduled are affected.
+    """
     idle = {offset for offset in op.offsets if group.is_idle(offset) and not group.has_its_time(offset, now)}
     idle.update(idle_below(group, op.below, now))
     return commands.Overflowed(pass_over(group, 0, sorted(idle), QueueCounter.OVERFLOWED, now))
 
 
 def swept_max(group: QueueGroup, cause: Cause) -> int:
-    """How many of the records that the group knows one sweep takes."""
+    """Return the maximum number of enqueued records that one sweep removes."""
     return SWEPT_TO_PARK_MAX if group.parks(QueueCounter[cause.name]) else SWEPT_MAX
 
 
@@ -433,8 +441,7 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
 
 
 def skip(group: QueueGroup, below: int, now: Now) -> int:
-    """The log is trimmed below an offset: close ready and waiting records before it, unless they are held. Returns how
-    many."""
+    """Close the ready and waiting records that a trim at `below` removes, unless they are held, and count them."""
     if not group.is_ordered and not group.dispatch.has_lanes:
         return group.close_ready(below, QueueCounter.SKIPPED) + pass_over(group, below, (), QueueCounter.SKIPPED, now)
     idle = [offset for offset in idle_below(group, below, now) if offset not in group.held]
@@ -453,7 +460,7 @@ def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCoun
 
 
 def idle_below(group: QueueGroup, offset: int, now: Now) -> list[int]:
-    """Ready and waiting records below an offset, ascending, except those that will be delayed."""
+    """Return the ready and waiting records below an offset in ascending order, except those that will be delayed."""
     found: list[int] = []
     for offsets in (group.dispatch.ready, group.waiting):
         for first, after in offsets.runs():

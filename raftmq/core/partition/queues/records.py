@@ -49,7 +49,7 @@ class Column:
         page[offset & _LAST] = min(value, self._limit)
 
     def set_page(self, number: int, values: object) -> None:
-        """A page as it was stored: empty, or a number for each record. Raises ValueError."""
+        """Restore a stored page, which is empty or has one number per record. Raises ValueError otherwise."""
         page = array(self._code, values)  # type: ignore[call-overload]
         if len(page) not in (0, WIDTH):
             raise ValueError(f"a page of {len(page)} records")
@@ -57,7 +57,7 @@ class Column:
             self.pages[number] = page
 
     def stored(self, number: int) -> array[int] | tuple[()]:
-        """A page as it is to be stored."""
+        """Return a page in its stored form, which is empty if all of its values are 0."""
         page = self.pages.get(number)
         return page if page is not None and any(page) else ()
 
@@ -70,14 +70,16 @@ class Records:
         """Hash of the key; 0: none."""
         self.lanes = Column("Q")
         self.due = Column("Q")
-        """When it is to be delivered: 2 * milliseconds, + 1 where they are of log tick. 0: it has been due always."""
+        """The delivery time, as twice the milliseconds, plus 1 if they are log ticks. 0 means immediately."""
         self.expires = Column("Q")
-        """Wall milliseconds; 0: never."""
+        """The expiry time in wall-clock milliseconds, or 0 for never."""
         self.priorities = Column("B")
         self.deliveries = Column("I")
         """The number of deliveries that ended without an acknowledgement."""
         self.first_delivered = Column("Q")
-        """Wall milliseconds at which the first of those began; 0: unknown. Until it ends, its lease knows that."""
+        """The wall-clock milliseconds of the first delivery, or 0 if unknown. Until that delivery ends, its lease has
+        the time.
+        """
         self.failures = Column("I")
         self.redrives = Column("B")
         self.changed: set[int] = set()
@@ -109,18 +111,18 @@ class Records:
                 self.changed.add(number)
 
     def pages(self) -> Iterator[int]:
-        """Numbers of the pages of which something is to be stored, ascending."""
+        """Iterate over the numbers of the pages that have something to store, in ascending order."""
         columns = self._columns.values()
         numbers = {number for column in columns for number in column.pages}
         return (number for number in sorted(numbers) if any(column.stored(number) for column in columns))
 
     def encode(self, number: int) -> bytes | None:
-        """The row of a page; None: there is nothing to store."""
+        """Encode the row of a page, or return None if there is nothing to store."""
         stored: dict[str, Any] = {name: column.stored(number) for name, column in self._columns.items()}
         return queues_pb2.QueueRecordsRow(**stored).SerializeToString() or None
 
     def decode(self, number: int, value: bytes) -> None:
-        """Take over the row of a page. Raises ValueError, DecodeError, OverflowError."""
+        """Restore a page from its row. Raises ValueError, DecodeError or OverflowError."""
         row = queues_pb2.QueueRecordsRow.FromString(value)
         for name, column in self._columns.items():
             column.set_page(number, getattr(row, name))
@@ -152,7 +154,7 @@ class Parked:
     def __init__(self) -> None:
         self.offsets = OffsetSet()
         self.routed = OffsetSet()
-        """Those of them that were copied to the dead-letter topic."""
+        """The parked records that were copied to the dead-letter topic."""
         self.changed: set[int] = set()
         self._cause = Column("I")
         self._log_tick = Column("Q")
@@ -169,7 +171,7 @@ class Parked:
         return ParkedRecord(reason, error, self._log_tick[offset], WallMs(self._wall_ms[offset]), offset in self.routed)
 
     def tick(self, offset: int) -> int | None:
-        """The log tick at which it was parked; None: it is not."""
+        """Return the log tick at which the record was parked, or None if it is not parked."""
         return self._log_tick[offset] if offset in self.offsets else None
 
     def add(self, offset: int, record: ParkedRecord) -> None:
@@ -187,7 +189,7 @@ class Parked:
         self.changed.add(offset)
 
     def mark_routed(self, offset: int) -> bool:
-        """A parked record was copied to the dead-letter topic. Returns whether that is new."""
+        """Mark a parked record as copied to the dead-letter topic, and return whether it was unmarked before."""
         if offset in self.routed:
             return False
         self.routed.add(offset)
@@ -195,7 +197,9 @@ class Parked:
         return True
 
     def unrouted(self, first: int, most: int, without: OffsetSet | None = None) -> list[int]:
-        """Up to `most` of those that were not copied yet, and are not in `without`, from an offset on, ascending."""
+        """Return up to `most` parked records from an offset on that are neither copied yet nor in `without`,
+        ascending.
+        """
         found: list[int] = []
         for page in self.offsets.pages():
             before = max(0, first - page * PAGE)
@@ -219,7 +223,7 @@ class Parked:
                 column.pages.pop(page, None)
 
     def encode(self, offset: int) -> bytes | None:
-        """The row of a record; None: it is not parked."""
+        """Encode a record's row, or return None if the record is not parked."""
         if offset not in self.offsets:
             return None
         texts = self._texts[self._cause[offset]]
@@ -264,7 +268,7 @@ class ProcessedKeys:
         return self._known.get(key)
 
     def items(self) -> list[tuple[int, bytes]]:
-        """(number, key), oldest first."""
+        """Iterate over (number, key), oldest first."""
         return [(self._known[key].number, key) for key in self._order]
 
     def encode(self, key: bytes) -> bytes:
@@ -272,7 +276,7 @@ class ProcessedKeys:
         return queues_pb2.QueueProcessedRow(key=key, offset=known.offset, wall_ms=known.wall_ms).SerializeToString()
 
     def restore(self, number: int, value: bytes) -> None:
-        """Take over a row; they come by number. Raises ValueError, DecodeError."""
+        """Restore a row. Rows must arrive in order of number. Raises ValueError or DecodeError."""
         row = queues_pb2.QueueProcessedRow.FromString(value)
         if row.key in self._known or not number < self.total:
             raise ValueError(f"processed key {number} was there before, or is yet to come")
@@ -280,8 +284,10 @@ class ProcessedKeys:
         self._order.append(row.key)
 
     def remember(self, key: bytes, most: int, offset: int, wall_ms: int) -> bool:
-        """The record at `offset` was processed under `key`; `most` keys at most are remembered. Returns whether it is
-        new."""
+        """Remember that the record at `offset` was processed under `key`, and return whether the key is new.
+
+        At most `most` keys are kept.
+        """
         if key in self._known:
             return False
         self._known[key] = Processed(self.total, offset, wall_ms)

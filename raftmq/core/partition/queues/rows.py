@@ -98,7 +98,7 @@ def held_key(offset: int) -> bytes:
 
 
 def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
-    """The group of a QUEUE_GROUP row, without records and leases. Raises ValueError, DecodeError."""
+    """Restore a group from its QUEUE_GROUP row, without records and leases. Raises ValueError or DecodeError."""
     row = queues_pb2.QueueGroupRow.FromString(value)
     group = QueueGroup(QueueSettings.from_proto(row.settings), row.start, held)
     group.frontier, group.closed = row.frontier, row.closed
@@ -117,7 +117,7 @@ def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
 
 
 def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, value: bytes) -> None:
-    """Take over a row of one of `groups`. Raises ValueError, DecodeError, OverflowError, struct.error."""
+    """Restore a row of one of `groups`. Raises ValueError, DecodeError, OverflowError or struct.error."""
     queue_id, number = _KEY.unpack(key)
     group = groups.get(QueueId(queue_id))
     if group is None:

@@ -39,7 +39,7 @@ class QueueRetention(IntEnum):
 
 
 def _mixed(salt: int) -> int:
-    """16 bits that look random (the multiplier of SplitMix64)."""
+    """Hash the input to 16 pseudo-random bits, with the multiplier of SplitMix64."""
     salt = (salt ^ (salt >> 30)) * 0xBF58476D1CE4E5B9 & 0xFFFF_FFFF_FFFF_FFFF
     return ((salt ^ (salt >> 27)) * 0x94D049BB133111EB & 0xFFFF_FFFF_FFFF_FFFF) >> 48
 
@@ -66,12 +66,12 @@ class QueueSettings:
     expiry_is_failure: bool = True
     """A lease that runs out counts as a failure of its records, not only as a delivery."""
     drain_per_s: int = 0
-    """Records leased a second. 0: no limit."""
+    """The maximum number of records leased per second. 0 means no limit."""
     is_fair: bool = False
     """Records have lanes (``Enqueue.lanes``), which are served in turn."""
     retention: QueueRetention = QueueRetention.KEEP
     processed_keys_max: int = 10_000
-    """Keys remembered as processed, the newest."""
+    """The number of most recent processed keys that are remembered."""
     breaker_failures: int = 0
     """This many consecutive failures pause the group. 0 disables the circuit breaker."""
     breaker_pause_ms: int = 10_000
