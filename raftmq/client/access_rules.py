@@ -27,7 +27,7 @@ from raftmq.v1 import access_pb2, rules_pb2
 
 PASSWORD_CHARACTERS_MIN = 8
 REQUEST_MAX = 1_000
-"""Rules that a node takes at once."""
+"""The maximum number of rules that a node accepts in one request."""
 RESOURCES = tuple(resource.name.lower() for resource in Resource)
 OPERATIONS = tuple(names(sum(Operation)))
 

@@ -21,7 +21,7 @@ from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, OverflowPolicy, Queue
 from raftmq.v1 import admin_pb2, broker_pb2
 
 PAGE = 1_000
-"""Most producers that are requested in a call."""
+"""The maximum number of producers to request in one call."""
 TOPICS_AT_ONCE = 200
 LEADERS_TIMEOUT_MS = 10_000
 _OPTION_SYNONYMS = {
@@ -46,8 +46,7 @@ def _refuse(settings: NoSettings, method: Callable[..., object]) -> None:
 
 
 def _chosen(parameters: Mapping[str, Any]) -> dict[str, Value]:
-    """The settings among `parameters` that are not what a topic has anyway. Nodes of earlier versions need not know the
-    others."""
+    """Return the settings in `parameters` that differ from the defaults. Older nodes may not know the others."""
     given = {setting: parameters[setting.name] for setting in TOPIC_SETTINGS}
     return {
         setting.name: value

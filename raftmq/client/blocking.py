@@ -68,7 +68,7 @@ POSTED_BYTES_MAX = 64 * 1024 * 1024
 def _made(
     method: Callable[Concatenate[Client, P], Any], facade: Callable[[LoopThread, Any], Made]
 ) -> Callable[Concatenate[BlockingClient, P], Made]:
-    """A method that calls `method` of the client, and returns the new object behind a facade."""
+    """Return a blocking method that calls the client's `method` and wraps the new object in `facade`."""
 
     @wraps(method)
     def call(client: BlockingClient, /, *args: P.args, **kwargs: P.kwargs) -> Made:
@@ -432,7 +432,7 @@ _CALLBACKS: tuple[Literal["on_assigned", "on_revoked", "on_lost"], ...] = ("on_a
 
 
 def _aside(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback:
-    """Runs `callback` on a thread of its own; coroutine functions, and awaitables that it returns, on the client's."""
+    """Wrap `callback` to run on its own thread. Coroutine functions and returned awaitables run on the client's."""
 
     async def call(partitions: Sequence[Partition]) -> None:
         result = callback(partitions) if is_async(callback) else await thread.aside(partial(callback, partitions))

@@ -73,7 +73,7 @@ class _SurveyCollector:
         return ""
 
     def reaching(self, node: int) -> NodeChannel:
-        """The channel to a node that has answered, and that is connected to `node` if any of them is."""
+        """Return the channel to a node that has responded, preferring one that is connected to `node`."""
 
         def is_connected(asked: int) -> bool:
             view = self.views[asked].view
@@ -82,7 +82,7 @@ class _SurveyCollector:
         return self.channels[min(self.channels, key=lambda asked: (not is_connected(asked), asked))]
 
     def survey(self, named: Iterable[int], silent: Mapping[int, str]) -> Survey:
-        """The answers, without those of removed nodes, which may still run, with outdated metadata."""
+        """Combine the responses, except those of removed nodes, which may still run with outdated metadata."""
         removed = set(newest(self.views).removed)
         views = {node: said for node, said in sorted(self.views.items()) if node not in removed} or self.views
         known = {*named, *(described.info.node_id for said in views.values() for described in said.nodes)}
@@ -384,9 +384,11 @@ def _group(wire: cluster_pb2.GroupRecovery) -> GroupRecovery:
 TIMEOUT_MS = 120_000
 """How long nodes are asked, one after the other, for a part of a log: longer than a node takes to restart."""
 STATE_TIMEOUT_MS = 86_400_000
-"""For reading the state of one partition from one node. A compacted one comes with all of its records ..."""
+"""The timeout for reading one partition's state from one node. It is long because the state of a compacted partition
+includes all of its records.
+"""
 PART_TIMEOUT_S = 600.0
-"""... so that it is each part that is waited for."""
+"""The timeout for each part of that state."""
 STATE_ATTEMPTS = 3
 """How often each node is asked for a state that any node can send. A truncation of the log interrupts such a read."""
 
@@ -415,8 +417,10 @@ class Backups(ClientPart):
         return response.part, response.start_index
 
     async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
-        """The parts of the state that one node has, as of entry `min_index` or later. The node is asked once. Raises
-        UnknownNode, and NotReady where the node has no replica that has reached `min_index`.
+        """Yield the parts of one node's state, as of entry `min_index` or later.
+
+        The node is asked once. Raises UnknownNode, and NotReady where the node has no replica that has reached
+        `min_index`.
 
         If `node_id` is 0, the nodes are asked in turn until one sends the whole state, which is buffered in memory.
         """

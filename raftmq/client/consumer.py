@@ -34,10 +34,10 @@ async def list_offsets(
     timeout_ms: int,
     found: dict[int, PartitionOffsets] | None = None,
 ) -> Mapping[int, PartitionOffsets]:
-    """Bounds of `partitions`; a high watermark covers every record acknowledged before the call.
+    """Return the offset bounds of `partitions`. A high watermark covers every record acknowledged before the call.
 
-    `appended_at` also requests the first offset appended at that time or later. `topic_id`: no other topic of this name
-    may answer; 0: any. `found` gets the bounds even if some partitions do not answer.
+    `appended_at` also requests the first offset appended at that time or later. A non-zero `topic_id` rules out another
+    topic of the same name. `found` receives the bounds even if some partitions do not respond.
 
     Raises UnknownTopic, UnknownPartition, InvalidArgument for a time without a time zone, and the last error after
     `timeout_ms`.
@@ -271,7 +271,7 @@ class Consumer:
         await self.close()
 
     async def _next_batch(self) -> tuple[PartitionFetcher, FetchedBatch]:
-        """The next batch, from the partitions in turn. Raises StopAsyncIteration when all are at their end."""
+        """Return the next batch, round-robin over the partitions. Raises StopAsyncIteration when all have ended."""
         self._affinity.check()
         if self._returned >= RECORDS_AT_ONCE:
             self._returned = 0
@@ -289,11 +289,14 @@ class Consumer:
             await self._wait()
 
     async def _wait(self) -> None:
-        """Until a partition has fetched more, or has failed."""
+        """Wait until a partition has fetched more records or has failed."""
         await self._changed.wait()
 
     async def _bounds(self, topic: TopicDescription) -> tuple[Mapping[int, int], Mapping[int, int]]:
-        """Where each partition starts, and ends if it does. Raises UnknownTopic where `topic` no longer exists."""
+        """Return each partition's start offset and, if it has one, end offset.
+
+        Raises UnknownTopic if `topic` is gone.
+        """
         partitions, start, until = partitions_of(topic, self._partitions), self._start, self._until
         offsets: Mapping[int, PartitionOffsets] = {}
         if isinstance(start, str | datetime) or until == "high_watermark":
@@ -340,7 +343,7 @@ class Consumer:
 
 
 def _position_of(offsets: PartitionOffsets) -> int:
-    """The offset for the requested time."""
+    """Return the offset for the requested time. Raises Unimplemented if the leader cannot look it up."""
     if offsets.offset_appended_at is None:
         raise Unimplemented("the partition's leader runs a release that does not support lookups by time")
     return offsets.offset_appended_at

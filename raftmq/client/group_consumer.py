@@ -273,8 +273,11 @@ class GroupConsumer:
                 self._hand_free.set()
 
     async def _ready(self, after: Callable[[Owned], int]) -> Owned:
-        """The first partition in turn that has a record which may be returned to the program. `after`: the offset after
-        the records that will be returned. Raises StopAsyncIteration once this consumer is closed."""
+        """Wait for the next partition with a record that may be returned to the application, and return it.
+
+        `after` gives the offset after the records that will be returned. Raises StopAsyncIteration once the consumer is
+        closed.
+        """
         self._affinity.check()
         while True:
             self._changed.clear()
@@ -312,7 +315,10 @@ class GroupConsumer:
             return False
 
     async def _may_begin(self, owned: Owned, after: int) -> bool:
-        """With commit "before": commit the offset `after` first. False: records below it must wait."""
+        """Return whether the records below `after` may be returned.
+
+        In commit mode "before", commit that offset first.
+        """
         if self._settings.commit == "before" and after > owned.begun:
             try:
                 if await self._commits.commit({owned.key: after}):
@@ -388,7 +394,7 @@ class GroupConsumer:
     # -- for the membership: none of these waits -------------------------------------------------------------------
 
     def _take_assignment(self, partitions: Assignment) -> None:
-        """`partitions` are all that this consumer may read from now on."""
+        """Set the new assignment. From now on this consumer may read only `partitions`."""
         self._wanted = partitions
         self._due.set()
 
@@ -401,12 +407,12 @@ class GroupConsumer:
         self._due.set()
 
     def _fail(self, error: BaseException) -> None:
-        """This consumer cannot be a member of the group, because of `error`."""
+        """Record the fatal `error` that keeps this consumer out of the group, and wake the iteration."""
         self._error = error
         self._changed.set()
 
     def _read_now(self) -> Assignment:
-        """The partitions that this consumer reads, or is about to read."""
+        """Return the partitions that this consumer reads or is about to read."""
         return {key: owned.topic_id for key, owned in self._owned.items() if not owned.is_lost} | dict(self._taking)
 
     if not TYPE_CHECKING:  # names of former versions, which no editor is to suggest

@@ -289,7 +289,7 @@ class Producer:
     def _enqueue_in(
         self, _: object, /, *record: Any, **schedule: Any
     ) -> Coroutine[Any, Any, asyncio.Future[RecordReceipt]]:
-        """As `enqueue`, for a record that was posted in this context."""
+        """Call `enqueue` for a posted record. A traced producer does so in the context in which it was posted."""
         return self.enqueue(*record, **schedule)
 
     def _append_plain(
@@ -352,8 +352,11 @@ class Producer:
         priority: int,
         deliver_after_ms: int,
     ) -> tuple[bytes, int, int]:
-        """The encoded record, what it counts for, and its timestamp. Most records have a key, a value and headers
-        alone, and are encoded without an object of their own. Raises MessageTooLarge and InvalidArgument."""
+        """Return a record's encoding, its size in the buffer and its timestamp.
+
+        Most records have only a key, a value and headers, and are encoded without building an object. Raises
+        MessageTooLarge or InvalidArgument.
+        """
         timestamp = 0
         if (
             type(value) is bytes
@@ -392,7 +395,7 @@ class Producer:
             self._sticky = self._next_sticky(self._sticky)
 
     def _keyless(self) -> int:
-        """The partition of records without a key. Raises KeyRequired."""
+        """Return the sticky partition for records without a key. Raises KeyRequired for a compacted topic."""
         if self._needs_keys:
             raise KeyRequired(f"{self.topic} is a compacted topic, so every record needs a key", field="key")
         if not 0 <= self._sticky < self._partitions:
@@ -400,7 +403,7 @@ class Producer:
         return self._sticky
 
     def _next_sticky(self, present: int) -> int:
-        """The next partition in turn. Partitions without a leader are skipped as long as others have a leader."""
+        """Return the partition after `present`, skipping those without a leader unless none has one."""
         turn = [(present + step) % self._partitions for step in range(1, self._partitions + 1)]
         image = self._router.metadata.image
         return next((p for p in turn if image.leader(self.topic, p).node_id is not None), turn[0])
@@ -437,7 +440,7 @@ class Producer:
             sender.max_batch_bytes = self._max_batch_bytes
 
     def _record_bytes(self, topic: TopicDescription) -> int:
-        """Most bytes of a record."""
+        """Return the maximum size of a record in bytes."""
         most = topic.max_batch_bytes
         return most - BATCH_HEADER_BYTES if most else self._settings.max_batch_bytes
 

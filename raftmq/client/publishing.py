@@ -40,7 +40,7 @@ ROUTING_KEY = "raftmq-routing-key"
 
 
 def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
-    """The record with its routing key in a header, for consumers: nodes store records as they receive them."""
+    """Return the record with its routing key in a header for consumers, since nodes store records unchanged."""
     if not routing_key or not isinstance(record, NewRecord):  # `to_record` raises the error
         return record
     return record._replace(headers=[*record.headers, (ROUTING_KEY, routing_key.encode())])
@@ -76,7 +76,7 @@ class _Attempts:
         """The combined outcome of the failed attempts: UNKNOWN once any of them may have been applied."""
 
     async def repeat(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
-        """The result of the first `attempt` that succeeds, until the time is over."""
+        """Retry `attempt` until it succeeds or the timeout expires, and return its result."""
         return await self._router.policy.call(attempt, may_retry_read, timeout_ms=self._timeout_ms)
 
     async def ask(self, select: Select[Any, Reply], request: Any) -> Reply:
@@ -88,7 +88,7 @@ class _Attempts:
         return await self._router.to_any(select, request, timeout_ms=left_ms, judge=lambda _: False)
 
     def note(self, error: RaftmqError) -> None:
-        """An attempt failed with `error`, which gets the outcome of all attempts."""
+        """Record a failed attempt, and set the outcome of `error` to the combined outcome of all attempts."""
         if error.outcome is not Outcome.NOT_APPLIED:
             self.outcome = Outcome.UNKNOWN
         if error.outcome is not Outcome.APPLIED:
@@ -164,12 +164,12 @@ class Request(Protocol):
 
 
 def header(record: Request, name: str) -> bytes | None:
-    """The first header of this name; None: the record has none."""
+    """Return the value of the first header with this name, or None if the record has none."""
     return next((value for found, value in record.headers if found == name), None)
 
 
 def reply_record(request: Request, value: bytes | None, headers: Headers) -> tuple[str, NewRecord]:
-    """The topic for the reply to `request`, and the reply. Raises InvalidArgument where none is expected."""
+    """Return the topic and the record of the reply to `request`. Raises InvalidArgument if it expects no reply."""
     reply_to = header(request, REPLY_TO)
     if not reply_to:
         raise InvalidArgument(
@@ -465,7 +465,7 @@ class PublishingClient:
 
 
 def _receipts(response: broker_pb2.ProduceResponse) -> list[types_pb2.Receipt]:
-    """The receipts, by partition. Raises the first error of a partition that refused its records."""
+    """Return the receipt of each partition, or raise the error of the first partition that rejected its records."""
     if not response.results:
         return [response.receipt]
     for result in response.results:

@@ -93,7 +93,7 @@ class QueueWorker:
         self._calls = ReceiveCalls(router, self, settings)
         self._ready: deque[QueueMessage] = deque()
         self._runs: dict[KeyRun, None] = {}
-        """Those with messages that wait for an earlier one, and are not in `_ready`."""
+        """The key runs with messages that wait for an earlier one, and so are not in `_ready`."""
         self._demand = Demand(settings.prefetch)
         self._capacity = self._demand.most
         # Invariant: room + reserved room + messages held = the most that are held.
@@ -101,7 +101,7 @@ class QueueWorker:
         self._changed = asyncio.Event()
         self._wants_messages = asyncio.Event()
         self._polls: dict[int, asyncio.Task[None]] = {}
-        """By partition."""
+        """The poll tasks, keyed by partition."""
         self._waiting: set[asyncio.Task[int]] = set()
         """Polls that wait for new messages."""
         self._releases: set[asyncio.Task[None]] = set()
@@ -133,7 +133,7 @@ class QueueWorker:
         return messages[0]
 
     def _give(self, messages: Sequence[QueueMessage]) -> None:
-        """The program gets `messages` now."""
+        """Record that `messages` are being handed to the application."""
         now = self._loop.time()
         for message in messages:
             message.delivery.taken = now
@@ -237,7 +237,7 @@ class QueueWorker:
         await MessageHandler(_WorkerSource(self), handle, concurrency).run(stop)
 
     def _around(self, handle: AsyncHandle) -> AsyncHandle:
-        """What `run` calls for each message."""
+        """Return the function that `run` calls for each message. A traced worker wraps `handle` in a span."""
         return handle
 
     async def ack_and_publish(
@@ -315,7 +315,7 @@ class QueueWorker:
     # -- for messages ------------------------------------------------------------------------------------------------
 
     def _settler(self, partition: int) -> Settler:
-        """Settles the messages of a partition."""
+        """Return the `Settler` of a partition, creating it on first use."""
         settler = self._settlers.get(partition)
         if settler is None:
             settler = self._settlers[partition] = Settler(
@@ -324,11 +324,11 @@ class QueueWorker:
         return settler
 
     def _forget(self, delivery: Delivery) -> None:
-        """The message is settled, or another process will settle it."""
+        """Stop tracking a message that is settled, or that another process will settle."""
         self._leases.forget(delivery)
 
     def _abandoned(self, delivery: Delivery) -> None:
-        """The program has dropped the message without settling it. Any thread may call this."""
+        """Handle a message that the application dropped without settling it. Any thread may call this."""
         if not self._is_closing:
             with contextlib.suppress(RuntimeError):  # the event loop has ended
                 self._loop.call_soon_threadsafe(self._abandon, delivery)
@@ -355,7 +355,7 @@ class QueueWorker:
     # -- polling -----------------------------------------------------------------------------------------------------
 
     def _wanted(self) -> int:
-        """How many more messages to ask for."""
+        """Return how many more messages to request."""
         return min(self._capacity, self._demand.wanted(len(self._ready) + self._reserved))
 
     def _is_due(self) -> bool:
@@ -471,8 +471,11 @@ class QueueWorker:
             poll.cancel()
 
     async def _poll_while_paused(self, request: queue_pb2.ReceiveRequest) -> list[QueueMessage]:
-        """The messages of one poll. A pause of the group is no failure, and does not count towards
-        ``unavailable_timeout_ms``. The poll is repeated under the same id: it gets what was lost with an answer."""
+        """Poll once, waiting for as long as the group is paused, and return the messages.
+
+        A pause does not count towards ``unavailable_timeout_ms``. Retries reuse the attempt id, so they recover the
+        messages of a lost response.
+        """
         while True:
             try:
                 return await past_quotas(
@@ -522,7 +525,7 @@ class ReceiveCalls:
         """Whether the group has a single active worker, and may consider this one for that role."""
 
     def request(self, partition: int, count: int, wait_ms: int) -> queue_pb2.ReceiveRequest:
-        """A call for at most `count` messages, under an id of its own."""
+        """Build a Receive request for at most `count` messages, with a new attempt id."""
         settings = self._settings
         request = queue_pb2.ReceiveRequest(
             topic=self._worker.topic,
@@ -541,7 +544,10 @@ class ReceiveCalls:
         return request
 
     async def leave(self, partitions: Iterable[int], timeout_ms: int) -> None:
-        """Where only one worker is active, let the next take over now. If that fails, it does so some seconds later."""
+        """Let the next worker take over now if the group has a single active worker.
+
+        If this fails, the next worker takes over a few seconds later.
+        """
 
         async def leave_one(partition: int) -> None:
             request = self.request(partition, 1, 0)
@@ -557,8 +563,10 @@ class ReceiveCalls:
     async def ask(
         self, request: queue_pb2.ReceiveRequest, may_retry: RetryCheck, timeout_ms: int
     ) -> list[QueueMessage]:
-        """The messages of one call. If the answer is lost, and `may_retry` allows, the call is repeated and returns the
-        same messages."""
+        """Send a Receive request, and return its messages.
+
+        If the response is lost and `may_retry` allows, the request is repeated and returns the same messages.
+        """
         loop = asyncio.get_running_loop()
         settler = self._worker._settler(request.partition)
 
@@ -583,7 +591,7 @@ class ReceiveCalls:
             return response, sent + response.waited.ToMilliseconds() / 1000
 
         def judge(error: RaftmqError) -> bool:
-            """A node may have yet to hear of a new partition."""
+            """Return whether to retry, which includes the case of a node that does not know a new partition yet."""
             return may_retry(error) or (
                 isinstance(error, UnknownPartition)
                 and self._router.metadata.image.has_partition(self._worker.topic, request.partition)

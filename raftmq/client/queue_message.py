@@ -149,7 +149,7 @@ class QueueMessage:
         return f"<QueueMessage {self.delivery} attempt {self.attempt}>"
 
     def __del__(self) -> None:
-        """The program has dropped the message, and can no longer settle it."""
+        """Tell the worker if the application drops the message without settling it."""
         if not getattr(self, "is_settled", True):
             self._worker._abandoned(self.delivery)
 
@@ -390,7 +390,7 @@ class QueueMessage:
 async def ack_and_publish(
     messages: Sequence[QueueMessage], records: Sequence[NewRecord], processed_keys: Sequence[bytes], acks: Acks
 ) -> AckReceipt:
-    """See `QueueWorker.ack_and_publish`. The worker forgets messages that are settled or may be delivered again."""
+    """Implement `QueueWorker.ack_and_publish`. The worker forgets messages that are settled or may be redelivered."""
     check_loop("the message", messages[0].delivery.lease.loop)
     settler = messages[0]._worker._settler(messages[0].partition)
     records = with_work(records)

@@ -45,7 +45,7 @@ class RetryPolicy:
         deadline, first = now + timeout_ms / 1000, now if began is None else began
 
         def wait_s(state: RetryCallState) -> float:
-            """The back-off, but never shorter than the server requested."""
+            """Return the back-off in seconds, which is never shorter than the server requested."""
             ceiling_ms = min(self.initial_ms * 2.0 ** min(state.attempt_number - 1, 30), self.max_ms)
             return max(_failure(state).retry_after_ms, self.rng.uniform(0, ceiling_ms)) / 1000
 
@@ -98,7 +98,7 @@ class OutcomeTracker:
     is_there: bool = False
 
     def note(self, error: RaftmqError) -> None:
-        """An attempt failed."""
+        """Record a failed attempt."""
         self.is_there = self.is_there or error.outcome is not Outcome.NOT_APPLIED
 
     def of(self, error: RaftmqError) -> RaftmqError:
@@ -133,13 +133,13 @@ def may_retry_write(error: RaftmqError) -> bool:
 
 
 def leader_epoch(error: RaftmqError) -> int:
-    """Epoch of the leader that sent the error; 0 if the error has none."""
+    """Return the epoch of the leader that sent the error, or 0 if the error has none."""
     text = error.metadata.get("leader_epoch", "")
     return int(text) if text.isdecimal() else 0
 
 
 def too_late(last: RaftmqError, timeout_ms: int) -> DeadlineExceeded:
-    """The error after `timeout_ms` of attempts. `last`: the last retriable error."""
+    """Build the error for attempts that have used up `timeout_ms`. `last` is the last retriable error."""
     return DeadlineExceeded(
         f"not acknowledged within {timeout_ms} ms; last: {last.reason}: {last.message}",
         retry_after_ms=last.retry_after_ms,
@@ -148,7 +148,7 @@ def too_late(last: RaftmqError, timeout_ms: int) -> DeadlineExceeded:
 
 
 def with_outcome(error: RaftmqError, outcome: Outcome) -> RaftmqError:
-    """A copy of the error, with the outcome of all attempts."""
+    """Return a copy of `error` with the given `outcome`."""
     copy = error.copy()
     copy.outcome = outcome
     return copy

@@ -170,7 +170,7 @@ class Table(Mapping[K, V]):
         return {key: self._read_value(record[_VALUE]) for key, record in self._present().copy().items()}
 
     async def _read(self) -> None:
-        """Until the table is closed, or cannot go on."""
+        """Read and apply batches until the table is closed or a non-retriable error occurs."""
         while True:
             try:
                 batch = await self._reader.next_batch()
@@ -287,10 +287,10 @@ class _Reader(Consumer):
     def __init__(self, topic: str, router: Router, settings: FetchSettings) -> None:
         super().__init__(topic, router, settings, partitions=None, start="earliest", until=None)
         self._waits: list[tuple[Mapping[int, int], asyncio.Future[None]]] = []
-        """What is waited for: everything before an offset of each partition."""
+        """The pending waits, each for all records before given offsets."""
 
     async def ends(self) -> Mapping[int, int]:
-        """The offset of each partition behind everything that was acknowledged before this call."""
+        """Return each partition's high watermark, which covers everything acknowledged before this call."""
         topic = await self._router.metadata.topic(self.topic)
         timeout_ms = self._settings.unavailable_timeout_ms
         partitions = [partition.partition for partition in topic.partitions]
@@ -339,8 +339,10 @@ class _Reader(Consumer):
 
 
 def _reader(function: Callable[[bytes], Any], field: str) -> Callable[[bytes], Any]:
-    """`str` stands for text in UTF-8: as a function it would make ``"b'socks'"`` out of bytes. Raises
-    InvalidArgument."""
+    """Validate and return a decoding function. Raises InvalidArgument.
+
+    `str` means UTF-8 decoding, because calling it on bytes would give ``"b'socks'"``.
+    """
     if function is str:
         return bytes.decode
     if not callable(function) or is_async(function):

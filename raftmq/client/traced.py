@@ -188,7 +188,7 @@ class TracedProducer(Producer):
 
 
 def _size(record: NewRecord) -> int:
-    """At least the bytes that the record has when it is encoded."""
+    """Return an upper bound on the record's encoded size in bytes."""
     headers = sum(len(name) + len(value) + FIELD_BYTES for name, value in record.headers)
     return len(record.value or b"") + len(record.key or b"") + headers + RECORD_BYTES + FIELD_BYTES
 

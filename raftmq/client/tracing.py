@@ -74,29 +74,31 @@ class Tracing:
         return is_unset and not self.context.get_current()
 
     def _work(self) -> tuple[object, Headers] | None:
-        """The records that the program works on, and the headers that carry the context of this work."""
+        """Return the records that the application is processing, and the headers with that work's trace context."""
         return cast("tuple[object, Headers] | None", self.context.get_value(self._working))
 
     # -- headers
 
     def work_headers(self) -> Headers:
-        """Those of the program's work on a message, whatever spans it has begun since; else those of its context."""
+        """Return the trace headers of the message being processed, ignoring later spans, or else of the current
+        context.
+        """
         work = self._work()
         return self.headers() if work is None else work[1]
 
     def headers(self, context: Context | None = None) -> Headers:
-        """The headers that carry `context`; None: the present one."""
+        """Return the headers that propagate `context`, or the current context if it is None."""
         carrier: dict[str, str] = {}
         self._propagate.inject(carrier, context)
         return tuple((name, value.encode()) for name, value in carrier.items())
 
     def extracted(self, headers: Headers) -> Context:
-        """The present context, with what `headers` carry."""
+        """Return the current context, extended with the trace context in `headers`."""
         carrier = {name: value.decode(errors="replace") for name, value in headers}
         return self._propagate.extract(carrier)
 
     def links(self, records: Sequence[Received]) -> list[Link]:
-        """Links to the spans that have sent `records`. Records that were sent in one span share a link."""
+        """Return links to the spans that sent `records`. Records that were sent in one span share a link."""
         nowhere = self.context.Context()
         found: dict[int, Link] = {}
         for headers in dict.fromkeys(tuple(record.headers) for record in records):
@@ -120,7 +122,7 @@ class Tracing:
         links: Sequence[Link] = (),
         start_time_ns: int | None = None,
     ) -> Span:
-        """`kind`: PRODUCER, CONSUMER or CLIENT."""
+        """Start a messaging span. `kind` is PRODUCER, CONSUMER or CLIENT."""
         common = {
             "messaging.system": "raftmq",
             "messaging.system.name": "raftmq",
@@ -146,7 +148,7 @@ class Tracing:
             span.set_status(self.trace.Status(self.trace.StatusCode.ERROR, f"{type(error).__name__}: {error}"))
 
     def received(self, records: Sequence[Received], group: str, began_ns: int) -> None:
-        """The program, which has asked at `began_ns`, gets `records` of one partition."""
+        """Record a "receive" span for `records` of one partition, which the application asked for at `began_ns`."""
         if not self.is_idle():
             span = self.start(
                 "receive",
@@ -159,8 +161,10 @@ class Tracing:
             span.end()
 
     def processing(self, records: Sequence[Received], group: str) -> AbstractContextManager[object]:
-        """A block in which the program works on `records`. Its span belongs to the trace of the record; where there are
-        several, it has links to theirs."""
+        """Return a context manager with the span in which the application processes `records`.
+
+        For one record, the span joins its trace. For several, the span links to their traces.
+        """
         work = records[0].topic, records[0].partition, records[0].offset, group
         if self.is_idle() and not any(record.headers for record in records):
             return nullcontext()
@@ -199,12 +203,12 @@ def _about(records: Sequence[Received], group: str) -> dict[str, Any]:
 
 
 def about_record(topic: str, partition: int, offset: int) -> dict[str, Any]:
-    """The record's name, as the console and the command line have it."""
+    """Return the span attributes that identify a record, as the console and the command line name it."""
     return {"messaging.message.id": f"{topic}/{partition}@{offset}", "messaging.raftmq.message.offset": offset}
 
 
 def joined(headers: Headers, more: Headers) -> Headers:
-    """`headers` and `more`; `headers` alone where the program has set any of `more` itself, or there is no room."""
+    """Return `headers` plus `more`, or `headers` alone if it already has one of those names or would get too long."""
     try:
         names = {name for name, _ in headers}
     except (TypeError, ValueError):
@@ -215,13 +219,13 @@ def joined(headers: Headers, more: Headers) -> Headers:
 
 
 def with_context(headers: Headers) -> Headers:
-    """`headers`, and those of the context that the program is in: they are the same where it repeats a call there."""
+    """Return `headers` plus those of the current trace context. A repeated call in that context gets the same ones."""
     tracing = find()
     return headers if tracing is None else joined(headers, tracing.headers())
 
 
 def with_headers(records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:
-    """The records with `more` headers. What is no record stays: encoding it raises the error."""
+    """Return the records with `more` headers. Anything that is not a record is left for the encoder to reject."""
     return [
         record._replace(headers=joined(record.headers, more)) if isinstance(record, NewRecord) else record
         for record in records
@@ -229,15 +233,17 @@ def with_headers(records: Sequence[NewRecord], more: Headers) -> Sequence[NewRec
 
 
 def with_work(records: Sequence[NewRecord]) -> Sequence[NewRecord]:
-    """The records that acknowledge a message, with the context of the work on it. They are the same where the program
-    repeats the call: nodes refuse other records for the same message."""
+    """Add the trace context of the message being processed to the records that are published with its ack.
+
+    A repeated call gives the same records, because nodes reject different records for the same message.
+    """
     tracing = find()
     headers = () if tracing is None else tracing.work_headers()
     return with_headers(records, headers) if headers else records
 
 
 def processing(work: Received | ConsumedBatch, group: str = "") -> AbstractContextManager[object]:
-    """See `Consumer.processing`. A message of a queue knows its `group`."""
+    """Implement `Consumer.processing`. A queue message supplies its own `group`."""
     tracing = find()
     if tracing is None:
         return nullcontext()

@@ -13,7 +13,7 @@ from raftmq.v1 import transactions_pb2
 
 TransactionState = Literal["empty", "open", "committing", "aborting", "committed", "aborted"]
 STATES: tuple[TransactionState, ...] = get_args(TransactionState)
-"""As numbered in the API, from 1."""
+"""The states, in the order of their numbers in the API, which start at 1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class Transactions(ClientPart):
 
 
 def _summary(listing: transactions_pb2.TransactionListing) -> tuple[str, str, int | None, int, int]:
-    """The fields of a `TransactionSummary`."""
+    """Return the fields of a `TransactionSummary`."""
     state = STATES[listing.state - 1] if 0 < listing.state <= len(STATES) else str(listing.state)
     open_ms = listing.open_for.ToMilliseconds() if listing.HasField("open_for") else None
     return listing.id, state, open_ms, listing.producer_id, listing.producer_epoch

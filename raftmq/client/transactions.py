@@ -132,14 +132,14 @@ class Transaction:
         return await self._user.producer(topic)
 
     def _take(self, message: QueueMessage) -> None:
-        """See `ack`. Any thread may call this."""
+        """Add `message` to the transaction, as `ack` describes. Any thread may call this."""
         if not isinstance(message, QueueMessage):
             raise InvalidArgument(f"a queue message is expected, not {message!r}", field="message")
         message._join_transaction()
         self._messages.setdefault(message._worker._settler(message.partition), {})[message] = None
 
     def _fail(self, error: RaftmqError) -> None:
-        """The transaction cannot be committed."""
+        """Mark the transaction as failed, so that it cannot commit."""
         self._user.fail(error)
 
     # -- the block ---------------------------------------------------------------------------------------------------
@@ -193,7 +193,7 @@ class Transaction:
         await self._user.commit()
 
     async def _abort(self, error: BaseException) -> None:
-        """Abort because of `error`. Raises a better one where it only says that nothing more is taken."""
+        """Abort because of `error`. If that only says that no more records are accepted, raise the underlying error."""
         for messages in self._messages.values():
             for message in messages:
                 message._leave_transaction(error)

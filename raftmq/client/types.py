@@ -37,7 +37,7 @@ Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 def make_rows(kind: type[Row], *columns: Iterable[Any]) -> Iterator[Row]:
-    """``map(kind, *columns)`` for a NamedTuple, in a third of the time: no Python function is called for a row."""
+    """Compute ``map(kind, *columns)`` for a NamedTuple in a third of the time, with no Python call per row."""
     return cast("Iterator[Row]", map(tuple.__new__, repeat(kind), zip(*columns, strict=False)))
 
 

@@ -101,7 +101,7 @@ class Owned:
         return not self.is_leaving and self.topic_id == wanted
 
     def after_next(self) -> int:
-        """The offset after the next record, or after the batch if the next record is its last."""
+        """Return the offset after the next record, or after the batch if that record is its last."""
         return self.pending[0].offset + 1 if len(self.pending) > 1 else self.pending_end
 
     def fill(self) -> bool:
@@ -144,7 +144,7 @@ class Pauses:
         return self._are_all or key in self._named
 
     def add(self, partitions: Collection[Partition]) -> None:
-        """Pause `partitions`. Empty: all."""
+        """Pause `partitions`, or all partitions if it is empty."""
         self._named.update(partitions)
         self._are_all = self._are_all or not partitions
 
@@ -156,17 +156,19 @@ class Pauses:
         self._named.difference_update(partitions or tuple(self._named))
 
     def forget(self, partitions: Collection[Partition]) -> None:
-        """`partitions` are no longer assigned."""
+        """Forget the pauses of `partitions`, which are no longer assigned."""
         self._named.difference_update(partitions)
 
 
 def expect_read(
     partitions: Iterable[Partition], owned: Mapping[Partition, Owned], hand: Owned | None, topic_ids: Assignment
 ) -> None:
-    """Raises StaleMember, as the coordinator would, for partitions that this member does not read (any more); also for
-    the partition of the current record (`hand`), if this member has lost the partition and begun it again since it read
-    the record: the partition may now even belong to another topic of the same name. `topic_ids` has the topics that
-    the offsets came from, as far as they are known."""
+    """Raise StaleMember, as the coordinator would, for a partition that this member does not read.
+
+    This includes the partition of the current record (`hand`) if the member has lost and regained it since reading the
+    record, because it may now belong to another topic of the same name. `topic_ids` has the topics that the offsets
+    came from, where known.
+    """
     for key in partitions:
         if key in owned and topic_ids.get(key, owned[key].topic_id) != owned[key].topic_id:
             raise StaleMember(f"topic {key[0]} has been deleted and created again", field="offsets")
@@ -182,7 +184,7 @@ Ends = Mapping[int, Mapping[int, int | None]]
 async def _bounds(
     router: Router, settings: GroupSettings, topic: str, topic_id: int, partitions: Sequence[int]
 ) -> tuple[dict[int, PartitionOffsets], RaftmqError | None]:
-    """The bounds of the partitions that have a leader; and the error of the others, if there are any."""
+    """Return the offset bounds of the partitions that have a leader, and the error for the others, if any."""
     bounds: dict[int, PartitionOffsets] = {}
     within_ms = min(settings.timeout_ms, BEGIN_WITHIN_MS)
     try:
@@ -195,7 +197,7 @@ async def _bounds(
 
 
 async def ends_of(router: Router, settings: GroupSettings, topics: Iterable[str]) -> Ends:
-    """The present high watermarks of the partitions of `topics`. Raises UnknownTopic."""
+    """Return the current high watermarks of the partitions of `topics`. Raises UnknownTopic."""
     await router.refresh_quietly()  # an unknown partition would be taken for a partition that is created later
     ends: dict[int, dict[int, int | None]] = {}
     for name in topics:
@@ -269,7 +271,7 @@ async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[
 
 
 def offsets_of(given: object) -> Mapping[Partition, int]:
-    """The offsets that a program wants to commit: those after a record, or its own. Raises InvalidArgument."""
+    """Return the offsets to commit, given a record or a mapping of offsets. Raises InvalidArgument."""
     if isinstance(given, ConsumedRecord):
         return {(given.topic, given.partition): given.offset + 1}
     if not isinstance(given, Mapping):
@@ -439,9 +441,11 @@ async def commit_outside(
     timeout_ms: int,
     transaction: types_pb2.Transaction | None = None,
 ) -> dict[Partition, RaftmqError]:
-    """Commit for a program that is no member; return the errors of refused offsets. Raises what refused all of them:
-    GroupNotEmpty, InvalidArgument, or the last error after the timeout. Outcomes are those of all attempts.
-    `transaction`: the offsets count with it."""
+    """Commit offsets for a non-member, optionally in `transaction`, and return the errors of rejected offsets.
+
+    If the whole request fails, this raises GroupNotEmpty, InvalidArgument, or the last error after the timeout.
+    Outcomes cover all attempts.
+    """
     topic_ids, offsets = topic_ids_of(offsets), offsets_of(offsets)
     expect_offsets_of(metadata, offsets)
     beside = _of_each(metadata, offsets)
@@ -454,8 +458,11 @@ async def commit_outside(
 async def commit_for_readers(
     calls: CoordinatorCalls, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
 ) -> dict[Partition, RaftmqError]:
-    """Like `commit_outside`; but where the group has members, each offset is committed in the name of the member that
-    reads the partition, because only that member may commit it. The member continues reading at its own offset."""
+    """Commit like `commit_outside`, even if the group has members.
+
+    Each offset is then committed on behalf of the member that reads the partition, because only that member may commit
+    it. The member continues reading at its own offset.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_ms / 1000
     while True:
@@ -506,15 +513,14 @@ def expect_offsets_of(metadata: CommitMetadata, offsets: Mapping[Partition, int]
 
 
 def raise_first(refused: Mapping[Partition, RaftmqError]) -> None:
-    """If any offset was refused, raise the first error, with the names of all refused partitions in
-    ``metadata["refused"]``."""
+    """Raise the first error, if any, with the names of all rejected partitions in ``metadata["refused"]``."""
     for error in refused.values():
         error.metadata["refused"] = " ".join(f"{topic}/{number}" for topic, number in sorted(refused))
         raise error
 
 
 def _of_each(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> dict[Partition, str]:
-    """Metadata by partition, for partitions that have any. Raises InvalidArgument where a text is too long."""
+    """Return the metadata of each partition that has any. Raises InvalidArgument if a text is too long."""
     if isinstance(metadata, str):
         beside = dict.fromkeys(offsets, metadata) if metadata else {}
     else:
@@ -533,7 +539,7 @@ def _goes_back(error: RaftmqError) -> bool:
 def _to_commit(
     offsets: Mapping[Partition, int], beside: Mapping[Partition, str], topic_ids: Assignment
 ) -> list[groups_pb2.OffsetToCommit]:
-    """The offsets as messages of the API, by partition. Raises InvalidArgument for a value that is no offset."""
+    """Convert the offsets to protobuf messages, sorted by partition. Raises InvalidArgument for an invalid offset."""
     found: list[groups_pb2.OffsetToCommit] = []
     for (topic, number), offset in sorted(offsets.items()):
         text, topic_id = beside.get((topic, number), ""), topic_ids.get((topic, number), 0)

@@ -88,7 +88,7 @@ class FetchedBatch:
     size: int
     """Bytes that the stored batch has."""
     next_offset: int
-    """As in `ConsumedBatch`, also the next field."""
+    """This field and the next mean the same as in `ConsumedBatch`."""
     high_watermark: int
 
 
@@ -157,7 +157,7 @@ class PartitionFetcher:
         return bool(self._ready) or self._heard_at > since
 
     def take(self) -> ConsumedBatch | None:
-        """As `take_fetched`, with all records made."""
+        """Return the next batch as `take_fetched` does, with all of its record objects built."""
         fetched = self.take_fetched()
         if fetched is None:
             return None
@@ -165,7 +165,10 @@ class PartitionFetcher:
         return ConsumedBatch(self.topic, self.partition, records, fetched.next_offset, fetched.high_watermark)
 
     def take_fetched(self) -> FetchedBatch | None:
-        """The next batch, or None if none is ready. After the last one, raises the error that ended the fetching."""
+        """Return the next batch, or None if none is ready.
+
+        After the last batch, raise the error that stopped fetching.
+        """
         if self._ready:
             fetched = self._ready.popleft()
             self._ready_bytes -= fetched.size
@@ -339,8 +342,10 @@ class PartitionFetcher:
             self.position = self.passed_to = offset
 
     def _decode(self, stored: types_pb2.StoredBatch, high_watermark: int) -> FetchedBatch | None:
-        """The records of a batch from the wanted offset on, after checks of its checksum and that no record before it
-        is missing. None: none of its records is wanted."""
+        """Decode a batch from the wanted offset on, or return None if none of its records is wanted.
+
+        This verifies the checksum, and that no record before the batch is missing.
+        """
         header = stored.header
         if crc32c(stored.records) != header.crc32c:
             raise CorruptBatch(f"{self._name}: the batch at offset {stored.base_offset} fails its checksum")

@@ -101,7 +101,7 @@ class CoordinatorCalls:
 
 
 Partition = tuple[str, int]
-"""Topic and number."""
+"""A topic name and a partition number."""
 Assignment = Mapping[Partition, int]
 """Maps partitions to their topic ids. A topic that was deleted and recreated has a new id."""
 
@@ -420,7 +420,7 @@ def _surely_failed(call: asyncio.Future[Any]) -> bool:
 
 
 def to_proto(partitions: Iterable[tuple[Partition, int]]) -> list[groups_pb2.TopicPartitions]:
-    """The partitions of an assignment, or of several, as messages of the API: by topic, in order."""
+    """Convert assigned partitions to protobuf messages, one per topic, in sorted order."""
     numbers: dict[tuple[str, int], list[int]] = {}
     for (topic, number), topic_id in sorted(partitions):
         numbers.setdefault((topic, topic_id), []).append(number)

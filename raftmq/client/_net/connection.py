@@ -45,7 +45,7 @@ MAX_RECEIVE_BYTES = 64 * 1024 * 1024
 """The largest response that the client accepts. A Fetch response has at most 8 MiB plus one batch."""
 CONNECT_TIMEOUT_MS = 2_000
 CALLS_MAX = 500
-"""Most calls open on a connection; a node accepts 1,024."""
+"""The maximum number of open calls on a connection. A node accepts 1,024."""
 AVOID_MS = 1_000
 """How long a node that has just failed is avoided, if there are other nodes."""
 
@@ -91,7 +91,7 @@ AddressMap = Callable[[str, int], tuple[str, int]]
 
 
 def parse_addresses(text: str) -> tuple[Address, ...]:
-    """The addresses of ``"host:port,host:port"``; IPv6 hosts stand in brackets. Raises InvalidArgument."""
+    """Parse ``"host:port,host:port"``, with IPv6 hosts in brackets. Raises InvalidArgument."""
     addresses = tuple(_parse_address(part.strip()) for part in text.split(",") if part.strip())
     if not addresses:
         raise InvalidArgument("no address: expected host:port, or several with commas", field="addresses")
@@ -115,7 +115,7 @@ class Load(NamedTuple):
     sent: int = 0
     """Bytes of the request."""
     received: int = 0
-    """Most bytes that the answer may have."""
+    """The maximum size of the response in bytes."""
     limit_ms: int | None = None
     """Longest time for the call, even on a slow connection; None: no limit."""
 
@@ -126,7 +126,7 @@ class NodeChannel:
     def __init__(
         self, address: Address, session: Session | None = None, credentials: Credentials | None = None
     ) -> None:
-        """`session`: the client's identity; None: it has none. `credentials`: for TLS; None: plain text."""
+        """Open a channel. Without a `session` the client is anonymous, and without `credentials` it uses no TLS."""
         self.address = address
         self._credentials = credentials
         self._was_connected = False
@@ -232,7 +232,7 @@ class NodeChannel:
         return max(1, timeout_ms - int((loop.time() - began) * 1000))
 
     async def _explained(self, error: Unavailable, link: Link) -> Unavailable:
-        """`error`, which says that a connection cannot be made; with the reason, if TLS prevents it."""
+        """Return the connection `error`, with the reason added if TLS or a wrong port is the cause."""
         credentials = self._credentials
         if credentials is not None:
             await asyncio.to_thread(credentials.refresh)
@@ -283,7 +283,7 @@ class NodeChannel:
     async def login(
         self, talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], *, timeout_ms: int
     ) -> access_pb2.Session:
-        """The session that `talk` gets by a login. Raises RaftmqError."""
+        """Run the login exchange `talk`, and return the resulting session. Raises RaftmqError."""
         link = self._link()
 
         async def start(left_ms: int, _more_ms: int) -> access_pb2.Session:
@@ -298,7 +298,7 @@ class NodeChannel:
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, load: Load | None = None
     ) -> broker_pb2.ProduceResponse:
-        """Like `call` with Produce, on the stream that all producers of this channel share."""
+        """Send a Produce request as `call` would, but on the stream that all producers of this channel share."""
 
         def start(left_ms: int, more_ms: int) -> Awaitable[broker_pb2.ProduceResponse]:
             return self._stream.produce(request, timeout_ms=left_ms, more_ms=more_ms)
@@ -316,7 +316,10 @@ class NodeChannel:
     async def _response(
         self, link: Link, start: Callable[[int, int], Awaitable[Response]], timeout_ms: int, load: Load | None
     ) -> Response:
-        """The answer of the call that `start` makes, given the time for the node and that for the transfer."""
+        """Await the call that `start` makes.
+
+        `start` receives the node's timeout and the extra time for the transfer.
+        """
         more_ms = 0 if load is None else self._begin(load, timeout_ms)
         link.begin(timeout_ms / 1000 if more_ms else None)
         is_heard = False
@@ -349,7 +352,7 @@ class NodeChannel:
         raise error
 
     def _begin(self, load: Load, timeout_ms: int) -> int:
-        """Milliseconds that the transfer of `load` may take in addition to `timeout_ms`."""
+        """Register the transfer of `load`, and return the milliseconds that it may add to `timeout_ms`."""
         more_ms = self._sent.begin(load.sent) + self._received.begin(load.received)
         return more_ms if load.limit_ms is None else max(min(more_ms, load.limit_ms - timeout_ms), 0)
 
@@ -364,7 +367,7 @@ class NodeChannel:
         return received
 
     def _cut(self, link: Link) -> Unavailable:
-        """The error of a call whose connection was closed by this client."""
+        """Return the error for a call whose connection this client closed."""
         if not link.is_lost:
             return Unavailable(f"the connection to {self.address} was closed", outcome=Outcome.UNKNOWN)
         bare = {"grpc_code": "UNAVAILABLE"}
@@ -373,7 +376,7 @@ class NodeChannel:
     async def read(
         self, method: grpc.aio.StreamStreamMultiCallable[Request, Response], request: Request, *, timeout_ms: int
     ) -> AsyncGenerator[Response, None]:
-        """The answers of a stream to a single request. Raises RaftmqError."""
+        """Send one request on a stream, and yield the responses. Raises RaftmqError."""
         if not self._session.is_signed_in:
             await self._session.sign_in(self)
         link = self._link()
@@ -418,7 +421,7 @@ class ConnectionPool:
         open_channel: Callable[[Address], NodeChannel] = NodeChannel,
         session: Session | None = None,
     ) -> None:
-        """`session`: closed with the channels that show it."""
+        """Create a pool. Closing it also closes `session`, which its channels share."""
         self._address_map = address_map
         self._open_channel = open_channel
         self._session = session
@@ -428,7 +431,7 @@ class ConnectionPool:
         """The event loop of the first use, to which the channels belong."""
 
     def at(self, address: Address) -> NodeChannel:
-        """The channel to exactly this address. Raises ClientClosed after `close`."""
+        """Return the channel to exactly this address. Raises ClientClosed after `close`."""
         if self._closed:
             raise ClientClosed("the client is closed")
         self.check()
@@ -444,7 +447,7 @@ class ConnectionPool:
         check_loop("the client", self._loop)
 
     def advertised(self, host: str, port: int) -> NodeChannel:
-        """The channel to a node that advertises this address, after the address map."""
+        """Return the channel to a node's advertised address, after applying the address map."""
         if self._address_map is not None:
             host, port = self._address_map(host, port)
         return self.at(Address(host, port))

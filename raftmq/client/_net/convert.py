@@ -71,8 +71,10 @@ def producer(partition: int, wire: broker_pb2.ProducerInfo) -> ProducerDescripti
 
 
 def checked(kind: Callable[Fields, Message]) -> Callable[Fields, Message]:
-    """Returns a function that makes a message of the class `kind` from a caller's values. The function raises
-    InvalidArgument, naming the first field whose value or type is refused: protobuf's own error names none."""
+    """Wrap the message class `kind` so that bad values raise InvalidArgument.
+
+    The error names the first rejected field, which protobuf's own error does not.
+    """
 
     def make(*args: Fields.args, **fields: Fields.kwargs) -> Message:
         try:
@@ -100,15 +102,18 @@ def in_range(low: float, high: float, **values: float) -> None:
 def unknown_option(
     name: str, what: str, known: Collection[str], elsewhere: Mapping[str, str], *, prefix: str = ""
 ) -> InvalidArgument:
-    """The error for an option that `what` does not have. It suggests one of `known`: what `name` is called here, by
-    `elsewhere`, or a similar one. `prefix`: what precedes the option in the request."""
+    """Build the error for an option that `what` does not have.
+
+    It suggests the synonym in `elsewhere`, or a similar name from `known`. `prefix` precedes the option's name in the
+    request.
+    """
     hint = elsewhere.get(name) or ", ".join(get_close_matches(name, known, n=1))
     meant = f"; is {hint} meant?" if hint else f": there are {', '.join(sorted(known))}"
     return InvalidArgument(f"{what} has no option {name}{meant}", field=prefix + name)
 
 
 def partitions_of(topic: TopicDescription, chosen: Sequence[int] | None) -> list[int]:
-    """The numbers of the `chosen` partitions; None: of all. Raises UnknownPartition."""
+    """Return the numbers of the `chosen` partitions, or of all if it is None. Raises UnknownPartition."""
     known = [partition.partition for partition in topic.partitions]
     wanted = known if chosen is None else list(dict.fromkeys(chosen))
     for number in wanted:
@@ -129,7 +134,7 @@ def to_timestamp(time: datetime, field: str) -> Timestamp:
 
 
 def to_duration(milliseconds: int, field: str = "timeout_ms") -> Duration:
-    """A length of time, as requests have it. Raises InvalidArgument, naming `field`, for what is no number."""
+    """Convert milliseconds to a protobuf Duration. Raises InvalidArgument, naming `field`, for a non-number."""
     if not isinstance(milliseconds, int | float):
         raise InvalidArgument(f"{field} is a number of milliseconds, not {milliseconds!r}", field=field)
     duration = Duration()

@@ -83,7 +83,7 @@ class LoopAffinity:
         self._what = what
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
-        """The thread that the loop ran in then."""
+        """The thread in which the loop ran when the object was opened."""
 
     def here(self) -> None:
         """Note that the object is opened, in the running event loop."""
@@ -92,7 +92,10 @@ class LoopAffinity:
 
     @contextmanager
     def opening(self) -> Iterator[None]:
-        """Like `here`, for a block that opens the object: iterations wait meanwhile. If it raises, nothing is open."""
+        """Record the running event loop for a block that opens the object.
+
+        Iterations wait until it ends. If the block raises, the object is not open.
+        """
         self.here()
         try:
             yield
@@ -101,8 +104,11 @@ class LoopAffinity:
             raise
 
     def is_elsewhere(self) -> bool:
-        """Whether `check` would surely raise. For each record: until Python 3.12 ``get_running_loop`` makes a system
-        call. Another loop in the same thread is not noticed."""
+        """Return whether `check` would certainly raise.
+
+        This is cheap enough to call per record, whereas ``get_running_loop`` makes a system call before Python 3.12. It
+        misses another loop in the same thread.
+        """
         return self._thread != threading.get_ident() or _Process.is_child
 
     def check(self) -> None:
@@ -138,7 +144,10 @@ class SingleFlight(Generic[Result]):
         return self._task
 
     async def result(self, timeout_ms: int | None = None) -> Result:
-        """The result of the work. Raises its error, TimeoutError after `timeout_ms`, and Unavailable after `close`."""
+        """Wait for the work's result.
+
+        Raises its error, TimeoutError after `timeout_ms`, or Unavailable after `close`.
+        """
         task = self.start()
         await asyncio.wait({task}, timeout=None if timeout_ms is None else timeout_ms / 1000)
         if not task.done():
@@ -243,7 +252,7 @@ class LoopThread:
             raise self._exit
 
     async def aside(self, work: Callable[[], R], pool: Executor | None = None) -> R:
-        """See `in_thread`: `work` may wait for the client there. Without a `pool` it gets a thread of its own."""
+        """Run `work` on a thread of `pool`, or on a new thread, where it may block on the client. See `in_thread`."""
         return await in_thread(work, pool or ThreadPerCallExecutor())
 
     def soon(self, callback: Callable[[], None]) -> None:
@@ -280,7 +289,7 @@ class BatchIterator:
         return batch
 
     async def aclose(self) -> None:
-        """For ``contextlib.aclosing``, as generators have it. There is nothing to close."""
+        """Do nothing. This method exists for ``contextlib.aclosing``, as on generators."""
 
 
 class Waited(Generic[T]):
@@ -321,4 +330,4 @@ class Waited(Generic[T]):
         return found is not None
 
     def close(self) -> None:
-        """For ``contextlib.closing``, as generators have it. There is nothing to close."""
+        """Do nothing. This method exists for ``contextlib.closing``, as on generators."""

@@ -42,7 +42,7 @@ class ThroughputEstimator:
         self.is_known = False
 
     def begin(self, size: int) -> int:
-        """`size` more bytes are to be transferred: returns the milliseconds that they and all before may take."""
+        """Add `size` bytes in flight, and return the milliseconds that all bytes in flight may take."""
         self.in_flight += size
         return self.load_ms
 
@@ -54,18 +54,18 @@ class ThroughputEstimator:
         return min(int(MARGIN * 1000 * self.in_flight / self.bytes_per_s), MOST_MS)
 
     def end(self, size: int) -> None:
-        """The `size` bytes of a `begin` were transferred, or given up."""
+        """Remove `size` bytes that were transferred or abandoned from the bytes in flight."""
         self.in_flight -= size
 
     def carried(self, size: int, seconds: float) -> None:
-        """`size` bytes were transferred in at most `seconds`: a part of this time was the node's."""
+        """Update the estimate with a transfer of `size` bytes. `seconds` includes the node's processing time."""
         if size >= SMALL_BYTES:
             seen = size / max(seconds, 0.001)
             self.bytes_per_s = max(seen, self.bytes_per_s + (seen - self.bytes_per_s) / 8)
             self.is_known = True
 
     def doubt(self) -> None:
-        """A connection was given up. If the node was running after all, the connection must be very slow."""
+        """Reset the estimate after a connection was abandoned, since it must be very slow if the node was running."""
         if self.in_flight >= SMALL_BYTES:
             self.bytes_per_s, self.is_known = float(FIRST_BYTES_PER_S), True
 
@@ -130,7 +130,7 @@ class Link:
         self._methods: dict[Method, Any] = {}
         self.channel = dial(self._options)
         self.shown: Pems | None = None
-        """The certificates with which it was made, or older ones."""
+        """The certificates with which the connection was made, or older ones."""
         self.calls = 0
         """Number of open calls."""
         self.is_lost = False
@@ -142,7 +142,7 @@ class Link:
         self._probe_task: asyncio.Task[None] | None = None
 
     def on(self, method: Any) -> Any:
-        """`method`, a `Method`, bound to this connection."""
+        """Bind `method`, a `Method`, to this connection."""
         found = self._methods.get(method)
         if found is None:
             make = getattr(self.channel, method.kind)
@@ -163,7 +163,7 @@ class Link:
             self._timer = loop.call_later(self._probe_after_s, self._check_silence)
 
     def end(self, *, is_heard: bool) -> None:
-        """A call is over. `is_heard`: because the node has answered."""
+        """Record that a call has ended. `is_heard` means that the node responded."""
         self.calls -= 1
         if is_heard:
             self._heard()

@@ -148,7 +148,7 @@ async def _present(secret: Secret, field: str) -> str:
 
 
 async def _token(source: Secret, _channel: LoginChannel) -> tuple[str, None]:
-    """A token of another system."""
+    """Return the current token from an external identity provider. Its lifetime is unknown."""
     return await _present(source, "token"), None
 
 
@@ -189,13 +189,13 @@ class PasswordLogin:
 async def _login(
     talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], channel: LoginChannel
 ) -> tuple[str, float]:
-    """A token of the cluster's own."""
+    """Log in to the cluster, and return the session token and its remaining lifetime in seconds."""
     session = await channel.login(talk, timeout_ms=LOGIN_TIMEOUT_MS)
     return session.token, session.expires_at.ToSeconds() - time.time()
 
 
 async def by_password(user: str, password: str, call: LoginCall) -> access_pb2.Session:
-    """Sign in by SCRAM: the password stays here."""
+    """Log in with SCRAM, which never sends the password."""
     exchange = ClientExchange(MECHANISM, user, password)
     try:
         await call.write(access_pb2.LoginRequest(mechanism=MECHANISM, data=exchange.first()))
@@ -210,7 +210,7 @@ async def by_password(user: str, password: str, call: LoginCall) -> access_pb2.S
 
 
 async def by_certificate(pems: Pems, call: LoginCall) -> access_pb2.Session:
-    """Sign in where the TLS handshake does not ask for the certificate."""
+    """Log in with the client certificate, for listeners whose TLS handshake does not request it."""
     from raftmq.common.auth.assertions import make_assertion  # slow to import, and seldom needed
 
     await call.write(access_pb2.LoginRequest(mechanism=BY_CERTIFICATE))
@@ -266,7 +266,7 @@ def session_of(
 
 
 def _environment() -> tuple[str | None, Secret | None, Secret | None]:
-    """User, password and token."""
+    """Return the user, password and token from the environment."""
     user, file = os.environ.get(USER_VARIABLE), os.environ.get(PASSWORD_FILE_VARIABLE)
     if not user:
         token_file = os.environ.get(TOKEN_FILE_VARIABLE)
@@ -297,7 +297,7 @@ class SecretFile:
 
 
 def read_password(file: Path) -> str:
-    """The first line of a file. Raises InvalidArgument."""
+    """Return the first line of a password file. Raises InvalidArgument if it cannot be read."""
     try:
         return file.read_text(encoding="utf-8").partition("\n")[0].removesuffix("\r")
     except (OSError, UnicodeDecodeError) as error:

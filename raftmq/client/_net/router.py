@@ -57,12 +57,12 @@ class ClusterClock:
             self._ahead_ms = time_ms - asked_ms
 
     def time_ms(self) -> int:
-        """Milliseconds since the Unix epoch; by this machine's clock as long as no node has reported the time."""
+        """Return the cluster's time in Unix milliseconds, or the local time until a node has reported it."""
         return round(time.time() * 1000 if self._ahead_ms is None else elapsed_ms() + self._ahead_ms)
 
 
 def elapsed_ms() -> float:
-    """Milliseconds since an arbitrary moment. Sleep of the machine counts, where the system has such a clock."""
+    """Return monotonic milliseconds that include system sleep, where the platform has such a clock."""
     clock = getattr(time, "CLOCK_BOOTTIME", None)
     return (time.monotonic() if clock is None else time.clock_gettime(clock)) * 1000
 
@@ -109,7 +109,10 @@ class ClusterImage:
                 self.note_leader(topic.name, p.partition, p.leader_node_id or None, p.leader_epoch)
 
     def note_topic(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> None:
-        """A topic was created, or deleted (None), by the metadata's `version`. Older answers count no more."""
+        """Record that a topic was created, or deleted if `topic` is None, at metadata `version`.
+
+        Older responses are ignored from then on.
+        """
         assert version > self.version
         self.version, self.topics = version, dict(self.topics)
         for p in old.partitions if (old := self.topics.pop(name, None)) else ():
@@ -145,7 +148,7 @@ class ClusterImage:
         return known is not None and len(known.partitions) < partitions
 
     def topic_id(self, topic: str) -> int | None:
-        """Id of the topic that has this name now; None: there is none. A topic that is created again has another id."""
+        """Return the id of the topic that now has this name, or None. A recreated topic has a new id."""
         known = self.topics.get(topic)
         return None if known is None else known.topic_id
 
@@ -179,7 +182,7 @@ class MetadataCache:
         self._turn = 0
 
     def channels(self) -> list[NodeChannel]:
-        """Channels to all known nodes, beginning with another one each time; those that have just failed come last."""
+        """Return channels to all known nodes in rotating order, with those that have just failed last."""
         nodes = [self._pool.advertised(n.host, n.port) for _, n in sorted(self.image.nodes.items())]
         if nodes:
             self._turn = (self._turn + 1) % len(nodes)
@@ -188,14 +191,14 @@ class MetadataCache:
         return sorted(dict.fromkeys(nodes), key=lambda channel: channel.avoided)
 
     def node(self, node_id: int) -> NodeChannel:
-        """The channel to one node. Raises UnknownNode."""
+        """Return the channel to a node. Raises UnknownNode."""
         node = self.image.nodes.get(node_id)
         if node is None:
             raise UnknownNode(f"no node {node_id} in this cluster: there are {sorted(self.image.nodes)}")
         return self._pool.advertised(node.host, node.port)
 
     def described(self, node: NodeDescription) -> NodeChannel:
-        """The channel to a node that another node has described."""
+        """Return the channel to a node at the address in its description."""
         return self._pool.advertised(node.host, node.port)
 
     async def refresh(self, timeout_ms: int | None = None) -> None:
@@ -212,8 +215,11 @@ class MetadataCache:
             self._refreshed.start()
 
     async def topic(self, name: str) -> TopicDescription:
-        """The description of a topic. Raises UnknownTopic only when every node that answers lacks the topic: some nodes
-        may be behind the node that created it. When no node answers, raises the last node's error."""
+        """Return the description of a topic.
+
+        Raises UnknownTopic only when every node that answers lacks the topic: some nodes may be behind the node that
+        created it. When no node answers, raises the last node's error.
+        """
         if name not in self.image.topics:
             await self.refresh()
         for channel in self.channels():
@@ -322,7 +328,9 @@ class Router:
     async def produce(
         self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: Load | None
     ) -> broker_pb2.ProduceResponse:
-        """Like `to_partition`, with Produce: in a call of its own, or (`stream`) on the channel's stream."""
+        """Send a Produce request as `to_partition` would, in a unary call or, with `stream`, on the channel's
+        stream.
+        """
         topic, partition = request.topic, request.partition
         if not stream:
             return await self.to_partition(
@@ -394,8 +402,10 @@ class Router:
             await self.metadata.refresh(None if timeout_ms is None else max(0, timeout_ms))
 
     def _channel_in(self, rack: str, topic: str, partition: int) -> NodeChannel | None:
-        """A node of `rack` with a replica that is in sync, as far as the metadata says; the leader comes before other
-        replicas. If the replica is no longer in sync, the node notices that and asks the leader."""
+        """Return the channel to an in-sync replica in `rack`, preferring the leader, or None if there is none.
+
+        If the metadata is stale and the replica is no longer in sync, its node asks the leader.
+        """
         image = self.metadata.image
         leader = image.leader(topic, partition).node_id
         known = image.topics.get(topic)

@@ -60,7 +60,7 @@ class EncodedRecords:
     first_timestamp_ms: int = 0
     last_timestamp_ms: int = 0
     priority: int = 0
-    """The highest of them."""
+    """The highest priority of the records."""
 
 
 class ProducerBatch:
@@ -121,7 +121,7 @@ class ProducerBatch:
     def add_promised(
         self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0
     ) -> asyncio.Future[RecordReceipt]:
-        """Like `add` for a single record, with a future for its receipt: all records of a batch have one, or none."""
+        """Add one record, and return a future for its receipt. Either all records of a batch have a future, or none."""
         self._encode_plain()
         self._records.append(data)
         if not self.count:
@@ -136,7 +136,7 @@ class ProducerBatch:
         return future
 
     def add_plain(self, value: bytes, key: bytes | None, size: int) -> asyncio.Future[RecordReceipt]:
-        """Like `add_promised`, for a record that has a value, perhaps a key, and nothing else."""
+        """Add a record that has only a value and an optional key, and return a future for its receipt."""
         self._values.append(value)
         self._keys.append(key)
         self._last_timestamp_ms = 0
@@ -186,7 +186,7 @@ class ProducerBatch:
         return self.outcome is Outcome.NOT_APPLIED and self.whole is None and self.count > 1
 
     def halves(self) -> tuple[ProducerBatch, ProducerBatch]:
-        """Two sealed batches that replace this batch. It is finished when both of them are."""
+        """Split the batch into two sealed batches. It is finished when both of them are."""
         assert self.is_divisible
         assert self.message is not None
         records = decode_records(self.message.header, self.message.records)
@@ -215,7 +215,7 @@ class ProducerBatch:
         return part
 
     def note(self, outcome: Outcome) -> None:
-        """An attempt failed with this outcome. The strongest counts: a later NOT_APPLIED undoes no earlier attempt."""
+        """Record a failed attempt's outcome. The strongest wins, since NOT_APPLIED does not undo an earlier attempt."""
         if _CERTAINTY[outcome] > _CERTAINTY[self.outcome]:
             self.outcome = outcome
 
@@ -270,7 +270,10 @@ class BufferBudget:
         return True
 
     async def take(self, size: int) -> None:
-        """Take `size` bytes, in turn. Raises MessageTooLarge, and Unavailable when the producer closes meanwhile."""
+        """Reserve `size` bytes, waiting in FIFO order.
+
+        Raises MessageTooLarge, or Unavailable if the producer closes.
+        """
         if self.try_take(size):
             return
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()

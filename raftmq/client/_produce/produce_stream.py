@@ -123,7 +123,7 @@ class _Window:
         return not count or (count + 1 <= free and size + waiting.size <= free_bytes)
 
     def note(self, waiting: _PendingRequest, change: int) -> None:
-        """The request leaves (1), or is answered (-1)."""
+        """Count a request that is sent (`change` is 1) or answered (`change` is -1)."""
         count, size = self._parts.get(waiting.partition, (0, 0))
         count, size = count + change, size + change * waiting.size
         if count:
@@ -140,7 +140,7 @@ class _Session:
     def __init__(self, open_call: Callable[[], Call], translate: Callable[[grpc.aio.AioRpcError], RaftmqError]) -> None:
         self.is_over = False
         self.waiting: dict[int, _PendingRequest] = {}
-        """By correlation id."""
+        """The requests that await a result, keyed by correlation id."""
         self._translate = translate
         self._numbers = count(1)
         self._queues: dict[Partition, deque[_PendingRequest]] = {}
@@ -235,7 +235,7 @@ class _Session:
             await self._wake.wait()
 
     def _next(self) -> _PendingRequest | None:
-        """The next request that may leave now. Partitions take turns."""
+        """Return the next request that fits the window, serving partitions round-robin."""
         fits = self._window.fits
         turn = next((partition for partition, queue in self._queues.items() if fits(queue[0])), None)
         if turn is None:

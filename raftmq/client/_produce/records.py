@@ -56,15 +56,18 @@ def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
 
 
 def _encode_unusual(headers: Headers) -> bytes:
-    """What ``encode_headers`` leaves to protobuf and the broker's checks. Raises InvalidArgument."""
+    """Encode and validate, through protobuf, headers that ``encode_headers`` cannot handle. Raises InvalidArgument."""
     message = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
     check_records([message])
     return message.SerializeToString()
 
 
 def encode_batch(records: Sequence[NewRecord]) -> EncodedRecords | None:
-    """The records of a batch, if each has a value, all or none a key, and besides only headers; else None. Field by
-    field: Python's own functions go over all records at once, several times as fast as a loop."""
+    """Encode a batch on the fast path, or return None if it does not qualify.
+
+    Every record must have a value, all or none a key, and no other field except headers. Working column by column with
+    built-in functions is several times as fast as a loop.
+    """
     if set(map(type, records)) != {NewRecord}:
         return None
     values, keys, headers, timestamps_ms, *numbers = zip(*records, strict=True)
@@ -118,8 +121,10 @@ def _kind(value: object) -> str:
 
 
 def due(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock) -> int:
-    """When a record that is sent now may be delivered; 0: at once. The time is computed here, once, because a batch
-    that is sent again must not change. Raises InvalidArgument."""
+    """Return the earliest delivery time of a record that is sent now, or 0 for immediately.
+
+    The time is computed once, here, because a retried batch must not change. Raises InvalidArgument.
+    """
     if deliver_after_ms == 0:
         return deliver_at_ms
     if not isinstance(deliver_after_ms, int):

@@ -83,7 +83,7 @@ class ProducerIdManager:
         """Error of the last attempt to get an identity; None: it succeeded."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """An identity other than `stale`: the newest, or one with a new epoch where `stale` is the newest.
+        """Return an identity other than `stale`: the newest one, or one with a new epoch if `stale` is the newest.
 
         All partitions wait for the same request, each for its own `timeout_ms`; after that the error of the last
         attempt is raised. An attempt whose answer was lost wastes a number, and does no other harm.
@@ -230,7 +230,7 @@ class PartitionSender:
             raise self._fatal
 
     def unfinished(self) -> list[ProducerBatch]:
-        """All batches that are neither acknowledged nor failed yet."""
+        """Return all batches that are neither acknowledged nor failed yet."""
         return [*self._window, *self._sealed, *([self._open] if self._open is not None else [])]
 
     # -- life
@@ -270,7 +270,7 @@ class PartitionSender:
                 await self._stream()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """If a bug has ended this sender, fail its batches, so that no caller waits forever."""
+        """Fail the batches if a bug has ended the sender's task, so that no caller waits forever."""
         if task.cancelled() or (error := task.exception()) is None:
             return
         for batch in self.unfinished():
@@ -340,7 +340,7 @@ class PartitionSender:
         return is_another and isinstance(error, UnknownProducer)
 
     def _give_up(self, batch: ProducerBatch, error: RaftmqError) -> None:
-        """The first batch failed for good: decide what happens to this batch and those behind it."""
+        """Handle the permanent failure of the first batch, and decide what happens to the batches after it."""
         if isinstance(error, (OutOfOrderSequence, FencedProducer)) or self._settings.in_transaction:
             # Acknowledged records are missing, or another producer has taken over: nothing can follow. A transaction
             # without one of its records must not be committed.
@@ -367,7 +367,10 @@ class PartitionSender:
             b.fail(Unavailable("an earlier batch failed while this one was in flight", outcome=b.outcome))
 
     def _divide(self, batch: ProducerBatch) -> bool:
-        """Split the first batch, which is too large. False: what may have been applied keeps its number."""
+        """Split the first batch, which is too large.
+
+        Returns False if it may have been applied and must keep its sequence.
+        """
         if not batch.is_divisible or any(b.outcome is not Outcome.NOT_APPLIED for b in self._sealed):
             return False
         self._next_sequence = batch.sequence or 0
@@ -403,7 +406,7 @@ class PartitionSender:
                 batch.fail(with_outcome(batch.last_error, batch.outcome))
 
     def _take(self) -> ProducerBatch | None:
-        """The next batch that may leave now."""
+        """Return the next batch that may be sent now, if any."""
         if len(self._window) >= self._in_flight:
             return None
         if not self._sealed and self._open is not None and (not self._window or self._linger_left() == 0):
@@ -411,7 +414,7 @@ class PartitionSender:
         return self._sealed.popleft() if self._sealed else None
 
     def _linger_left(self) -> float | None:
-        """Seconds that the open batch may still wait for records; None: there is none, or the window is full."""
+        """Return the seconds that the open batch may still linger, or None if there is none or the window is full."""
         if self._open is None or len(self._window) >= self._in_flight:
             return None
         return max(self._open.created + self._settings.linger_ms / 1000 - self._now(), 0.0)

@@ -80,7 +80,7 @@ class TransactionUser:
         self.is_busy = False
         """A transaction is open."""
         self.producers: dict[str, TransactionProducer] = {}
-        """By topic."""
+        """The producers, keyed by topic."""
         self.failure: RaftmqError | None = None
         """Why the open transaction cannot be committed."""
         policy = replace(router.policy, initial_ms=min(RETRY_MS, router.policy.initial_ms))
@@ -113,7 +113,7 @@ class TransactionUser:
         return self._transaction
 
     async def producer(self, topic: str) -> TransactionProducer:
-        """The producer for `topic`. Raises UnknownTopic."""
+        """Return the producer for `topic`, opening it on first use. Raises UnknownTopic."""
         producer = self.producers.get(topic)
         if producer is None:
             assert self._settings is not None
@@ -124,11 +124,14 @@ class TransactionUser:
         return producer
 
     def group(self, name: str) -> CoordinatorCalls:
-        """For calls to the coordinator of a consumer group."""
+        """Return the object that sends requests to a consumer group's coordinator."""
         return self._groups.setdefault(name, CoordinatorCalls(self._router, name))
 
     def fail(self, error: RaftmqError) -> None:
-        """The transaction must not be committed: a record could not be stored, say. Nothing more is sent."""
+        """Mark the transaction as failed, as when a record could not be stored.
+
+        It sends nothing more and cannot commit.
+        """
         if self.failure is None:
             self.failure = error
             for producer in self.producers.values():
@@ -173,7 +176,7 @@ class TransactionUser:
             producer.seal()
 
     async def delivered(self) -> None:
-        """Return when all records are stored. Raises why one of them is not."""
+        """Wait until all records are stored, or raise the error of one that failed."""
         for producer in [*self.producers.values()]:
             await producer.flush()
         self.raise_failure()
@@ -196,7 +199,7 @@ class TransactionUser:
             raise type(error)(text, outcome=error.outcome, field=error.field, metadata=error.metadata) from None
 
     async def abort(self) -> None:
-        """Abort. If no node answers, the next transaction does it, or the time limit."""
+        """Abort the transaction. If no node responds, the next transaction or the timeout aborts it."""
         self.fail(Unavailable("the transaction is aborted", outcome=Outcome.NOT_APPLIED))
         self._is_doubtful = self._is_doubtful or self._is_used
         await self._drop_producers()

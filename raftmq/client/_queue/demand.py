@@ -7,7 +7,7 @@ number adapts to the application's processing time per message.
 from __future__ import annotations
 
 PREFETCH_MAX = 128
-"""Most messages that a worker holds, if the program sets no number."""
+"""The default for the maximum number of messages that a worker holds."""
 AHEAD_S = 0.5
 """Seconds of work for which messages are prefetched."""
 IDLE_S = 1.0
@@ -25,7 +25,7 @@ class Demand:
 
     def __init__(self, prefetch: int | None) -> None:
         self.most = PREFETCH_MAX if prefetch is None else prefetch
-        """Most messages that the worker holds."""
+        """The maximum number of messages that the worker holds."""
         self.asking = 0
         """Tasks of the program that wait for a message."""
         self._adapts = prefetch is None
@@ -47,7 +47,10 @@ class Demand:
         return self.most - before
 
     def wanted(self, unstarted: int) -> int:
-        """How many more messages to fetch while `unstarted` ones are here or on their way; below 0: a surplus."""
+        """Return how many more messages to fetch, given `unstarted` prefetched or requested ones.
+
+        A negative result is a surplus.
+        """
         if self._is_idle:
             return self.asking - unstarted
         return self.asking + self._may_ask + self._ahead - unstarted
@@ -60,11 +63,11 @@ class Demand:
 
     @property
     def is_ahead(self) -> bool:
-        """The program is quick: it will soon take surplus messages, too."""
+        """Whether the application is fast enough to take surplus messages soon."""
         return self._ahead > 0 and not self._is_idle
 
     def ask(self, now: float) -> None:
-        """A task of the program asks for a message."""
+        """Record that an application task asks for a message."""
         if self._adapts and not self._may_ask:
             took_s = now - self._given
             self._work_s += (took_s - self._work_s) * (WEIGHT if self._work_s else 1)
@@ -72,16 +75,16 @@ class Demand:
         self._seen, self._is_idle = now, False
 
     def give(self, now: float) -> None:
-        """The program has got a message."""
+        """Record that the application has received a message."""
         self._seen = self._given = now
         self._may_ask = False
 
     def leave(self, now: float) -> None:
-        """A task has stopped waiting without a message. It may ask again soon."""
+        """Record that a task has stopped waiting without a message. It may ask again soon."""
         self._seen, self._may_ask, self._is_idle = now, True, False
 
     def idle_at(self, lease_s: float) -> float:
-        """When the program counts as idle, unless it asks before."""
+        """Return the time at which the application counts as idle, unless it asks for a message first."""
         return self._seen + (IDLE_S if self._adapts and not self._may_ask else max(IDLE_S, lease_s))
 
     def be_idle(self) -> None:

@@ -96,7 +96,7 @@ class MessageHandler:
         self._handle = source.around(called)
         self._concurrency = concurrency
         self._tasks: dict[QueueMessage, asyncio.Task[None]] = {}
-        """In order of their beginning, so that simulated runs are repeatable."""
+        """The handler tasks in start order, so that simulated runs are repeatable."""
         self._working = 0
         """Tasks whose function has not returned. The others settle their messages."""
         self._acks_in_flight = 0
@@ -196,7 +196,7 @@ class MessageHandler:
             self._acks_done.set()
 
     def _free(self) -> None:
-        """The function could get another message."""
+        """Free a handler slot, and ask the worker for another message."""
         self._working -= 1
         self._source.asks()
         self._source.changed.set()

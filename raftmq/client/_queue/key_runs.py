@@ -29,7 +29,7 @@ from raftmq.client.queue_message import QueueMessage
 from raftmq.errors import LeaseExpired
 
 KEY_RUN_MAX = 1_000
-"""Most messages of a run: their acknowledgements have to fit into one call beside others."""
+"""The maximum number of messages in a run. Their acknowledgements must fit into one request with others."""
 
 
 class KeyRunOwner(Protocol):
@@ -43,7 +43,7 @@ class KeyRunOwner(Protocol):
 
 
 def first_of_keys(worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
-    """Those of the `messages` of one answer that wait for no other. The rest are in the runs of these."""
+    """Return the messages of one response that wait for no other, and queue the rest in runs behind them."""
     first: list[QueueMessage] = []
     by_key: dict[bytes, list[QueueMessage]] = {}
     for message in messages:

@@ -89,7 +89,7 @@ class Leases:
         self._freed = freed
         self._lease_ms = lease_ms
         self._held: dict[Delivery, None] = {}
-        """In order of arrival, so that simulated runs are repeatable."""
+        """The held messages in order of arrival, so that simulated runs are repeatable."""
         self._abandoned: dict[Delivery, None] = {}
         """Messages that are not released yet, in the order in which they were abandoned."""
         self._loop = asyncio.get_running_loop()
@@ -108,7 +108,7 @@ class Leases:
         self._schedule(lease.due)
 
     def watch(self, delivery: Delivery) -> None:
-        """The lease of a message is another one now: look at it when it is to be extended, or has ended."""
+        """Schedule a check of the message's new lease, for when it needs an extension or ends."""
         lease = delivery.lease
         self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.due)
 
@@ -119,7 +119,7 @@ class Leases:
             self._freed()
 
     def forget(self, delivery: Delivery) -> None:
-        """The message is settled, or another process will settle it."""
+        """Stop tracking a message that is settled, or that another process will settle."""
         self.free_capacity(delivery)
         self._held.pop(delivery, None)
 
@@ -163,7 +163,10 @@ class Leases:
         self._timer = self._loop.call_at(due, self._run, due)
 
     def _run(self, due: float) -> None:
-        """Extend leases that are due, with all others of their partitions. What is settled soon needs no extension."""
+        """Extend the leases that are due, together with all others of their partitions.
+
+        A message that is settled quickly never needs an extension.
+        """
         self._timer = None
         now = self._loop.time()
         for delivery in [*self._abandoned]:

@@ -27,7 +27,7 @@ CALL_TIMEOUT_MS = 10_000
 IN_FLIGHT_MAX = 2
 """The limit on requests in flight per partition. Further messages are collected for the next request."""
 TOKENS_MAX = 1_000
-"""Most tokens in a call, but for those that have to go with the last one."""
+"""The maximum number of tokens in a request, not counting those that must go with the last one."""
 ERROR_BYTES_MAX, REASON_BYTES_MAX = 1024, 128
 """Most bytes of an error text, and of the reason for parking, that the broker accepts."""
 
@@ -95,9 +95,9 @@ class PendingSettle(NamedTuple):
     processed_key: bytes
     callback: SettleCallback
     is_doubtful: bool = False
-    """It may have been settled by a call that failed."""
+    """Whether a failed request may have settled the message."""
     is_joined: bool = False
-    """It goes in the same call as the one before it."""
+    """Whether the message must go in the same request as the one before it."""
 
 
 class Settler:
@@ -139,7 +139,7 @@ class Settler:
         self._wake()
 
     def ack_together(self, acks: Sequence[tuple[bytes, SettleCallback]]) -> None:
-        """As `ack`, for tokens that go in one call, in this order."""
+        """Acknowledge several messages as `ack` does, in one request and in this order."""
         self._pending += [PendingSettle(_ACK, token, b"", to, is_joined=at > 0) for at, (token, to) in enumerate(acks)]
         self._wake()
 
@@ -221,7 +221,9 @@ class Settler:
         return acks
 
     def acked(self, messages: Sequence[PendingSettle], response: queue_pb2.ReceiveResponse) -> None:
-        """The poll was answered. A node of an earlier version has ignored them."""
+        """Complete the acknowledgements that were piggybacked on a poll, or resend them if an older node
+        ignored them.
+        """
         if response.HasField("acked"):
             _resolve(messages, response.acked, doubtful=False)
         elif messages:
@@ -229,7 +231,7 @@ class Settler:
             self.not_acked(messages)
 
     def not_acked(self, messages: Sequence[PendingSettle]) -> None:
-        """The poll failed. They are acknowledged by a call of their own."""
+        """Requeue the acknowledgements of a failed poll, to be sent in a request of their own."""
         if messages:
             self._pending[:0] = [message._replace(is_doubtful=True) for message in messages]
             self._wake()
@@ -243,7 +245,9 @@ class Settler:
                 await asyncio.sleep(0)
 
     def _wake(self) -> None:
-        """Send what is pending in the loop's pass after the next: a poll in the next takes acknowledgements along."""
+        """Send pending settlements two event loop iterations from now, so that a poll in the next one can carry
+        them.
+        """
         if not self._is_due:
             self._is_due = True
             loop = asyncio.get_running_loop()
@@ -261,7 +265,7 @@ class Settler:
             call.add_done_callback(self._done)
 
     def _remove(self, taken: Sequence[PendingSettle]) -> None:
-        """A call takes these of the pending messages."""
+        """Remove the messages that a request has taken from the pending list."""
         if len(taken) == len(self._pending):
             self._pending = []
         elif taken:
@@ -294,7 +298,7 @@ class Settler:
         _resolve(messages, response, doubtful=doubtful)
 
     async def _call(self, select: Callable[[NodeChannel], Any], request: Any) -> tuple[Any, bool]:
-        """The answer, and whether an earlier attempt may have been applied as well."""
+        """Send a request with retries, and return the response and whether an earlier attempt may have been applied."""
         doubt = OutcomeTracker()
 
         async def attempt() -> Any:
@@ -340,7 +344,7 @@ def _rejection(error: Any, doubtful: bool) -> RaftmqError:
 def settle_request(
     topic: str, group: str, options: SettleOptions, tokens: Sequence[bytes], processed_keys: Sequence[bytes] = ()
 ) -> tuple[Callable[[NodeChannel], Any], Any]:
-    """The method that settles these tokens, and its request. Raises InvalidArgument for wrong values."""
+    """Return the gRPC method and the request that settle these tokens. Raises InvalidArgument for invalid values."""
     match options.kind:
         case SettleKind.ACK:
             keys = processed_keys if any(processed_keys) else ()
@@ -371,6 +375,5 @@ def settle_request(
 
 
 def _shortened(text: str, most: int = ERROR_BYTES_MAX) -> str:
-    """The first `most` bytes of a text, as the broker accepts no more. That of an exception may hold unpaired
-    surrogates."""
+    """Truncate `text` to the `most` bytes that the broker accepts, replacing any unpaired surrogates."""
     return text.encode(errors="replace")[:most].decode(errors="ignore")
