@@ -222,11 +222,13 @@ class Store(Protocol):
     def identity(self) -> StoreIdentity: ...
 
     def node_value(self, name: str) -> bytes | None:
-        """A row of the ``node`` family."""
+        """Return a row of the ``node`` column family, or None if it does not exist."""
 
     def replicas(self) -> list[ReplicaRow]:
-        """Every replica on this disk, sorted by group. If the identity is suspect, each row is suspect and has a raised
-        term."""
+        """Return the rows of all replicas on this disk, sorted by group.
+
+        If the disk's identity is suspect, each row is suspect and has a raised term.
+        """
 
     def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
         """Yield log entries from `first` on, with empty payloads. Checks that they are contiguous, that their CRCs are
@@ -241,8 +243,7 @@ class Store(Protocol):
         there is any, even if it exceeds `max_bytes`. Raises StorageError if batches follow but none holds `offset`."""
 
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
-        """The first offset of the first batch that was appended at `wall_ms` or later; None if there is no such
-        batch."""
+        """Return the base offset of the first batch appended at or after `wall_ms`, or None if there is none."""
 
     def state(self, generation: Generation, kind: StateKind) -> Iterator[tuple[bytes, bytes]]:
         """Yield keys and values of the derived state of one kind, sorted by key."""
@@ -444,15 +445,18 @@ class Receiver(Protocol):
     """The callbacks of a transport, which it calls on the event loop's thread."""
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
-        """A frame arrived. Must not block."""
+        """Handle a frame from a peer. This must not block."""
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
-        """A stream *to* `node` was (re)established: frames sent before may be lost."""
+        """Handle a new or re-established stream *to* `node`. Frames that were sent before it may be lost."""
 
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
-        """The process of `node` has ended: a live stream ended, and a new connection was refused or was closed before
-        the handshake. Called at most once per accepted stream. A proxy or firewall can cause a false report, which may
-        cost an election but never safety; the same boot can then be reported again."""
+        """Handle the end of `node`'s process: a live stream ended, and a new connection was refused or was closed
+        before the handshake.
+
+        Called at most once per accepted stream. A proxy or firewall can cause a false report, which may cost an
+        election but never safety; the same boot can then be reported again.
+        """
 
 
 class Transport(Protocol):
@@ -476,7 +480,7 @@ class Clock(Protocol):
     """The node's only source of time."""
 
     def tick(self) -> Tick:
-        """Monotonic milliseconds."""
+        """Return monotonic milliseconds."""
 
     def wall_ms(self) -> int:
-        """Milliseconds since the Unix epoch; may jump."""
+        """Return the milliseconds since the Unix epoch. This clock may jump."""

@@ -123,7 +123,7 @@ class Backup:
     manifest: Manifest
     metadata: MetadataLog
     partitions: tuple[PartitionContents, ...]
-    """Sorted by topic id and partition number."""
+    """The partitions, sorted by topic id and partition number."""
     missing: tuple[MissingPartition, ...]
     """Partitions that could not be read, in the same order. They are restored without records."""
     left_out: tuple[TopicRecord, ...]
@@ -332,7 +332,7 @@ def _check(directory: Path, held: PartitionContents) -> PartitionCheck:
 
 
 def _end(directory: Path, held: PartitionContents) -> Offset:
-    """The partition's next offset. It is in the tail or in the first row of the state; the rest is not read."""
+    """Return the partition's next offset, reading only the tail or the first row of the state."""
     if held.tail is not None:
         return max(entries[-1].next_offset for entries in read_tail(directory, held))
     for part in read_parts(directory, held.file):

@@ -100,7 +100,7 @@ class Manifest:
     backup."""
 
     backup_id: str
-    """32 random hexadecimal digits."""
+    """The backup's id, which is 32 random hexadecimal digits."""
     raftmq_version: str
     cluster_name: str
     cluster_id: str
@@ -111,9 +111,9 @@ class Manifest:
     later metadata."""
     ended_ms: int
     files: tuple[FileEntry, ...]
-    """Sorted by group: the metadata first."""
+    """The files, sorted by group, so the metadata comes first."""
     missing: tuple[MissingPartition, ...] = ()
-    """Sorted by group."""
+    """The partitions that could not be read, sorted by group."""
     has_bases: bool = False
     """Whether there are compacted partitions."""
     has_consistent_cut: bool = False
@@ -163,8 +163,11 @@ def _checksum(content: Mapping[str, Any]) -> str:
 
 
 def path_of(directory: Path, group: GroupId, *, is_tail: bool = False) -> Path:
-    """The path of a group's file. It is derived from the group's number, not from a name in the manifest, as the
-    manifest may come from an untrusted source."""
+    """Return the path of a group's file.
+
+    It is derived from the group's number, not from a name in the manifest, because the manifest may come from an
+    untrusted source.
+    """
     name = f"{int(group)}.tail" if is_tail else str(int(group))
     return directory / _METADATA if group == CONTROLLER_GROUP else directory / _PARTITIONS / name
 

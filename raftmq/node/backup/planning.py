@@ -66,8 +66,11 @@ def plan(
     wall_ms: int,
     restored_ms: int = 0,
 ) -> RestorePlan:
-    """Plan the restored cluster. `gone`: topics that the metadata lists but the backup lacks. `wall_ms`: when the
-    backup ended. `restored_ms`: when the restore began; with 0, no producer ids are skipped."""
+    """Plan the restored cluster.
+
+    `gone` has the topics that the metadata lists but the backup lacks. `wall_ms` is when the backup ended, and
+    `restored_ms` is when the restore began. If that is 0, no producer ids are skipped.
+    """
     disks = _disks(backup_id, restore_id, cluster)
     voters = tuple(disks[node] for node in cluster.initial_voters)
     cluster_id = cluster_id_of(cluster.cluster, cluster.seed_digest, voters)

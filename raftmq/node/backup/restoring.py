@@ -85,7 +85,7 @@ def check_restore_id(text: str, now: datetime) -> None:
 
 
 def _began(restore_id: str) -> datetime:
-    """When a restore began. Raises NoBackup if `restore_id` is not a restore id."""
+    """Return when a restore began. Raises NoBackup if `restore_id` is not a restore id."""
     with suppress(ValueError):
         if found_time := _ID.fullmatch(restore_id):
             return datetime.strptime(found_time[1], _TIME).replace(tzinfo=UTC)
@@ -223,7 +223,7 @@ def _write_metadata(writer: _Writer, backup: Backup, plan: RestorePlan) -> None:
 
 
 def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: LogAppender) -> ReplicaRow:
-    """The row of a replica whose log is committed to its end. `configured`: the log entry that names `members`."""
+    """Return the row of a replica whose log is fully committed. `configured` is the entry that names `members`."""
     return replace(
         row,
         hard_state=HardState(log.end.term),

@@ -54,7 +54,7 @@ class AccessService:
         authorizer: Authorizer | None,
         authorities: Callable[[], bytes],
     ) -> None:
-        """`authorities` returns the trusted client CA certificates as PEM, or nothing if the node has no TLS."""
+        """Create the service. `authorities` returns the trusted client CA certificates as PEM, or b"" without TLS."""
         self._view = view
         self._authenticator = authenticator
         self._authorizer = authorizer

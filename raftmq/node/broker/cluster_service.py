@@ -107,7 +107,7 @@ def removed_nodes(image: MetadataImage) -> list[NodeId]:
 
 
 def chain_at(replica: Replica, index: LogIndex, store: Store) -> bytes | None:
-    """The chain hash up to `index`; None where the log no longer, or not yet, reaches there.
+    """Return the chain hash up to `index`, or None if that index is outside the log.
 
     Reads one row from disk where the entry is not in memory: call it off the event loop.
     """
@@ -176,7 +176,7 @@ def _quotas(quotas: Quotas) -> list[cluster_pb2.Restraint]:
 DESCRIBE_CLUSTER = "/raftmq.v1.Cluster/DescribeCluster"
 TRANSFER_LIMIT_MS = 10_000
 SILENCE_MAX_MS = 2**39
-"""Longer than any silence that was measured: the node was never heard."""
+"""A silence longer than any that can be measured, which means that the node was never heard."""
 
 _DISK_LEVELS = {level: cluster_pb2.DiskLevel.Value(f"DISK_LEVEL_{level.name}") for level in DiskLevel}
 

@@ -380,7 +380,7 @@ class ExchangeService:
         return self._changed(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
 
     def _changed(self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool) -> Changed:
-        """The response that shows the exchange as it is in `image`."""
+        """Build the response that shows the exchange as it is in `image`."""
         exchange = image.exchanges.get(name)
         if exchange is None:
             raise UnknownExchange(f"exchange {name} was changed, and deleted at once", outcome=Outcome.APPLIED)

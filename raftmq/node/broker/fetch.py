@@ -184,7 +184,7 @@ async def unpack(response: broker_pb2.FetchResponse, batches: Sequence[BatchRow]
 
 
 def _placed(row: BatchRow, records: Sequence[types_pb2.Record], offset: int) -> Iterator[tuple[int, types_pb2.Record]]:
-    """The records of a batch from `offset` on, with their offsets."""
+    """Yield the records of a batch from `offset` on, with their offsets."""
     if not row.span:
         for position in range(max(offset, row.base_offset), row.next_offset):
             yield position, records[position - row.base_offset]
@@ -313,7 +313,7 @@ async def _fetch(
 async def _fetch_routed(
     dispatcher: CallDispatcher, request: broker_pb2.FetchRequest, target: Responders, context: CallContext
 ) -> broker_pb2.FetchResponse:
-    """One routed fetch. Where it must not be forwarded and leadership is lost, the error names the next leader."""
+    """Make one routed fetch. If forwarding is disabled and leadership is lost, the error names the next leader."""
     leader_retry = dispatcher.leader_retry(context)
     while True:
         try:

@@ -183,7 +183,7 @@ class LagWatch:
     def _readers(
         groups: Iterable[ConsumerGroup], topics: Mapping[int, TopicRecord]
     ) -> list[tuple[str, dict[TopicPartition, int]]]:
-        """The groups' names, and their committed offsets in the partitions that have metrics."""
+        """Return each group's name and its committed offsets in the partitions that have metrics."""
         readers, left = [], SERIES_MAX
         for group in groups:
             if not left:

@@ -136,7 +136,7 @@ def expect_known(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -
 
 
 def heartbeat_wait_ms(request: groups_pb2.HeartbeatRequest) -> int:
-    """How long the answer may be held back."""
+    """Return how long the heartbeat's response may be held back."""
     return duration_ms(request, "max_wait", 0, low=0, high=WAIT_MAX_MS)
 
 

@@ -59,7 +59,7 @@ class OperationService:
         }
 
     async def begin(self, request: Any, context: CallContext) -> Any:
-        """Begin an operation, or only say what would begin."""
+        """Start an operation, or only describe it in a dry run."""
         operations, validate_only = self._operations, request.validate_only
         timeout_ms = context.within(DECISION_LIMIT_MS)
         match request:

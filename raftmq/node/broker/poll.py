@@ -178,7 +178,7 @@ class PollMethod:
     async def _fetch(
         self, positions: Sequence[ReadPosition], fetch: broker_pb2.FetchRequest, context: CallContext
     ) -> groups_pb2.PollResponse:
-        """Records from one of `positions`, as soon as there are any."""
+        """Fetch records from one of `positions`, as soon as any are available."""
         # Drawn at random: if one partition always came first, the others would wait as long as it has records.
         due = [position for position in positions if position.has_more]
         self._rng.shuffle(due)
@@ -208,7 +208,7 @@ class PollMethod:
         return response
 
     def _merge(self, answers: Answers[SubRequest, broker_pb2.FetchResponse]) -> groups_pb2.PollResponse:
-        """The records of one partition; none where all are at their end. Raises an error where each fetch has one."""
+        """Return the records of one partition, or none if all are at their end. Raises if every fetch failed."""
         response = groups_pb2.PollResponse(header=self._view.header())
         errors: list[RaftmqError] = []
         for part, answer in answers:

@@ -163,7 +163,7 @@ class ProduceMethod:
         )
 
     def merge(self, answers: Answers[SubRequest, broker_pb2.ProduceResponse]) -> Message:
-        """A result for each partition."""
+        """Merge the responses into one that has a result for each partition."""
         merged = broker_pb2.ProduceResponse(header=self._view.header())
         for part, answer in partial_answers(answers):
             result = merged.results.add(partition=part.request.partition, record_positions=part.about)
@@ -372,7 +372,7 @@ class _Pipeline:
             self._start(request, size)
 
     def _fits(self, size: int) -> bool:
-        """A request that is larger than the bound fits when it is alone."""
+        """Return whether a request fits the in-flight limits. An oversized request fits if it is alone."""
         return not self._count or (self._count < IN_FLIGHT_MAX and self._bytes + size <= IN_FLIGHT_BYTES_MAX)
 
     def _start(self, request: broker_pb2.ProduceStreamRequest, size: int) -> None:
@@ -480,7 +480,7 @@ class _Pipeline:
             return broker_pb2.ProduceStreamResponse(correlation_id=correlation_id, error=message)
 
     async def cancel(self) -> None:
-        """The client has gone: stop waiting. What was appended stays appended."""
+        """Cancel all waits, because the client has gone. Records that were appended stay appended."""
         for task in self._tasks:
             task.cancel()
         if self._tasks:

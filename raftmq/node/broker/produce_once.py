@@ -34,7 +34,7 @@ class ProduceOnce:
         self._clock = clock
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
-        """Like ``ProduceMethod.target``, but return None (handle here) if former partitions must be probed."""
+        """Route like ``ProduceMethod.target``, but return None (handle here) if former partitions must be probed."""
         is_open = request.message_id and not request.HasField("partition") and not request.no_forward
         if is_open and former_counts(self._view.topic(request.topic), self._clock.wall_ms()):
             return None
@@ -71,7 +71,7 @@ class ProduceOnce:
         return ways[known.index(max(known))]
 
     async def _known(self, parts: Sequence[SubRequest], context: CallContext) -> int:
-        """How many records are known to the partitions that they would be given to."""
+        """Return how many records the partitions that would get them already know by their message id."""
 
         async def ask(part: SubRequest) -> int:
             offered = deepcopy(part.request)

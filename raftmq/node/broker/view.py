@@ -105,7 +105,7 @@ class MetadataView:
         return topic
 
     def any_topic(self, name: str, field: str = "topic") -> TopicRecord:
-        """Like ``topic``, but also accept internal topics."""
+        """Return a topic like ``topic``, but also accept internal topics."""
         if not name:
             raise InvalidArgument("names no topic", field=field)
         topic = self.controller.image.topics.get(name)
@@ -211,7 +211,7 @@ class MetadataView:
         )
 
     def controller_header(self) -> types_pb2.ResponseHeader:
-        """The header of a reply about the cluster as a whole."""
+        """Build the header of a response about the cluster as a whole."""
         leader, epoch = self.controller.controller() or NOBODY
         return types_pb2.ResponseHeader(
             cluster_id=self.controller.cluster_id,
@@ -221,12 +221,12 @@ class MetadataView:
         )
 
     def high_watermark(self, group_id: GroupId) -> Offset:
-        """First offset not visible to consumers, as of now; 0 where this node holds no replica of the group."""
+        """Return the first offset that consumers cannot see yet, or 0 if this node holds no replica of the group."""
         replica = self.local_partitions.replicas.group(group_id)
         return Offset(0) if replica is None else replica.machine.next_offset
 
     def topic_info(self, topic: TopicRecord) -> broker_pb2.TopicInfo:
-        """`topic` with its leaders, as far as they are known here."""
+        """Describe `topic` with the leaders that this node knows."""
         info = broker_pb2.TopicInfo(
             name=topic.name,
             topic_id=topic.topic_id,
@@ -268,7 +268,7 @@ def node_info(node: NodeRecord) -> broker_pb2.NodeInfo:
 
 
 def positions_by_partition(records: Sequence[types_pb2.Record], partitions: int) -> dict[PartitionId, list[int]]:
-    """The positions of `records` by the partition that they belong to, in order of the partitions.
+    """Group the positions of `records` by partition, in partition order.
 
     Records without a key go along with the first that has one; where none has, the result is empty.
     """
@@ -298,7 +298,7 @@ class RoundRobin:
         self._taken = Counter[str]()
 
     def next(self, topic: TopicRecord) -> PartitionId:
-        """The next one in turn that has a leader, as far as this node knows."""
+        """Return the next partition, round-robin, that this node knows to have a leader."""
         turn, count = self._taken[topic.name], len(topic.partitions)
         self._taken[topic.name] += 1
         order = [topic.partitions[(turn + step) % count] for step in range(count)]

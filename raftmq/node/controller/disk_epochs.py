@@ -121,7 +121,7 @@ class EpochsRow:
 
     @classmethod
     def decode(cls, row: bytes | None) -> EpochsRow:
-        """`row` is None if the disk has no such row yet. Raises StorageError."""
+        """Decode the row, which is None if the disk has none yet. Raises StorageError."""
         try:
             message = storage_pb2.EpochsRow.FromString(row or b"")
         except DecodeError as error:

@@ -147,7 +147,10 @@ class PeerDiscovery:
         has_controller: Callable[[], bool],
         heard: Callable[[], None],
     ) -> None:
-        """`unreached` returns the nodes to which no stream is open. `heard` is called when an address has changed."""
+        """Set up discovery.
+
+        `unreached` returns the nodes to which no stream is open, and `heard` is called when an address has changed.
+        """
         self.addresses: dict[NodeId, tuple[str, int]] = {}
         self.members: frozenset[NodeId] = frozenset()
         """The cluster's members as other nodes report them, while there is no controller leader. Reports of nodes that

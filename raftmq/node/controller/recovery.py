@@ -204,7 +204,10 @@ class Recovery:
         clock: Clock,
         heard_within_ms: int,
     ) -> None:
-        """A node counts as alive if it was heard within `heard_within_ms`. A connected node is heard more often."""
+        """Set up recovery.
+
+        A node counts as alive if it was heard within `heard_within_ms`, which always holds for a connected node.
+        """
         self.trouble = ""
         """Not empty if the other nodes have given up this node's disk: its replicas then take no further part."""
         self._controller = controller

@@ -117,8 +117,7 @@ class Coordinator:
         return machine
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
-        """Like ``machine``, but after a read barrier, so it has everything that any node acknowledged before the
-        call."""
+        """Return the state machine after a read barrier, so that it has everything acknowledged before the call."""
         await self._local_partitions.barrier(at, timeout_ms)
         return self.machine(at)
 

@@ -68,7 +68,7 @@ class TransactionCoordinator:
     """
 
     def __init__(self, local_partitions: LocalPartitions, ends: TransactionEnds, new_id: NewId, clock: Clock) -> None:
-        """`new_id` allocates producer ids without the bits that identify their owner."""
+        """Create the coordinator. `new_id` allocates producer ids without the bits that identify their owner."""
         self._local_partitions = local_partitions
         self._ends = ends
         self._new_id = new_id
@@ -85,8 +85,7 @@ class TransactionCoordinator:
         return machine
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> TransactionsMachine:
-        """Like ``machine``, but after a read barrier, so it has everything that any node acknowledged before the
-        call."""
+        """Return the state machine after a read barrier, so that it has everything acknowledged before the call."""
         await self._local_partitions.barrier(at, timeout_ms)
         return self.machine(at)
 

@@ -33,13 +33,13 @@ def origin(peer: str) -> str:
 
 
 def peer_host(host: str) -> str:
-    """How gRPC names a peer at this address, without its port."""
+    """Return gRPC's name for a peer at this address, without the port."""
     host = host.removeprefix(_MAPPED)
     return f"ipv6:%5B{host}%5D" if ":" in host else f"ipv4:{host}"
 
 
 def _peer(transport: asyncio.Transport, name: str) -> tuple[str, int]:
-    """Host and port of one end of a connection."""
+    """Return the host and port of one end of a connection."""
     host, port, *_ = transport.get_extra_info(name) or ("", 0)  # it may have ended already
     return host.removeprefix(_MAPPED), port
 
@@ -49,7 +49,7 @@ class PlainTextClients:
     `CLIENTS_KEPT_S`."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """`clock` returns the time in seconds."""
+        """Start with no known clients. `clock` returns the time in seconds."""
         self._clock = clock
         self._connected: Counter[str] = Counter()
         self._left: OrderedDict[str, float] = OrderedDict()

@@ -57,7 +57,7 @@ class HiddenOffsets:
         self._merge_at = MERGE_EVERY
 
     def __len__(self) -> int:
-        """The number of runs in memory."""
+        """Return the number of runs in memory."""
         return len(self._runs)
 
     def add(self, entry: LogEntry) -> None:
@@ -96,7 +96,7 @@ class HiddenOffsets:
         return offset
 
     def _before(self, offset: int) -> tuple[int, int]:
-        """The running totals at `offset`. The hidden offsets of a merged run are assumed to come first."""
+        """Return the running totals at `offset`. The hidden offsets of a merged run are assumed to come first."""
         run = self._runs[min(bisect_right(self._runs, offset, key=_END), len(self._runs) - 1)]
         records = max(0, min(offset - run.first, run.records))
         return run.records_before + records, run.size_before + run.size * records // run.records

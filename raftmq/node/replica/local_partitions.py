@@ -102,7 +102,7 @@ class LocalPartitions(PartitionReader):
         return None if notice is None else (notice.leader, notice.term)
 
     def in_sync(self, group_id: GroupId) -> tuple[NodeId, ...]:
-        """The in-sync set as the leader announced it last; empty if it has not."""
+        """Return the in-sync set that the leader last announced, or an empty tuple if it has announced none."""
         notice = self.replicas.leaders.get(group_id)
         return () if notice is None else notice.in_sync
 
@@ -125,7 +125,7 @@ class LocalPartitions(PartitionReader):
         return await self._within(answer, timeout_ms, "the command was appended, but not committed in time")
 
     def begin_command(self, group_id: GroupId, draft: Proposal, done: Callable[[object], None]) -> None:
-        """Like ``command``, but pass the result, or LeadershipLost, to ``done`` instead of awaiting it."""
+        """Propose like ``command``, but pass the result, or LeadershipLost, to ``done`` instead of awaiting it."""
         try:
             self._led(group_id).propose_command(draft, done)
         except raft.NotLeader:
@@ -175,8 +175,10 @@ class LocalPartitions(PartitionReader):
         return await answer
 
     def begin_append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int, done: Done) -> bool:
-        """Like ``append``, for plain records and with a callback. Return False, without any effect, if the append would
-        first have to wait."""
+        """Append plain records like ``append``, but report the result to a callback.
+
+        Return False, without any effect, if the append would first have to wait.
+        """
         group = self.replicas.group(group_id)
         if group is None or not group.can_serve():
             return False
@@ -219,7 +221,7 @@ class LocalPartitions(PartitionReader):
         return leader
 
     def _leader_with_memory(self, group_id: GroupId, size: int) -> PartitionLeader:
-        """The leader, if this node has disk and memory for `size` bytes more."""
+        """Return the partition's leader, or raise if this node lacks disk space or memory for `size` more bytes."""
         if self.replicas.heartbeats.disk is not DiskLevel.AMPLE:
             node = self.replicas.me.node
             raise StorageFull(

@@ -254,7 +254,7 @@ class EntryCache:
         self.bytes -= sum(entry.size for entry in gone)
 
     def evict(self, budget: int, limit: LogIndex) -> None:
-        """Drop oldest entries, none above `limit`, until at most `budget` bytes are held."""
+        """Evict the oldest entries, up to index `limit`, until the cache holds at most `budget` bytes."""
         count = 0
         held = self.bytes
         for entry in self._entries:
@@ -272,7 +272,9 @@ class EntryCache:
         return self._entries[position] if 0 <= position < len(self._entries) else None
 
     def range(self, first: LogIndex, last: LogIndex, max_bytes: int) -> tuple[LogEntry, ...]:
-        """Entries from `first` to `last`, fewer when over `max_bytes` (at least one); empty if `first` is not here."""
+        """Return the entries from `first` to `last` that fit `max_bytes` (at least one), or () if `first` is not
+        cached.
+        """
         start = first - self._first
         if start < 0 or start >= len(self._entries):
             return ()
@@ -300,8 +302,7 @@ class EntryCache:
         return self._entries[0].base_offset if self._entries else None
 
     def batches(self, offset: Offset, end: Offset, max_bytes: int) -> list[LogEntry] | None:
-        """Data entries from the one that holds `offset`, below `end`; None if the cache does not reach back that
-        far."""
+        """Return the data entries from the one that holds `offset` up to `end`, or None if the cache starts later."""
         if not self._entries or self._entries[0].base_offset > offset:
             return None
         position = bisect_right(self._entries, offset, key=lambda entry: entry.next_offset)
@@ -393,7 +394,7 @@ class Extent:
     last_wall_ms: int
 
     def joined(self, after: Extent) -> Extent:
-        """This extent and the one `after` it as one."""
+        """Merge this extent with the one `after` it."""
         assert after.first_index == self.last_index + 1, f"{after} does not follow {self}"
         return Extent(
             self.first_index,
@@ -446,8 +447,11 @@ class Extents:
             self._join()
 
     def age_ms(self, extent: Extent, wall_ms: int) -> int:
-        """How long ago the newest record of `extent` was appended, or restored. The time between a backup and its
-        restore does not count: otherwise retention would remove the restored records at once."""
+        """Return how long ago the newest record of `extent` was appended or restored.
+
+        The time between a backup and its restore does not count, since retention would otherwise remove the restored
+        records at once.
+        """
         return wall_ms - max(extent.last_wall_ms, self.restored_ms)
 
     def drop_below(self, index: LogIndex) -> None:

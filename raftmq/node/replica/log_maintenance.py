@@ -181,7 +181,7 @@ class LogMaintenance:
     def apply_to(
         self, group_id: GroupId, retention: Retention | None, window: Window | None, compaction: Compaction | None
     ) -> None:
-        """Like ``apply_settings``, but change only one partition."""
+        """Apply settings like ``apply_settings``, but to one partition only."""
         _put(self._retention, group_id, retention)
         _put(self._windows, group_id, window)
         _put(self.compactor.settings, group_id, compaction)

@@ -537,5 +537,5 @@ class ReplicaManager:
             self._wake()
 
     def silence(self, node: NodeId) -> int:
-        """Milliseconds since `node` was heard last; 0 for this node."""
+        """Return the milliseconds since `node` was last heard, or 0 for this node."""
         return 0 if node == self.me.node else self.heartbeats.silence(node, self._clock.tick())

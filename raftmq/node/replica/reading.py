@@ -52,7 +52,7 @@ def led(replicas: ReplicaManager, group_id: GroupId) -> Replica:
 
 
 async def until_serving(replicas: ReplicaManager, clock: Clock, group_id: GroupId, deadline: Tick) -> Replica:
-    """Like ``led``, but wait until a newly elected leader is serving. Raises NoLeader if it is not by `deadline`."""
+    """Return the replica like ``led``, waiting until a new leader is serving. Raises NoLeader after `deadline`."""
     while not (group := led(replicas, group_id)).can_serve():
         serving: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         replicas.barriers.when_serving(group, partial(complete_future, serving))
@@ -161,7 +161,7 @@ class PartitionReader:
         min_offset: Offset,
         sight: Visibility = Visibility.COMMITTED,
     ) -> Fetched:
-        """Like ``fetch``, but from the local follower, which returns what *it* knows to be committed.
+        """Fetch like ``fetch``, but from the local follower, which returns what *it* knows to be committed.
 
         Raises NotLeader if the replica is not in sync, and NotReady if its high watermark does not reach `offset` and
         `min_offset` in time.
@@ -351,7 +351,7 @@ class PartitionReader:
         return max(bounds.log_start_offset, min(wanted, bounds.high_watermark))
 
     def wall_ms(self) -> int:
-        """The time by this node's wall clock, in milliseconds since the Unix epoch."""
+        """Return this node's wall-clock time, in milliseconds since the Unix epoch."""
         return self._clock.wall_ms()
 
     async def barrier(self, group_id: GroupId, timeout_ms: int) -> None:
@@ -396,7 +396,7 @@ class _Part:
         return cls(batches, batches[-1].next_offset if batches else offset, began, known)
 
     def aborted(self) -> Sequence[Aborted]:
-        """The aborted transactions that may have records in it."""
+        """Return the aborted transactions that may have records in these batches."""
         if not self.batches or self.began is None or self.next_offset <= self.began:
             return ()
         return aborted_in(self.known, self.batches[0].base_offset, self.next_offset)

@@ -50,7 +50,9 @@ class ReplicaOpener:
         return self._assemble(row, machine, log)
 
     def open_or_replace(self, row: ReplicaRow) -> Replica:
-        """Like ``open``, but return a rebuilt replica or a halted placeholder if the stored one is damaged."""
+        """Open a replica like ``open``, but return a rebuilt one or a halted placeholder if the stored one is
+        damaged.
+        """
         try:
             return self.open(row)
         except StorageError as error:

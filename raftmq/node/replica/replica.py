@@ -232,7 +232,7 @@ class Replica:
         return min([at for at in (own, expiry) if at is not None], default=None)
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Like ``RaftNode.idle_while_alive``, but also empty while a producer is waiting with a deadline."""
+        """Return ``RaftNode.idle_while_alive``, or [] while out of service or a producer waits with a deadline."""
         waits = self.is_out_of_service or (self.leadership is not None and self.leadership.deadline() is not None)
         return [] if waits else self.node.idle_while_alive(since)
 
@@ -253,7 +253,7 @@ class Replica:
         )
 
     def entry(self, index: LogIndex) -> LogEntry | None:
-        """The entry at `index` if it is in memory."""
+        """Return the entry at `index` if it is in memory."""
         return self.tail.get(index)
 
     def forget_member(self, member: ReplicaId, is_new_process: bool) -> None:

@@ -68,12 +68,12 @@ class ReadBack:
         return None if held is None else held.get(index)
 
     def range(self, reader: ReplicaId, first: LogIndex, last: LogIndex, max_bytes: int) -> tuple[LogEntry, ...]:
-        """See ``EntryCache.range``."""
+        """Return entries from the read buffer of `reader`. See ``EntryCache.range``."""
         held = self._held.get(reader)
         return () if held is None else held.range(first, last, max_bytes)
 
     def spent(self, reader: ReplicaId | None, done: LogIndex) -> None:
-        """`reader` has everything up to `done`: drop its buffer if there is nothing beyond."""
+        """Drop the buffer of `reader` if it holds nothing beyond `done`, which the reader already has."""
         held = self._held.get(reader)
         if held is not None and held.next_index <= done + 1:
             del self._held[reader]

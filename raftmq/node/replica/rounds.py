@@ -16,7 +16,7 @@ AT_ONCE = 16
 """Number of waiting groups that retry per link and round."""
 
 HasRoom = Callable[[NodeId, Channel, int], bool]
-"""``interfaces.Transport.has_room``."""
+"""The signature of ``interfaces.Transport.has_room``."""
 
 
 class LinkFlowControl:
@@ -137,7 +137,7 @@ class RoundOutput:
         self._messages.setdefault((node, channel), []).append(message)
 
     def frames(self) -> list[tuple[NodeId, Channel, Frame]]:
-        """The messages gathered so far, a frame per node and channel, in a fixed order."""
+        """Return the messages gathered so far, as one frame per node and channel, in a fixed order."""
         return [
             (node, channel, Frame(messages=tuple(messages)))
             for (node, channel), messages in sorted(self._messages.items())

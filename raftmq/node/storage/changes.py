@@ -120,7 +120,7 @@ class BatchBuilder:
     succeeded."""
 
     def __init__(self, batch: Batch, tails: Tails, generations: dict[GroupId, Generation]) -> None:
-        """`generations` holds the generation in each group's stored row."""
+        """Start translating into `batch`. `generations` holds the generation in each group's stored row."""
         self.batch = batch
         self.tails: dict[Generation, Tail | None] = {}
         """The ends of the logs after this batch, or None for a dropped log."""

@@ -51,7 +51,9 @@ REPLICA_FAMILIES = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES, Fa
 
 
 def pair_key(generation: Generation, number: int) -> bytes:
-    """Key of ``log``, ``payload``, ``offsets`` and ``times``: a generation and a number in it."""
+    """Build a key of the ``log``, ``payload``, ``offsets`` or ``times`` column family from a generation and a
+    number.
+    """
     return _PAIR.pack(generation, number)
 
 
@@ -66,30 +68,30 @@ def pair_number(key: bytes, generation: Generation) -> int:
 
 
 def number_value(number: int) -> bytes:
-    """Value of a ``times`` row."""
+    """Encode a number as the value of a ``times`` row."""
     return _ONE.pack(number)
 
 
 def value_number(value: bytes) -> int:
-    """The number in a ``times`` row. Raises StorageError."""
+    """Decode the number in a ``times`` row. Raises StorageError."""
     if len(value) != _ONE.size:
         raise StorageError(f"a number has {_ONE.size} bytes, this one {len(value)}")
     return int(_ONE.unpack(value)[0])
 
 
 def generation_range(generation: Generation) -> tuple[bytes, bytes]:
-    """Bounds [begin, end) of every key of a generation."""
+    """Return the bounds [begin, end) of all keys of a generation."""
     assert 0 <= generation <= GENERATION_MAX, f"generation {generation} is out of range"
     return _ONE.pack(generation), _ONE.pack(generation + 1)
 
 
 def group_key(group: GroupId) -> bytes:
-    """Key of ``raft``."""
+    """Build the key of a group's row in the ``raft`` column family."""
     return _ONE.pack(group)
 
 
 def key_group(key: bytes) -> GroupId:
-    """The group of a ``raft`` key. Raises StorageError."""
+    """Return the group id in a key of the ``raft`` column family. Raises StorageError."""
     return GroupId(value_number(key))
 
 
@@ -98,7 +100,7 @@ def state_key(generation: Generation, kind: StateKind, key: bytes) -> bytes:
 
 
 def state_range(generation: Generation, kind: StateKind) -> tuple[bytes, bytes]:
-    """Bounds [begin, end) of the ``state`` rows of one kind. A kind is at most 254."""
+    """Return the key bounds [begin, end) of the ``state`` rows of one kind. A kind is at most 254."""
     assert 0 < kind < 255
     return _STATE.pack(generation, kind), _STATE.pack(generation, kind + 1)
 
@@ -116,12 +118,15 @@ def held_key(generation: Generation, key: bytes) -> bytes:
 
 
 def held_suffix(key: bytes) -> bytes:
-    """What follows the generation in a ``held`` key."""
+    """Return the part of a ``held`` key that follows the generation."""
     return key[_ONE.size :]
 
 
 def node_key(name: str) -> bytes:
-    """Key of ``node``. A name is printable ASCII, so that the store's own row (IDENTITY_KEY) is out of reach."""
+    """Build a key of the ``node`` column family.
+
+    `name` must be printable ASCII, so it cannot collide with IDENTITY_KEY.
+    """
     assert re.fullmatch("[ -~]+", name), f"{name!r} cannot name a row"
     return name.encode("ascii")
 

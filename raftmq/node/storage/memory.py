@@ -56,12 +56,12 @@ class MemoryLog:
         return MemoryLog(self.entries.copy(), self.batches.copy(), self.next_index)
 
     def position(self, index: LogIndex) -> int:
-        """Where `index` is, or would be, in ``entries``."""
+        """Return the position that `index` has, or would have, in ``entries``."""
         first = self.entries[0].index if self.entries else index
         return min(max(index - first, 0), len(self.entries))
 
     def batch_from(self, offset: int) -> int:
-        """Where the first batch that begins at `offset` or later is, or would be, in ``batches``."""
+        """Return the position in ``batches`` of the first batch that begins at or after `offset`."""
         return bisect_left(self.batches, offset, key=lambda batch: batch.base_offset)
 
     def append(self, entries: Sequence[LogEntry]) -> None:
@@ -196,7 +196,7 @@ class Disk:
         return replace(self, base=self.base.copy(), journal=journal, sequence=sequence, damaged=set(self.damaged))
 
     def node_value(self, name: str) -> bytes | None:
-        """The durable value of a row of the ``node`` family."""
+        """Return the durable value of a row of the ``node`` family."""
         for ops in reversed(self.journal[: self.synced]):
             for op in ops:
                 if isinstance(op, PutNode) and op.name == name:
@@ -208,7 +208,7 @@ class MemoryStore:
     """One process's ``interfaces.Store`` on a simulated disk. It is not thread-safe."""
 
     def __init__(self, *, node: NodeId, store_id: StoreId) -> None:
-        """An empty disk, opened for the first time. `store_id` comes from the caller's seed."""
+        """Open an empty disk for the first time. `store_id` comes from the caller's seed."""
         assert store_id > 0
         disk = Disk(Image(DiskIdentity(node, store_id, BootCount(0))), MarkerRecord(BootCount(0), 0, Term(0), 0))
         self._start(disk)
@@ -246,15 +246,15 @@ class MemoryStore:
     # -- faults ----------------------------------------------------------------------------------------------------
 
     def stall_next_write(self) -> None:
-        """The next write raises StorageStalled and applies nothing."""
+        """Make the next write raise StorageStalled and apply nothing."""
         self._stall_next = True
 
     def fail_next_write(self) -> None:
-        """The next write raises StorageError; whether it is found after a crash is up to ``crash``'s prefix."""
+        """Make the next write raise StorageError. It may survive a ``crash``, depending on the prefix that is kept."""
         self._fail_write_next = True
 
     def fail_next_sync(self) -> None:
-        """The next sync raises StorageError, and every call after it."""
+        """Make the next sync, and every call after it, raise StorageError."""
         self._fail_sync_next = True
 
     def corrupt_next_read(self, bit: int | None) -> None:
@@ -319,7 +319,7 @@ class MemoryStore:
         return disk.sequence - (len(disk.journal) - disk.synced) - disk.mark.sequence
 
     def reopen(self) -> MemoryStore:
-        """The next start of the process on this disk, after ``kill``, ``crash`` or ``close``."""
+        """Open this disk again as a restarted process would, after ``kill``, ``crash`` or ``close``."""
         if self._failure is None:
             raise StorageRefused("the disk is in use: close it, kill it or crash it first")
         store = MemoryStore.__new__(MemoryStore)

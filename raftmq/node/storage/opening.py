@@ -143,7 +143,7 @@ def _promises(database: Database, directory: DataDirectory, disk: DiskIdentity) 
 
 
 def suspect_all(database: Database, term: Term, boot_count: BootCount, rows: dict[bytes, bytes]) -> None:
-    """See ``interfaces.Store.suspect_all``; `rows` are for the ``node`` family."""
+    """Mark every replica as suspect (``interfaces.Store.suspect_all``), and write `rows` to the ``node`` family."""
     value = database.get(Family.NODE, IDENTITY_KEY)
     assert value is not None, "an open database knows whose it is"
     before = decode_identity(value)

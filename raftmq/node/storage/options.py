@@ -75,7 +75,7 @@ def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Op
 
 
 def family_options(tuning: Tuning, caches: Mapping[Family, Cache]) -> dict[str, Options]:
-    """Options of each column family. All of them must be named at every open."""
+    """Return the options of each column family. Every open must name all of them."""
     return {family.value: _family(family, tuning, caches[family]) for family in Family}
 
 

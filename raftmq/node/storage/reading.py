@@ -60,7 +60,7 @@ class StoredLogs:
             self._database.release(cursor)
 
     def read_entries(self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
-        """Entries [first, last], or the longest prefix within `max_bytes` (at least one)."""
+        """Read the entries [first, last], or the longest prefix within `max_bytes`, but at least one."""
         if first > last:
             return []
         begin, end = pair_key(generation, first), pair_key(generation, last + 1)
@@ -77,7 +77,7 @@ class StoredLogs:
         return entries
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
-        """Batches from the one that holds `offset` on, as far as they end at or below `end` and fit `max_bytes`."""
+        """Read batches from the one that holds `offset` on, as long as they end by `end` and fit `max_bytes`."""
         if offset >= end:
             return []
         low, high = generation_range(generation)
@@ -105,7 +105,7 @@ class StoredLogs:
         return batches
 
     def _holder(self, generation: Generation, offset: Offset) -> Offset | None:
-        """First offset of the newest batch that starts at or below `offset`, if it holds it."""
+        """Return the base offset of the batch that holds `offset`, or None if no batch does."""
         low, _ = generation_range(generation)
         with self._database.scan(Family.OFFSETS, low, pair_key(generation, offset + 1), backwards=True) as cursor:
             row = cursor.next()
@@ -115,7 +115,7 @@ class StoredLogs:
         return Offset(base) if offset < base + decode_offset(row[1]).count else None
 
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
-        """First offset of the first batch whose stamp is `wall_ms` or later.
+        """Return the base offset of the first batch appended at or after `wall_ms`.
 
         The time index leads to the second in question, or, where its row was trimmed away with the first batches of
         that second, to the log's first batch: no more than one second's rows are scanned.
@@ -145,7 +145,7 @@ def _whole(generation: Generation, rows: Cursor, payloads: Cursor) -> Iterator[L
 
 
 def _payload(payloads: Cursor, key: bytes) -> bytes:
-    """The payload with exactly this key, which must be the next one: only data entries have any."""
+    """Read the payload with exactly this key. It must be the cursor's next row, as only data entries have payloads."""
     row = payloads.next()
     if row is None or row[0] != key:
         raise StorageError(f"the payload {key.hex()} is missing")

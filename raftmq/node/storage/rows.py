@@ -73,7 +73,7 @@ def encode_replica(row: ReplicaRow) -> bytes:
 
 
 def decode_replica(value: bytes) -> ReplicaRow:
-    """The row of ``raft`` in `value`. Raises StorageError, also for a format that this version does not know."""
+    """Decode a row of the ``raft`` column family. Raises StorageError if it is damaged or has an unknown format."""
     try:
         message = parse_strictly(storage_pb2.ReplicaRow, value)
     except ValueError as error:
@@ -163,7 +163,7 @@ class OffsetRow:
 
 
 def encode_offset(entry: LogEntry) -> bytes:
-    """The row of ``offsets`` for a data entry."""
+    """Encode the ``offsets`` row of a data entry."""
     body = (
         _OFFSET.pack(
             _OFFSET_FORMAT, entry.index, entry.count, entry.term, entry.wall_ms, len(entry.payload), entry.payload_crc
@@ -174,7 +174,7 @@ def encode_offset(entry: LogEntry) -> bytes:
 
 
 def decode_offset(value: bytes) -> OffsetRow:
-    """The row of ``offsets`` in `value`. Raises StorageError."""
+    """Decode a row of the ``offsets`` column family. Raises StorageError."""
     if len(value) < _OFFSET.size + _CRC.size:
         raise StorageError(f"an offset row of {len(value)} bytes is too short")
     body = value[: -_CRC.size]
@@ -217,7 +217,7 @@ def encode_identity(identity: DiskIdentity) -> bytes:
 
 
 def decode_identity(value: bytes) -> DiskIdentity:
-    """The store's own row. Raises StorageError, also for a format that this version does not know."""
+    """Decode the store's identity row. Raises StorageError if it is damaged or has an unknown format."""
     if len(value) >= 2 and (fmt := int.from_bytes(value[:2], "big")) != STORE_FORMAT:
         raise UnknownFormat(
             f"the data directory has format {fmt}, this version reads {STORE_FORMAT}: "

@@ -52,7 +52,7 @@ def check_room(path: Path, size: int) -> None:
 
 
 def capacity(path: Path) -> int:
-    """The size of the file system in bytes. Raises OSError."""
+    """Return the size of the file system in bytes. Raises OSError."""
     system = os.statvfs(path)
     return system.f_blocks * system.f_frsize
 

@@ -81,7 +81,7 @@ def next_boot(mark: MarkerRecord | None, boot_count: BootCount) -> BootCount:
 def first_mark(
     disk: DiskIdentity, mark: MarkerRecord | None, rows: Sequence[ReplicaRow], sequence: int
 ) -> MarkerRecord:
-    """The mark of this open, after its batch was synced."""
+    """Return the first tail marker of this open, to be written after its batch is synced."""
     terms = [row.hard_state.term for row in rows]
     groups = [row.group + 1 for row in rows]
     if mark is not None:

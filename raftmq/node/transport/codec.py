@@ -79,7 +79,7 @@ class Piece:
 
 
 def encode_frame(frame: Frame) -> list[Piece]:
-    """The pieces of `frame`: at most one of each lane, but one for every ``AppendEntries``."""
+    """Encode `frame` as pieces: one for every ``AppendEntries``, and at most one in each other lane."""
     pieces: list[Piece] = []
     if frame.heartbeat is not None:
         beat = peer_pb2.Frame()
@@ -275,7 +275,7 @@ def _group(value: int) -> GroupId:
 
 
 def node_id(value: int) -> NodeId:
-    """A node's number from the wire. Raises MalformedFrame outside 1 .. 2**31 - 1."""
+    """Validate a node id from the wire. Raises MalformedFrame unless it is between 1 and 2**31 - 1."""
     if not 1 <= value <= NODE_MAX:
         raise MalformedFrame(f"{value} is no node")
     return NodeId(value)

@@ -55,7 +55,7 @@ _log = structlog.get_logger(__name__)
 
 
 def join_address(host: str, port: int) -> str:
-    """``host:port``, with brackets around an IPv6 address."""
+    """Return ``host:port``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -75,7 +75,7 @@ class Route:
         return join_address(self.host, self.port)
 
     def hello(self) -> bytes:
-        """The first message of the stream."""
+        """Encode the first message of the stream."""
         message = peer_pb2.Hello(
             cluster_id=self.cluster_id,
             boot_count=self.me.boot,
@@ -200,7 +200,7 @@ class PeerLink:
             self._cut_off("its queue is full")
 
     def has_room(self, more: int) -> bool:
-        """See ``interfaces.Transport.has_room``."""
+        """Return whether this stream's queue has capacity for entries. See ``interfaces.Transport.has_room``."""
         return self._call is None or self._outbox.has_room(self.route.channel, more)
 
     def redial_now(self) -> None:

@@ -53,7 +53,7 @@ class SendQueue:
         return len(self._newest) + len(self._control) + len(self._data)
 
     def has_room(self, channel: Channel, more: int) -> bool:
-        """See ``interfaces.Transport.has_room``."""
+        """Return whether the queue has capacity for entries. See ``interfaces.Transport.has_room``."""
         held, limits = self.bytes + more, self._limits
         return held == 0 or (held < limits.max_bytes // ROOM[channel] and self.pieces < limits.max_pieces // 2)
 

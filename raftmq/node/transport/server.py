@@ -127,7 +127,7 @@ class PeerServer:
         security: Security = PLAIN_TEXT,
         has_removed: Callable[[NodeId], bool] = lambda _: False,
     ) -> None:
-        """`has_removed` returns whether a node has been removed from the cluster."""
+        """Create the server. `has_removed` returns whether a node has been removed from the cluster."""
         self._security = security
         self._has_removed = has_removed
         self.cluster_id = cluster_id

@@ -70,7 +70,7 @@ class GrpcTransport:
             peer.links[channel].send(frame)
 
     def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
-        """See ``interfaces.Transport.has_room``."""
+        """Return whether the link to `node` has capacity for entries. See ``interfaces.Transport.has_room``."""
         peer = self._peers.get(node)
         return peer is None or peer.links[channel].has_room(more)
 
@@ -88,7 +88,7 @@ class GrpcTransport:
     async def fetch_snapshot(
         self, node: NodeId, group: GroupId, from_index: LogIndex
     ) -> AsyncGenerator[SnapshotPart, None]:
-        """The parts of a snapshot of `node`'s replica. See ``calls.fetch_snapshot`` for what is raised."""
+        """Yield the parts of a snapshot of `node`'s replica. Raises the errors of ``calls.fetch_snapshot``."""
         peer = self._peers.get(node)
         if peer is None:
             raise Unavailable(f"the address of node {node} is not known")
@@ -119,7 +119,7 @@ class GrpcTransport:
                 self._peers[node] = self._make_peer(node, address)
 
     def redial_now(self, node: NodeId) -> None:
-        """`node` is known to be up (it has just dialled us): redial it now if a link to it is waiting."""
+        """Skip the back-off of the links to `node`, which is known to be up because it has just dialled this node."""
         peer = self._peers.get(node)
         if peer is not None:
             for link in peer.links.values():
@@ -157,7 +157,7 @@ class GrpcTransport:
         self._receiver.on_peer_lost(node, boot)
 
     def on_peer_silent(self, node: NodeId) -> None:
-        """The node behind a proxy has stopped answering. End its calls too, because the proxy answers their pings."""
+        """End the calls to a silent node behind a proxy. They would not fail, because the proxy answers their pings."""
         if (peer := self._peers.get(node)) is not None:
             peer.forward.abort(f"node {node} does not answer behind its proxy")
 

@@ -47,7 +47,7 @@ class CallContext:
     def starting(
         cls, work_ms: int, caller: Caller, *, forwarded: bool = False, wait_for_leader: bool = True
     ) -> CallContext:
-        """A call that begins now and may work for `work_ms`."""
+        """Return the context of a call that begins now and may work for `work_ms`."""
         return cls(asyncio.get_running_loop().time() + work_ms / 1000, caller, forwarded, wait_for_leader)
 
     @property
@@ -56,15 +56,15 @@ class CallContext:
         return max(0, int((self.deadline - asyncio.get_running_loop().time()) * 1000))
 
     def within(self, limit_ms: int) -> int:
-        """`limit_ms`, or what is left if that is less; at least 1."""
+        """Return `limit_ms` capped at the remaining time, but at least 1."""
         return max(1, min(limit_ms, self.remaining_ms))
 
     def wait_ms(self, most: int) -> int:
-        """How long it may wait for records or messages, `most` at most, and still have time to answer."""
+        """Return how long the call may wait for records or messages, up to `most`, and still respond in time."""
         return min(most, max(0, self.remaining_ms - RESERVE_MS))
 
     def narrowed(self, limit_ms: int) -> CallContext:
-        """The same call, which may now take at most `limit_ms` more."""
+        """Return this context with its deadline at most `limit_ms` from now."""
         latest = asyncio.get_running_loop().time() + limit_ms / 1000
         return (
             self if latest >= self.deadline else CallContext(latest, self.caller, self.forwarded, self.wait_for_leader)
@@ -90,7 +90,7 @@ class LeaderRetry:
         self._first: int | None = None
 
     async def wait_after(self, error: RaftmqError, limit_ms: int = LEADER_WAIT_MS) -> None:
-        """Pause, or raise what `error` means to the caller where its time, or `limit_ms` of it, is used up."""
+        """Pause before a retry, or raise the caller's form of `error` if its time or `limit_ms` is used up."""
         remaining = self._context.remaining_ms
         pause = self._rng.uniform(*PAUSE_MS)
         if self._first is None:

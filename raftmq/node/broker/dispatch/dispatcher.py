@@ -69,7 +69,7 @@ _KNOWN_HERE_AFTERWARDS = frozenset(f"/raftmq.v1.Admin/{verb}Topic" for verb in (
 caller usually looks the topic up next.
 """
 _USES_TOPIC = frozenset({"/raftmq.v1.Broker/Fetch", "/raftmq.v1.Queue/Receive"})
-"""While one of these is answered its topic is in use: see ``controller.unused``. All other ways to read call them."""
+"""Methods that mark their topic as in use (``controller.unused``). All other ways to read call one of them."""
 
 Answer = Message | bytes
 """A response: bytes as another node wrote them, or a message that was made here."""
@@ -240,7 +240,7 @@ class CallDispatcher:
             raise
 
     def _leaderless(self, group: GroupId) -> NoLeader:
-        """Why `group` has no leader, as far as this node can tell."""
+        """Return the error that explains why `group` has no leader, as far as this node can tell."""
         held, found = self._local_partitions.replicas.group(group), self._controller.image.partition(group)
         voters = () if found is None else found[1].replicas
         voters = voters if held is None else tuple(held.voters())
@@ -297,8 +297,8 @@ class CallDispatcher:
         return None if target is None else target(request)
 
     async def target(self, name: str, request: Message, context: CallContext) -> Responders:
-        """Like ``find``, but wait a little for a topic or group that is not known here: it may have been created
-        through another node a moment ago.
+        """Route like ``find``, but wait briefly for an unknown topic or group, which another node may have just
+        created.
         """
         retry: LeaderRetry | None = None
         allowed = False
@@ -371,19 +371,19 @@ class CallDispatcher:
     # -- requests of streams, and of this node itself ----------------------------------------------------------------
 
     async def call(self, name: str, request: Message, context: CallContext) -> Any:
-        """The response to `request`. Raises RaftmqError."""
+        """Route and handle `request`, and return its response. Raises RaftmqError."""
         method = self.methods[name]
         answer = await _in_time(method, context, self._call(method, request, None, context))
         return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
 
     async def answer(self, name: str, request: Message, responders: Responders, context: CallContext) -> Any:
-        """Like ``call``, for a request that ``find`` or ``target`` has already routed."""
+        """Return the response to a request that ``find`` or ``target`` has already routed."""
         method = self.methods[name]
         answer = await _in_time(method, context, self._answer(method, request, None, responders, context))
         return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
 
     async def fan_out(self, name: str, plan: FanOut, context: CallContext) -> Any:
-        """The merged answers to several requests of one method. Raises what ``FanOut.merge`` raises."""
+        """Send several requests of one method and merge the responses. Raises the errors of ``FanOut.merge``."""
         return await self._fan_out(self.methods[name], plan, context)
 
     def begin(self, name: str, request: Message, responders: Responders, context: CallContext, settle: Respond) -> bool:

@@ -27,7 +27,7 @@ Answers = Sequence[tuple[Request, Response | RaftmqError]]
 
 
 def never(_answer: object) -> bool:
-    """Every answer is waited for."""
+    """Return False, so that a fan-out waits for every response."""
     return False
 
 
@@ -71,12 +71,12 @@ async def fan_out(
 
 
 def answered(answers: Answers[Request, Response]) -> list[Response]:
-    """The responses, without the requests that have failed."""
+    """Return the responses, omitting the requests that failed."""
     return [answer for _, answer in answers if not isinstance(answer, RaftmqError)]
 
 
 def complete(answers: Answers[Request, Response]) -> list[Response]:
-    """The responses. Raises the first error: part of a sum would look like all of it."""
+    """Return all responses, or raise the first error, because a partial sum would look complete."""
     responses: list[Response] = []
     for _, answer in answers:
         if isinstance(answer, RaftmqError):
@@ -86,8 +86,11 @@ def complete(answers: Answers[Request, Response]) -> list[Response]:
 
 
 def partial(answers: Answers[Request, Response]) -> Answers[Request, Response]:
-    """`answers`, errors included. Raises where all of them are errors, with the outcome that holds for all requests
-    together: a caller that tries again must not believe that nothing was applied where something may have been."""
+    """Return `answers` including errors, or raise if all of them are errors.
+
+    The raised error has the combined outcome of all requests, so that a caller that retries does not wrongly assume
+    that nothing was applied.
+    """
     errors = [answer for _, answer in answers if isinstance(answer, RaftmqError)]
     if errors and len(errors) == len(answers):
         error = next((error for error in errors if error.outcome is not Outcome.NOT_APPLIED), errors[0])

@@ -41,8 +41,9 @@ def expect_at_most(limit: int, value: int, field: str) -> None:
 
 
 def duration_ms(request: Any, field: str, default: Default, *, low: int, high: int) -> int | Default:
-    """The field in whole milliseconds, clamped to `high`; `default` where it is not set. A value below `low` is
-    rejected.
+    """Return a duration field in whole milliseconds, clamped to `high`, or `default` if it is unset.
+
+    A value below `low` is rejected.
     """
     if not request.HasField(field):
         return default
@@ -54,8 +55,11 @@ def duration_ms(request: Any, field: str, default: Default, *, low: int, high: i
 
 
 def timestamp_ms(request: Any, field: str, path: str = "") -> int | None:
-    """The field in milliseconds since the Unix epoch, rounded up, at most TIMESTAMP_MAX_MS; 0 for what lies before it,
-    None where it is not set. `path`: of `request`, where it is part of another, with its dot."""
+    """Return a timestamp field in Unix milliseconds, or None if it is unset.
+
+    The value is rounded up and clamped to between 0 and TIMESTAMP_MAX_MS. If `request` is nested in another message,
+    `path` is its path with a trailing dot.
+    """
     if not request.HasField(field):
         return None
     value = getattr(request, field)

@@ -42,7 +42,7 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
         self._ended = asyncio.Event()
 
     def leave(self) -> None:
-        """NOT_SERVING from now on. Idempotent."""
+        """Report NOT_SERVING from now on. This is idempotent."""
         self._leaving.set()
 
     def end(self) -> None:
@@ -171,7 +171,7 @@ class ClientServer:
         return port
 
     def leave(self) -> None:
-        """Serve on, but answer health checks with NOT_SERVING: the node will stop. Idempotent."""
+        """Keep serving, but answer health checks with NOT_SERVING because the node will stop. This is idempotent."""
         self._health.leave()
 
     async def stop(self, grace_s: float | None) -> None:
@@ -191,7 +191,7 @@ class ClientServer:
     # -- what serves a call ------------------------------------------------------------------------------------------
 
     async def _admit(self, name: str, context: Context) -> bool:
-        """Find out who calls, before anything of the request is read."""
+        """Identify the caller before any of the request is read."""
         if name not in self._dispatcher.methods and name not in self._dispatcher.streams:
             return True  # health and reflection
         client = await self._identification.client(context)
@@ -201,7 +201,7 @@ class ClientServer:
         return self._dispatcher.trusts(name, client.caller)
 
     def _handlers(self) -> list[grpc.GenericRpcHandler[Any, Any]]:
-        """Without serializers: a request stays bytes until it is read, and can be handed on as it came."""
+        """Build the handlers without serializers, so that a request stays bytes and can be forwarded unchanged."""
         by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
         for method in self._dispatcher.methods.values():
             _, service, name = method.name.split("/")

@@ -36,7 +36,7 @@ class LeaderWatch:
             raise Unavailable("the leader was replaced before it answered", outcome=Outcome.UNKNOWN) from None
 
     def look(self) -> None:
-        """To be called whenever leaders may have changed."""
+        """Time out the calls that wait for a replaced leader. Call this whenever leaders may have changed."""
         for waiting, (group, asked) in list(self._waiting.items()):
             leader = self._local_partitions.leader_of(group)
             if asked is None:

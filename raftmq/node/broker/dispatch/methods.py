@@ -82,7 +82,7 @@ class FanOut:
 
 @frozen
 class AtNode:
-    """The node that a request names answers it."""
+    """Routes a request to the node that it names."""
 
     node: NodeId
 
@@ -169,7 +169,7 @@ class Method:
 
 
 def services() -> Iterator[ServiceDescriptor]:
-    """Every public service, in the order of the files."""
+    """Yield every public service, in the order of the proto files."""
     for file in FILES:
         yield from file.services_by_name.values()
 
@@ -181,10 +181,11 @@ def full_name(method: MethodDescriptor) -> str:
 def build_table(
     entries: Mapping[str, MethodHandler | StreamHandler],
 ) -> tuple[dict[str, Method], dict[str, StreamMethod]]:
-    """Every method, and every one that streams, by its name on the wire. `entries`: by ``Service.Method``
-    ("Broker.Produce").
+    """Return the tables of unary and of streaming methods, keyed by their names on the wire.
 
-    Raises ValueError where a method has no entry, or an entry no method, or one of another kind.
+    `entries` is keyed by ``Service.Method``, such as "Broker.Produce".
+
+    Raises ValueError if a method has no entry, or an entry has no method or is of the wrong kind.
     """
     methods: dict[str, Method] = {}
     streams: dict[str, StreamMethod] = {}

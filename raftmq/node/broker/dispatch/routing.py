@@ -34,8 +34,9 @@ from raftmq.errors import (
 )
 
 ForwardCall = Callable[[NodeId, str, bytes, int, Caller], Awaitable[bytes]]
-"""(node, method, request, remaining milliseconds, caller) -> response, by the node's ``Peer.Forward``. Raises its
-RaftmqError; ConnectionError where surely nothing was sent; for the rest a RaftmqError whose outcome is UNKNOWN."""
+"""Forwards a call with ``Peer.Forward``: (node, method, request, remaining milliseconds, caller) -> response. It raises
+the node's RaftmqError, ConnectionError if nothing was sent, and otherwise a RaftmqError with outcome UNKNOWN.
+"""
 
 
 def route(
@@ -79,8 +80,11 @@ class Forwarder:
         self._forward = forward
 
     async def __call__(self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
-        """The serialised response of `node`. Raises what that node raised, Unavailable (NOT_APPLIED) where the request
-        surely never left, and otherwise the error of the transport's code with outcome UNKNOWN."""
+        """Forward a request to `node`, and return its serialised response.
+
+        Raises that node's error, Unavailable (NOT_APPLIED) if the request was certainly never sent, and otherwise the
+        transport's error with outcome UNKNOWN.
+        """
         try:
             return await self._ask(node, method, request, remaining_ms, caller)
         except PreconditionFailed as error:

@@ -27,7 +27,7 @@ CheckCaller = Callable[[], Awaitable[object]]
 
 
 async def _no_check() -> None:
-    """For a caller that is known by its connection."""
+    """Do nothing, for a caller that is authenticated by its connection."""
 
 
 class Stream:
@@ -43,7 +43,7 @@ class Stream:
         address: str = "",
         check_caller: CheckCaller = _no_check,
     ) -> None:
-        """`address` is the client's host, without the port."""
+        """Create a stream. `address` is the client's host, without the port."""
         self.name = method.name
         self.caller = caller
         self.address = address
@@ -71,7 +71,7 @@ class Stream:
             self._ended.set_exception(error)
 
     async def unless_ended(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result of `work`, or what the stream was ended with meanwhile; `work` is cancelled then."""
+        """Await `work`. If the stream is ended first, cancel `work` and raise the stream's error."""
         task = asyncio.ensure_future(work)
         try:
             either: set[asyncio.Future[Any]] = {task, self._ended}
@@ -85,7 +85,7 @@ class Stream:
                 await asyncio.wait({task})
 
     def close(self) -> None:
-        """The handler is done."""
+        """Clean up after the handler has finished."""
         if self._ended.done():
             self._ended.exception()  # retrieved, whether the handler raised it or not
         else:
@@ -110,7 +110,7 @@ class Credit:
 
     @property
     def items(self) -> int:
-        """How many may be sent now."""
+        """The number of items that the credit allows to be sent now."""
         return CREDIT_MAX if self._items is None else self._items
 
     @property

@@ -188,7 +188,7 @@ class Activity:
         return found
 
     def groups(self, sees: Sees = everything) -> list[monitoring_pb2.GroupActivity]:
-        """Consumer groups that this node coordinates. `sees`: which topics count."""
+        """Return the consumer groups that this node coordinates, counting only the topics that `sees` allows."""
         lags: defaultdict[str, dict[tuple[str, int], Lag]] = defaultdict(dict)
         for name, topic, partition, lag in self._lags():
             if sees(Resource.TOPIC, topic):
@@ -207,7 +207,7 @@ class Activity:
         return found
 
     def queues(self) -> list[monitoring_pb2.QueueActivity]:
-        """Queue groups, as far as this node leads their partitions."""
+        """Return the queue groups, counting only the partitions that this node leads."""
         image, tick = self._controller.image, self._clock.tick()
         found: dict[int, monitoring_pb2.QueueActivity] = {}
         for key, group, machine, replica in self._led_queues():
@@ -307,7 +307,7 @@ def declared_name(topic: TopicRecord) -> str:
 
 
 def by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict[str, Flow]:
-    """Sums over the partitions of each topic."""
+    """Sum the flows of each topic's partitions."""
     found: defaultdict[str, Flow] = defaultdict(Flow)
     for group, flow in flows.items():
         if group in image.groups:

@@ -26,7 +26,7 @@ def worst_first(concerns: Iterable[Concern]) -> list[Concern]:
 
 
 def of_nodes(snapshot: Snapshot) -> Iterator[Concern]:
-    """All that ``raftmq cluster status`` says of the controller and the nodes."""
+    """Yield an alert for each finding of ``raftmq cluster status`` about the controller and the nodes."""
     for finding in findings(snapshot):
         title, detail = _split(finding.text)
         concern = Concern(urgency=URGENCY_NOW if finding.is_urgent else URGENCY_SOON, title=title, detail=detail)

@@ -187,7 +187,7 @@ async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> A
 async def _letters(
     leader: QueueGroupLeader, wanted: monitoring_pb2.LetterFilter, first: int
 ) -> AsyncIterator[tuple[QueueGroup, list[tuple[int, ParkedRecord]]]]:
-    """The dead letters that are `wanted`, some at a time, each time with the group's state of that moment."""
+    """Yield the dead letters that match `wanted` in chunks, each with the group's state at that moment."""
     reason = wanted.reason if wanted.HasField("reason") else None
     error, part = wanted.error if wanted.HasField("error") else None, wanted.error_contains
     after_ms, before_ms = timestamp_ms(wanted, "parked_after") or 0, timestamp_ms(wanted, "parked_before")
@@ -230,7 +230,7 @@ class _Cause:
 
 
 def _add_causes(response: Counted, causes: dict[tuple[str, str], _Cause]) -> None:
-    """The most frequent of `causes`; the rest of the response's total are `others`."""
+    """Add the most frequent `causes` to the response, and count the rest of its total as `others`."""
     for (reason, error), cause in sorted(causes.items(), key=lambda item: (-item[1].count, item[0]))[:CAUSES_MAX]:
         row = response.causes.add(reason=reason, error=error, count=cause.count, attempts=cause.attempts)
         row.first_parked.FromMilliseconds(cause.first_ms)
@@ -239,7 +239,7 @@ def _add_causes(response: Counted, causes: dict[tuple[str, str], _Cause]) -> Non
 
 
 def joined(parts: Iterable[Counted]) -> Counted:
-    """The counts of several partitions as one."""
+    """Merge the counts of several partitions."""
     response, room = Counted(), CHOSEN_MAX
     causes: dict[tuple[str, str], _Cause] = {}
     for part in parts:

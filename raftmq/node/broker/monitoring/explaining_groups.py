@@ -76,7 +76,7 @@ def is_stuck(lag_ms: int, silence_ms: int | None) -> bool:
 def _slow_group(
     group: groups_pb2.DescribeConsumerGroupResponse, worst: groups_pb2.GroupPartition, now_ms: int, evidence: list[str]
 ) -> Explanation:
-    """The group has members, and does not keep up."""
+    """Diagnose a group that has members but does not keep up."""
     where = f"{worst.topic}/{worst.partition}"
     reader = next((member for member in group.members if member.member_id == worst.member_id), None)
     who = "nobody" if reader is None else f"member {reader.client_id or reader.member_id}"
@@ -109,7 +109,7 @@ def _partition_line(part: groups_pb2.GroupPartition, now_ms: int) -> str:
 
 
 def unseen(group: queue_pb2.DescribeGroupResponse) -> list[Position]:
-    """Partitions with messages that the group has not looked at yet."""
+    """Return the partitions with messages that the group has not enqueued yet."""
     found = [Position(group.group.topic, part.partition) for part in group.partitions if part.unseen]
     return found[:PARTITIONS_SHOWN]
 

@@ -117,7 +117,7 @@ async def _name(calls: InternalCalls, context: CallContext, at: Position) -> Han
 
 
 async def _producer(calls: InternalCalls, context: CallContext, at: Position) -> int | None:
-    """The producer whose open transaction begins at this offset."""
+    """Return the producer whose open transaction begins at this offset, if any."""
     request = broker_pb2.DescribeProducersRequest(topic=at.topic, partitions=[at.partition])
     while True:
         answer = await calls.call(full_name("Broker.DescribeProducers"), request, context)

@@ -23,8 +23,10 @@ class History:
         self._samples: deque[tuple[int, Mapping[str, float]]] = deque(maxlen=SAMPLES)
 
     def add(self, wall_ms: int, values: Mapping[str, float]) -> None:
-        """`values` by series, for the interval that ended last before `wall_ms`. A clock that went back replaces what
-        it had measured."""
+        """Record `values`, keyed by series, for the last interval that ended before `wall_ms`.
+
+        If the clock went back, the later samples are discarded.
+        """
         interval = wall_ms // INTERVAL_MS
         while self._samples and self._samples[-1][0] >= interval:
             self._samples.pop()

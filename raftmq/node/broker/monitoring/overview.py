@@ -72,7 +72,7 @@ class ClusterSnapshots:
         return snapshot
 
     async def _describe(self, node: NodeId) -> cluster_pb2.DescribeClusterResponse | str:
-        """The answer of a node, or why there is none."""
+        """Return a node's description of the cluster, or the reason why there is none."""
         request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
         context = CallContext.starting(ASK_WITHIN_MS, NODE, wait_for_leader=False)
         try:
@@ -104,7 +104,7 @@ def _joined(
 
 
 def overview(snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage]) -> monitoring_pb2.GetOverviewResponse:
-    """The response without header, history and what groups are behind."""
+    """Build the overview response, except for its header, history and lagging groups."""
     state, cluster = health(snapshot), snapshot.cluster
     topics = [topic for topic in cluster.topics if not is_own(topic.name)]
     return monitoring_pb2.GetOverviewResponse(
@@ -125,7 +125,7 @@ def notices(snapshot: Snapshot) -> list[str]:
 def node_overviews(
     snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage] = ()
 ) -> list[monitoring_pb2.NodeOverview]:
-    """The cluster's nodes, then those that do not belong to it yet."""
+    """Return an overview of each node: first the cluster's members, then the nodes that have not joined yet."""
     by_node, nodes = {usage.node_id: usage for usage in usages}, snapshot.cluster.nodes
     outside = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in nodes})
     return [_node(snapshot, node, by_node.get(node.info.node_id)) for node in nodes] + [
@@ -152,7 +152,7 @@ def _node(
 
 
 def node_state(snapshot: Snapshot, node: ClusterNodeDescription) -> str:
-    """See ``NodeOverview.state``."""
+    """Return the node's state, as ``NodeOverview.state`` defines it."""
     number = node.info.node_id
     if number in snapshot.silent:
         return "away" if number in snapshot.away else "unheard"

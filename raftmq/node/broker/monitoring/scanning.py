@@ -25,7 +25,7 @@ class Scan:
     """One search in one partition. Whenever it ends, what it found and `rest` together cover the range."""
 
     def __init__(self, search: monitoring_pb2.SearchRecordsRequest, read: Read, deadline: float) -> None:
-        """`search` must have exactly one range, with an end. `deadline` is in event loop time."""
+        """Prepare a scan. `search` must have exactly one range, with an end. `deadline` is in event loop time."""
         self._search = search
         self._read = read
         self._deadline = deadline
@@ -129,7 +129,7 @@ def take_back(scan: monitoring_pb2.ScanPartitionResponse, kept: int, *, oldest_f
 def page(
     scans: Sequence[monitoring_pb2.ScanPartitionResponse], limit: int, *, oldest_first: bool
 ) -> monitoring_pb2.SearchRecordsResponse:
-    """The first `limit` records of all `scans`, by time, and where to go on. Changes `scans`."""
+    """Return the first `limit` records of all `scans` by time, and where to continue. This modifies `scans`."""
     by_time = merge(
         *(scan.records for scan in scans),
         key=lambda found: (found.record.append_time_ms, found.partition, found.record.offset),

@@ -175,7 +175,7 @@ class MonitoringService:
         return response
 
     async def _of_nodes(self) -> tuple[Snapshot, monitoring_pb2.PartitionCount]:
-        """A snapshot without topics, with the leaders that this node knows of; and the partitions that have none."""
+        """Return a snapshot without topics that counts the leaders known here, and the leaderless partitions."""
         snapshot = await self._node_snapshots.get()
         leaderless, led, down = monitoring_pb2.PartitionCount(), Counter[int](), snapshot.away
         for group, place in self._view.controller.image.groups.items():
@@ -382,7 +382,7 @@ class MonitoringService:
     async def _unless_held(
         self, state: Explanation, positions: Sequence[Position], context: CallContext
     ) -> Explanation:
-        """`state`, unless an open transaction keeps readers from going on at one of `positions`."""
+        """Return `state`, or the explanation of a hanging transaction that blocks readers at one of `positions`."""
         holding = await find_holding(self._dispatcher, context, positions)
         return state if holding is None else holding.explain(state.evidence)
 

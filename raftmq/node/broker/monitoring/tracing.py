@@ -166,7 +166,7 @@ async def scan(
 
 
 def found_row(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchRow:
-    """The batch with the record. Raises OffsetOutOfRange."""
+    """Return the batch that holds the record at `offset`. Raises OffsetOutOfRange."""
     for row in rows:
         if row.base_offset <= offset < row.next_offset and (not row.span or offset in _offsets(row)):
             return row

@@ -61,7 +61,7 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
 def _pinned(
     request: groups_pb2.ResetOffsetsRequest, offsets: Sequence[groups_pb2.ResetOffset]
 ) -> list[groups_pb2.ResetOffsetsRequest]:
-    """A request for each offset, with the partitions that are set to it."""
+    """Build one reset request per offset, with the partitions that are set to it."""
     partitions: defaultdict[int, list[int]] = defaultdict(list)
     for one in offsets:
         partitions[one.after].append(one.partition)

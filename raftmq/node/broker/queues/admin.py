@@ -125,7 +125,7 @@ class QueueAdminMethods:
     async def find_processed(
         self, request: queue_pb2.FindProcessedKeysRequest, context: CallContext
     ) -> queue_pb2.FindProcessedKeysResponse:
-        """Which keys a partition remembers; several may remember the same."""
+        """Return which of the keys a partition remembers. Several partitions may remember the same key."""
         partition, _, group = await self._leader(request)
         known = await group.processed(request.keys, context.within(LIMIT_MS))
         response = queue_pb2.FindProcessedKeysResponse(header=self._view.header(partition.group))
@@ -383,7 +383,7 @@ def _split(
     merge: MergeAnswers,
     until: Callable[[Any], bool] = never,
 ) -> Responders:
-    """`request` for each of `partitions`: its field `partitions` (or `partition`) names one of them."""
+    """Split `request` into one per partition, each naming its partition in `partitions` or `partition`."""
     has_list = _has_list(request)
     if has_list:
         del request.partitions[:]

@@ -247,7 +247,7 @@ class Copies:
 
 
 def _batch(copies: Sequence[types_pb2.Record], message_id: str) -> types_pb2.RecordBatch:
-    """Like ``make_batch``, for records that are known to be within all limits."""
+    """Build a batch like ``make_batch``, from records that are known to be within all limits."""
     header = types_pb2.BatchHeader(
         count=len(copies),
         first_timestamp_ms=copies[0].timestamp_ms,

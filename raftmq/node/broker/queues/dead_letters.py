@@ -77,7 +77,7 @@ class DeadLetters:
         view.queues.on_parked = self.wake
 
     def wake(self, partition: GroupId, queue: QueueId) -> None:
-        """A group has parked messages in a partition that is led here."""
+        """Start or wake the task that copies a group's parked messages in a partition that this node leads."""
         if (partition, queue) not in self._woken:
             self._new.put_nowait((partition, queue))
         self._woken.setdefault((partition, queue), asyncio.Event()).set()

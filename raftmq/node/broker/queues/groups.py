@@ -31,8 +31,10 @@ class QueueGroupMethods:
     # -- finding -----------------------------------------------------------------------------------------------------
 
     def group(self, topic: str, name: str) -> QueueGroupRecord:
-        """A group that this node knows. Raises InvalidArgument, UnknownTopic, UnknownQueueGroup, or NotReady while this
-        node's metadata may be outdated."""
+        """Return a queue group that this node knows.
+
+        Raises InvalidArgument, UnknownTopic, UnknownQueueGroup, or NotReady while this node's metadata may be outdated.
+        """
         record = self._view.topic(topic)
         if not name:
             raise InvalidArgument("names no group", field="group")
@@ -89,8 +91,10 @@ class QueueGroupMethods:
 
 
 def settings_of(message: queue_pb2.QueueGroupSettings) -> QueueSettings:
-    """The settings of a request, with the defaults in place of what is unset. Raises InvalidArgument for a choice that
-    is not known here; numbers are checked by ``check_settings``."""
+    """Return a request's settings, with defaults for unset fields.
+
+    Raises InvalidArgument for an unknown enum value. ``check_settings`` validates the numbers.
+    """
     changes: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(message, "settings.")
     settings = QueueSettings(**changes)
     if "backoff_max_ms" not in changes:

@@ -67,25 +67,25 @@ _SUCCESS = frozenset({Status.OK, Status.DUPLICATE})
 
 
 def pack_token(partition: int, lease: int, offset: int, secret: bytes) -> bytes:
-    """The token of one message under one lease."""
+    """Encode the delivery token of one message under one lease."""
     return _TOKEN.pack(TOKEN_VERSION, partition, lease, offset, secret)
 
 
 def partition_of(token: bytes, position: int, field: str = "tokens") -> PartitionId:
-    """The partition of the token at a position of a request. Raises InvalidArgument where it is none."""
+    """Return the partition of the token at `position` in a request. Raises InvalidArgument if it is malformed."""
     if len(token) != _TOKEN.size or token[0] != TOKEN_VERSION:
         raise InvalidArgument("is no delivery token", field=f"{field}[{position}]")
     return PartitionId(_PARTITION.unpack_from(token)[1])
 
 
 def unpack_token(token: bytes) -> DeliveryToken:
-    """The content of a token that ``partition_of`` has checked."""
+    """Decode a token that ``partition_of`` has validated."""
     _, _, lease, offset, secret = _TOKEN.unpack(token)
     return DeliveryToken(lease, offset, secret)
 
 
 def unpack_tokens(tokens: Sequence[bytes]) -> list[DeliveryToken]:
-    """Like ``unpack_token`` for many tokens, without a Python function call for each."""
+    """Decode many tokens like ``unpack_token``, without a Python function call for each."""
     return list(map(partial(tuple.__new__, DeliveryToken), _CONTENT.iter_unpack(b"".join(tokens))))
 
 
@@ -294,7 +294,7 @@ class ReceiveMethod:
     async def _ask(
         self, request: queue_pb2.ReceiveRequest, partition: int, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
-        """The messages that one partition has now."""
+        """Receive the messages that one partition has ready, without waiting."""
         dispatcher, asked = self._dispatcher, self._request_for(request, partition, 0)
         try:
             answer: queue_pb2.ReceiveResponse = await dispatcher.call(METHOD, asked, context)
@@ -377,7 +377,7 @@ def release_unused(
 
 
 def _ended(request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveRequest:
-    """The same call, without waiting."""
+    """Modify `request` so that it does not wait, and return it."""
     request.ClearField("max_wait")
     request.max_messages = 1  # for a leader that does not know the call
     return request

@@ -218,8 +218,11 @@ class SettleMethods:
 
 
 def _part(request: Request, positions: list[int]) -> Request:
-    """The request for the tokens at `positions`. It is built up field by field: a copy of everything, for each of a
-    thousand partitions, would take a thousand times the memory of the request."""
+    """Return the request for the tokens at `positions`.
+
+    It is built field by field, because a full copy for each of a thousand partitions would take a thousand times the
+    request's memory.
+    """
     part = type(request)(topic=request.topic, group=request.group)
     for field, value in request.ListFields():
         if field.name not in ("topic", "group", "tokens", "processed_keys"):

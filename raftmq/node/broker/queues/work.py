@@ -155,7 +155,7 @@ class _Worker:
             receive.in_background(lambda: self._dispatcher.call(receive.METHOD, request, context))
 
     async def pull(self) -> None:
-        """Receive as far as there is credit."""
+        """Receive messages for as long as the client has credit."""
         while await self._credit.positive():
             request, context = self._request(POLL_MS), CallContext.starting(CALL_MAX_MS, self._stream.caller)
             try:
@@ -208,7 +208,7 @@ class _Worker:
 
 @contextmanager
 def _subscription_blamed() -> Iterator[None]:
-    """Name a wrong field as one of the stream's first message."""
+    """Attribute an invalid field to the stream's first message."""
     try:
         yield
     except RaftmqError as error:
@@ -218,6 +218,6 @@ def _subscription_blamed() -> Iterator[None]:
 
 
 def _pass_on(stream: Stream, task: asyncio.Task[None]) -> None:
-    """An error of ``pull`` ends the stream."""
+    """End the stream with the error of ``pull``, if it failed."""
     if not task.cancelled() and (error := task.exception()) is not None:
         stream.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))

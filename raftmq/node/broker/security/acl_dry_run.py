@@ -39,7 +39,7 @@ class AclDryRun:
         clock: Callable[[], float] = time.monotonic,
         image: Callable[[], MetadataImage] = MetadataImage,
     ) -> None:
-        """`rules` and `image` return the current ACL rules and metadata. `clock` returns seconds."""
+        """Create a dry run. `rules` and `image` return the current ACL rules and metadata. `clock` returns seconds."""
         self._rules = rules
         self._image = image
         self._clock = clock
@@ -74,7 +74,7 @@ class AclDryRun:
             seen.popitem(last=False)
 
     def nameless(self) -> list[str]:
-        """Hosts whose clients have called without being a user, in plain text or with TLS."""
+        """Return the hosts whose clients recently called without authenticating as a user, with or without TLS."""
         since = self._clock() - HOSTS_KEPT_S
         return sorted(host for host, at in self._nameless.items() if at >= since)
 

@@ -371,7 +371,7 @@ class Authorizer:
         )
 
     def check_stream(self, method: str, caller: Caller) -> None:
-        """Like ``check``, for the start of a stream. Its requests are checked separately."""
+        """Authorize the start of a stream like ``check``. Its requests are checked separately."""
         try:
             self.check(method, None, caller)
         except RaftmqError as error:
@@ -430,8 +430,9 @@ class Authorizer:
     # -- answers -----------------------------------------------------------------------------------------------------
 
     async def answer(self, method: str, request: Any, caller: Caller, answer: Awaitable[Any]) -> Any:
-        """`answer`, the response to `request`, without rows that `caller` may not describe. Raises PermissionDenied if
-        it takes so long that the permission is revoked meanwhile.
+        """Await `answer`, the response to `request`, and remove the rows that `caller` may not describe.
+
+        Raises PermissionDenied if the permission is revoked during the wait.
         """
         if caller.kind is CallerKind.NODE:
             return await answer

@@ -68,7 +68,7 @@ class Identification:
         return await self._authenticator.identify(client.authorization, client.address, is_encrypted=self._has_tls)
 
     def _of_certificate(self, context: Context) -> Caller:
-        """The common name of the client's certificate. (``peer_identities()`` would give other names of it.)"""
+        """Identify the caller by its certificate's common name. ``peer_identities()`` would give its other names."""
         shown = context.auth_context()
         for name in shown.get("x509_common_name", ()):
             caller = self._by_certificate.get(name)
@@ -87,6 +87,6 @@ def _check_encryption(context: Context) -> None:
 
 
 def address_of(peer: str) -> str:
-    """The address in what gRPC calls a peer: ``ipv4:10.0.0.1:5000``, ``ipv6:%5B::1%5D:5000``."""
+    """Return the address in a gRPC peer name, such as ``ipv4:10.0.0.1:5000`` or ``ipv6:%5B::1%5D:5000``."""
     kind, _, rest = peer.partition(":")
     return unquote(rest).rpartition(":")[0].strip("[]") if kind in ("ipv4", "ipv6") else peer

@@ -104,12 +104,12 @@ class Quotas:
         self._take(client, method, size)
 
     def answered(self, client: str, method: str, size: int) -> None:
-        """A request was answered with `size` bytes."""
+        """Charge a response of `size` bytes to the client's fetch quota, if the method is a fetch."""
         if method in FETCHING:
             self._charge(client, "fetch_bytes_per_s", size)
 
     async def until_admitted(self, client: str, method: str, size: int) -> None:
-        """Like ``admit``, but wait instead of raising."""
+        """Admit a request like ``admit``, but wait instead of raising."""
         await self._wait_for_quota(client, method, _asked_of_request(method))
         self._take(client, method, size)
 
@@ -132,7 +132,7 @@ class Quotas:
             quota, wait_s = self._worst(client, method, names)
 
     async def paced(self, requests: AsyncIterator[bytes], client: str, method: str) -> AsyncIterator[bytes]:
-        """The messages of a stream, as fast as `client` may send them."""
+        """Yield the messages of a stream, throttled to the quota of `client`."""
         async for data in requests:
             if self.active:
                 await self.until_admitted(client, method, len(data))
@@ -140,7 +140,7 @@ class Quotas:
             del data  # the next one may be a long time in coming
 
     def recently_held(self, within_s: float) -> list[tuple[str, str]]:
-        """(client, name of the quota) of those that were refused or delayed lately, the last one first."""
+        """Return (client, quota name) for the recently throttled clients, most recent first."""
         since = self._now() - within_s
         return [(client, quota) for client, (at, quota) in reversed(self.held.items()) if at >= since]
 
@@ -219,7 +219,7 @@ class Allowance:
         self._taken += size
 
     def give_back(self, size: int) -> None:
-        """Requests of `size` bytes in all have been answered."""
+        """Release the memory of answered requests that total `size` bytes."""
         self._budget.give(size)
         self._taken -= size
 

@@ -15,7 +15,7 @@ from raftmq.v1 import exchanges_pb2
 
 
 def redacted(error: QueueFull, sees: Sees) -> QueueFull:
-    """`error` without the groups that may not be seen."""
+    """Return `error` without the names of groups that the caller may not see."""
     told = error.copy()
     for key, phrase in _groups(error):
         if not sees(Resource.GROUP, phrase.rpartition(" ")[2]):

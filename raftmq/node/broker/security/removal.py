@@ -30,7 +30,7 @@ KEEPS_LOG = QueueSettings().retention
 
 
 def alters_no_retention(request: Any, _caller: Caller, image: MetadataImage) -> bool:
-    """AlterTopic: at least as much is kept as before."""
+    """Return whether an AlterTopic request retains at least as much as before."""
     topic = image.topics.get(request.name)
     if topic is None:
         return True
@@ -40,7 +40,7 @@ def alters_no_retention(request: Any, _caller: Caller, image: MetadataImage) -> 
 
 
 def creates_what_stays(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
-    """CreateTopic: the topic is not deleted for being unused."""
+    """Return whether a CreateTopic request creates a topic that is not deleted when unused."""
     return not TOPIC_SETTINGS.given(request).get("unused_ms")
 
 
@@ -69,7 +69,7 @@ def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:
 
 
 def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
-    """SetGroup: the group has nothing removed from the log that stayed before."""
+    """Return whether a SetGroup request removes nothing from the log that was retained before."""
     given: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(request.settings)
     wanted = QueueSettings(**given)
     known = next((group for group in _groups(image, request.topic) if group.name == request.group), None)
@@ -101,7 +101,7 @@ def resets_nothing_kept(request: Any, _caller: Caller, image: MetadataImage) -> 
 
 
 def _groups(image: MetadataImage, name: str) -> Iterator[QueueGroupRecord]:
-    """The queue groups of a topic."""
+    """Yield the queue groups of a topic."""
     topic = image.topics.get(name)
     if topic is not None:
         yield from image.queue_groups_of(topic.topic_id)

@@ -120,7 +120,7 @@ class Compactor:
     periodically."""
 
     def __init__(self, hold: Callable[[GroupId, Offset], bool]) -> None:
-        """See ``LogMaintenance.hold_before_trim`` for `hold`."""
+        """Create the policy. See ``LogMaintenance.hold_before_trim`` for `hold`."""
         self.settings: dict[GroupId, Compaction] = {}
         """The settings of the partitions of compacted topics."""
         self.little_ms = LITTLE_MS

@@ -387,7 +387,7 @@ def read_records(
 def read_segment_records(
     store: Store, generation: Generation, offset: Offset, max_bytes: int, term: Term, *, exact_times: bool = False
 ) -> SegmentRead | None:
-    """Like ``read_records``, but read only the segment. Return None if it ends at or before `offset`.
+    """Read like ``read_records``, but only from the segment. Return None if it ends at or before `offset`.
 
     The segment may change during the read. Its row is read first, and no record past the end given in that row is
     returned. Any record that was replaced since then was replaced by one past that end, which the reader has yet to
@@ -504,7 +504,10 @@ class IncomingSegment:
     """Receives and verifies a compacted segment from another replica or from a backup."""
 
     def __init__(self, row: bytes) -> None:
-        """`row` is the segment row at the source. Raises CorruptEntry if it cannot be decoded."""
+        """Prepare to receive the segment that the source's `row` describes.
+
+        Raises CorruptEntry if the row is invalid.
+        """
         with _as_entries():
             self.row = SegmentRow.decode(row)
         self._so_far = replace(self.row, records=0, size=0, digest=0)

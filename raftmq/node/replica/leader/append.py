@@ -334,7 +334,7 @@ class InSyncSet:
 
 
 def nodes_of(members: Iterable[ReplicaId]) -> tuple[NodeId, ...]:
-    """Node numbers of replicas, sorted."""
+    """Return the sorted node ids of these replicas."""
     return tuple(sorted([member.node for member in members]))
 
 

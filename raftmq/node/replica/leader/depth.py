@@ -408,7 +408,10 @@ class ConsumedPositions:
     def __init__(
         self, find: Callable[[GroupId], Replica | None], removes_acked: Callable[[GroupId], bool] = lambda _: True
     ) -> None:
-        """`removes_acked` returns whether a partition's topic lets queue groups remove acknowledged records."""
+        """Start without positions.
+
+        `removes_acked` returns whether a partition's topic lets queue groups remove acknowledged records.
+        """
         self._find = find
         self._removes_acked = removes_acked
         self._consumers: Mapping[GroupId, Consumers] = {}

@@ -53,7 +53,7 @@ def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms
 
 
 def _of_offsets(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-    """Like ``measured``, but count every offset as a record."""
+    """Measure the depth like ``measured``, but count every offset as a record."""
     size = extents.record_bytes
     for extent in extents:
         if extent.next_offset > low:

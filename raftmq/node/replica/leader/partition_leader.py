@@ -469,7 +469,7 @@ class PartitionLeader:
         return self.accumulator.is_urgent or self.group.node.commit_index >= self._shared_index
 
     def flush_due(self, now: Tick, wall_ms: int) -> None:
-        """At the beginning of a round: append what was accumulated, unless the previous shared entry is in flight."""
+        """Append the accumulated records at the start of a round, unless the previous shared entry is in flight."""
         if len(self.accumulator) and self._may_flush():
             shared_by = self._shared_by if now - self._shared_at <= self._commit_ticks + LINGER_MAX else 0
             if not self.accumulator.lingers(now, self._commit_ticks, shared_by):

@@ -309,17 +309,17 @@ class NodeHeartbeats:
     # -- questions ---------------------------------------------------------------------------------------------------
 
     def last_contact(self, replica: Replica, member: ReplicaId) -> Tick:
-        """When `member` was last known to follow the leader here, or to be the leader that is followed here."""
+        """Return when `member` was last known to follow the local leader, or to lead the local follower."""
         contact = self.follower_contact if replica.is_leader else self.leader_contact
         return contact(replica.id, replica.node.term, member)
 
     def leader_contact(self, group: GroupId, term: Term, leader: ReplicaId) -> Tick:
-        """When `leader` was last known to lead `group` in `term`."""
+        """Return when `leader` was last known to lead `group` in `term`."""
         peer = self.peer(leader.node)
         return peer.heard if peer.store == leader.store and peer.held.get(group) == term else NEVER
 
     def follower_contact(self, group: GroupId, term: Term, member: ReplicaId) -> Tick:
-        """When `member` was last known to follow this node's leadership of `group` in `term`."""
+        """Return when `member` was last known to follow this node's leadership of `group` in `term`."""
         peer = self.peer(member.node)
         if peer.store != member.store or peer.led.terms.get(group) != term:
             return NEVER
@@ -340,7 +340,7 @@ class NodeHeartbeats:
         return min(peer.heard, peer.acked) >= since
 
     def silence(self, node: NodeId, now: Tick) -> int:
-        """Milliseconds since `node` was heard last; far more than any timeout if it never was."""
+        """Return the milliseconds since `node` was last heard, which exceed any timeout if it never was."""
         return now - self.peer(node).heard
 
     def is_gone(self, member: ReplicaId, now: Tick, adaptive_timeout: int) -> bool:
@@ -474,7 +474,7 @@ class ReplicaTimers:
         return True
 
     def _due(self, now: Tick) -> list[Replica]:
-        """Groups whose deadline has passed, each of them once."""
+        """Return the replicas whose deadline has passed, each once."""
         found: list[Replica] = []
         while self._heap and self._heap[0][0] <= now:
             at, group_id = heappop(self._heap)

@@ -114,28 +114,31 @@ class ReplicaEvents:
         """Called when a new leader or a new in-sync set of a group becomes known."""
 
     def group_progressed(self, replica: Replica) -> None:
-        """A replica on this node applied something, or its role changed."""
+        """Called when a local replica has applied entries or changed its role."""
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
         """Fetch a snapshot: its parts go to ``ReplicaManager.installer``."""
 
     def campaign_began(self, replica: Replica) -> None:
-        """A replica on this node requests votes in a new term. A failed pre-vote starts no term."""
+        """Called when a local replica requests votes in a new term. A failed pre-vote starts no term."""
 
     def leadership_began(self, replica: Replica) -> None:
-        """A replica on this node was elected."""
+        """Called when a local replica is elected leader."""
 
     def leadership_ended(self, replica: Replica) -> None:
-        """A replica on this node stopped leading, or now leads in another term."""
+        """Called when a local replica stops leading, or now leads in another term."""
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
-        """The local replica of the group was damaged, and restarts empty and suspect."""
+        """Called when a damaged local replica restarts empty and suspect."""
 
     def history_conflict(self, replica: Replica, conflict: str) -> None:
-        """The other replicas contradict what is committed on this node; ``replica_started_over`` follows if it can."""
+        """Called when other replicas contradict what is committed here.
+
+        ``replica_started_over`` follows if possible.
+        """
 
     def replica_halted(self, replica: Replica) -> None:
-        """A replica on this node has halted. ``replica.halted`` gives the reason."""
+        """Called when a local replica halts. ``replica.halted`` gives the reason."""
 
 
 class LeaderTable:
@@ -221,7 +224,7 @@ class LeaderTable:
             self._announce(replica, now)
 
     def vouch(self, replica: Replica) -> None:
-        """If this group is led here, let the heartbeats say so to every node that has a replica of it."""
+        """Advertise the group in the heartbeats to all nodes with a replica of it, if this node leads it."""
         if replica.leadership is not None:
             members = self._vouched[replica.id] = replica.node.membership.all
             nodes = {member.node for member in members} - {self._me}
@@ -263,7 +266,7 @@ class LeaderTable:
         return bool(self._untold)
 
     def take_notices(self) -> Frame:
-        """The notices that every other node is to get now."""
+        """Return and clear the notices that are due to be sent to every other node."""
         untold, self._untold = self._untold, {}
         return Frame(notices=tuple(untold[group_id] for group_id in sorted(untold)))
 

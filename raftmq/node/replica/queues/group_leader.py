@@ -416,7 +416,7 @@ class QueueGroupLeader:
         return self._line is None or call.request.worker == self._line.active
 
     def _served(self) -> Collection[PendingReceive]:
-        """The pending calls that may get messages."""
+        """Return the pending calls that may get messages."""
         return self._pending if self._line is None else list(filter(self._is_served, self._pending))
 
     def _grant_ready(self, state: QueueGroup, calls: Collection[PendingReceive], wanted: int, urgent: int) -> None:

@@ -122,7 +122,7 @@ class RedriveCount:
     matched: int
     redriven: int
     looping: int
-    """Left parked, because they have been redriven as often as the group's settings allow."""
+    """The number of records that stay parked because they have reached the group's redrive limit."""
 
 
 # -- peek --------------------------------------------------------------------------------------------------------------
@@ -187,7 +187,7 @@ async def _with_records(group: QueueGroupLeader, peeked: list[Peeked]) -> list[P
 
 
 def offsets_in(group: QueueGroup, state: RecordState, first: int, most: int) -> list[int]:
-    """Up to `most` offsets of records in a state, from `first` on, ascending. Waiting records count as ready."""
+    """Return up to `most` offsets of records in a state, ascending from `first`. Waiting records count as ready."""
     found = group.offsets_in(state, first)
     if state is RecordState.READY:
         found = merge(found, group.offsets_in(RecordState.WAITING, first))

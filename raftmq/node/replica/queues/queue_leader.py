@@ -361,7 +361,7 @@ class QueueLeader:
             group.lookahead.end(_leadership_over())
 
     def end_waits(self) -> None:
-        """See ``LocalQueues.end_waits``."""
+        """End the waiting receive calls of all groups. See ``LocalQueues.end_waits``."""
         for group in self._groups.values():
             group.end_waits()
 

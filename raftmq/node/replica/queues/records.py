@@ -144,8 +144,10 @@ class Records:
         return at >= 0 and (offset - self._batches[self._bases[at]].next_offset) * self.mean_bytes <= NEAR_BYTES
 
     async def attempt(self, offset: Offset) -> DecodedBatch | RaftmqError:
-        """Like ``at``, but return an error that affects only this record instead of raising it. NotLeader and NotReady
-        are still raised, because then no other record can be read either."""
+        """Read like ``at``, but return an error that affects only this record instead of raising it.
+
+        NotLeader and NotReady are still raised, because then no other record can be read either.
+        """
         try:
             batch = await self.at(offset)
         except (NotLeader, NotReady):
@@ -172,7 +174,7 @@ class Records:
         return found
 
     def known(self, offset: Offset) -> DecodedBatch | None:
-        """The batch that contains `offset`, if it is in memory."""
+        """Return the batch that contains `offset`, if it is in memory."""
         at = bisect_right(self._bases, offset) - 1
         if at < 0:
             return None
@@ -233,12 +235,12 @@ def pack_held(batch: DecodedBatch, offset: Offset) -> bytes:
 
 
 def held_wall_ms(held: bytes) -> int:
-    """When a held record was appended."""
+    """Return the append time of a held record."""
     return int(_WALL.unpack_from(held)[0]) & ~_UNREADABLE
 
 
 def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
-    """A held record, as a batch of its own."""
+    """Decode a held record as a batch of one."""
     record = types_pb2.Record.FromString(held[_WALL.size :])
     (marked,) = _WALL.unpack_from(held)
     return DecodedBatch(offset, [record], marked & ~_UNREADABLE, len(held), not marked & _UNREADABLE)
@@ -269,7 +271,7 @@ def enqueue_op(queue: QueueId, settings: QueueSettings, first: Offset, batches: 
 
 
 def delivery_options(offset: Offset, record: types_pb2.Record) -> DeliveryOptions:
-    """Priority and times of a record.
+    """Return the priority, delivery time and expiry time of a record.
 
     The values are cut to the limits of the API: the records of a batch are not checked when it is appended, and an op
     beyond the limits would halt every replica.

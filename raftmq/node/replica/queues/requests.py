@@ -104,7 +104,7 @@ class SettleRequest:
     """For RELEASE, whether the messages never reached a worker."""
 
     def ops(self, queue: QueueId, leases: Leases) -> list[Settle]:
-        """One op for each of `leases`, which are those of its tokens."""
+        """Return one Settle op for each of `leases`, which group this request's tokens."""
         keys = self.processed_keys
         return [
             Settle(

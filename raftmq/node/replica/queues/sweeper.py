@@ -253,8 +253,10 @@ class Sweeper:
         return None
 
     async def _first_since(self, first: int, wall_ms: int) -> int:
-        """The first offset from `first` on that was appended at `wall_ms` or later. The log does not know the times of
-        records that are held beside it."""
+        """Return the first offset from `first` on that was appended at or after `wall_ms`.
+
+        Held records are checked separately, because the log does not know their times.
+        """
         found = await self._leader.partitions.offset_at(self._leader.partition, wall_ms)
         held = self._leader.machine.queues.held
         for offset in held.offsets.offsets(first):

@@ -58,8 +58,11 @@ class IncomingSnapshot:
     ``is_whole``."""
 
     def __init__(self, generation: Generation, head: SnapshotHead, kind: TopicKind | None) -> None:
-        """`head` begins with the sender's first entry. `kind` is the kind of the replica's topic, or None for the
-        metadata. Raises CorruptEntry."""
+        """Prepare to receive a snapshot.
+
+        `head` must begin with the sender's first entry. `kind` is the kind of the replica's topic, or None for the
+        metadata. Raises CorruptEntry.
+        """
         if head.first_index != head.raft_start:
             raise CorruptEntry(f"a snapshot from entry {head.first_index} on has nothing before it here")
         self._segment = IncomingSegment(head.base) if head.base else None
@@ -131,7 +134,7 @@ class IncomingSnapshot:
         return []
 
     def row(self, old: ReplicaRow) -> ReplicaRow:
-        """The replica's row once the snapshot has taken the place of `old`. Term, vote and suspicion stay."""
+        """Return the row that replaces `old` after the install. The term, the vote and the suspect flag are kept."""
         return ReplicaRow(
             group=old.group,
             generation=self.generation,

@@ -47,7 +47,7 @@ class OutgoingSnapshot:
         return bool(self.head.base) and self.head.first_index == self.head.raft_start
 
     def ending(self, part_bytes: int = PART_BYTES) -> Iterator[SnapshotState | SnapshotEnd]:
-        """The parts after the entries."""
+        """Yield the snapshot's parts that follow the entries: the state rows and the digest."""
         part: list[StateRow] = []
         size = 0
         for row in self.rows:

@@ -143,7 +143,7 @@ class SnapshotSender:
         self.stats = Transfers()
 
     async def send(self, group_id: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
-        """The parts of a snapshot of this node's replica, as of now. Raises Overloaded, Unavailable, DataLoss."""
+        """Yield the parts of a current snapshot of the local replica. Raises Overloaded, Unavailable or DataLoss."""
         is_metadata = group_id == CONTROLLER_GROUP
         if self._sending[is_metadata] >= AT_ONCE:
             raise Overloaded(f"this node is sending {AT_ONCE} snapshots already", retry_after_ms=1000)

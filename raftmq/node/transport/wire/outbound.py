@@ -53,7 +53,7 @@ class OutboundConnection(Connection):
         self.ready.set_result(None)
 
     def request(self, method: str) -> bytes:
-        """The headers of a call."""
+        """Return the encoded request headers for a call of `method`."""
         if method not in self._requests:
             self._requests[method] = headers.request(method, self._address, is_secured=self.names is not None)
         return self._requests[method]
@@ -93,7 +93,7 @@ async def dial(address: str, node: NodeId | None, security: Security, pings: Pin
 async def dialled(
     address: str, node: NodeId | None, security: Security, pings: Pings
 ) -> AsyncIterator[OutboundConnection]:
-    """Like ``dial``, as a context manager that closes the connection."""
+    """Connect like ``dial``, as a context manager that closes the connection."""
     connection = await dial(address, node, security, pings)
     try:
         yield connection
