@@ -249,10 +249,10 @@ def _details(data: bytes) -> tuple[error_details_pb2.ErrorInfo, error_details_pb
 
 
 def _printable(text: str) -> str:
-    """gRPC refuses anything but printable ASCII in a plain trailer."""
+    """Truncate `text` and replace all but printable ASCII, since gRPC rejects anything else in a plain trailer."""
     return "".join(c if " " <= c <= "~" else "?" for c in text[:MAX_FIELD_BYTES])
 
 
 def _cut(text: str, limit: int) -> str:
-    """At most `limit` bytes of `text` in UTF-8, whole characters only."""
+    """Truncate `text` to at most `limit` bytes of UTF-8, at a character boundary."""
     return text.encode("utf-8", "replace")[:limit].decode("utf-8", "ignore")

@@ -17,7 +17,7 @@ class Spread:
 
     bounds: tuple[float, ...]
     counts: tuple[int, ...]
-    """For each bound the values up to it and above the one before; last, the values above all bounds."""
+    """The number of values in each bucket, not cumulative. The last bucket has the values above all bounds."""
     total: float
 
 

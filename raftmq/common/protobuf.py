@@ -31,8 +31,10 @@ def to_fields(value: Any) -> Any:
 
 
 def from_message(cls: type[T], message: Any, **others: Any) -> T:
-    """Read a `cls` from its message. `others`: the fields of `cls` that the message does not have. Raises ValueError
-    for a number that an enumeration does not have."""
+    """Build a `cls` from its message.
+
+    `others` supplies the fields that the message does not have. Raises ValueError for an unknown enum number.
+    """
     readers = _readers(cls)  # type: ignore[arg-type]
     assert readers is not None, f"{cls} has no fields"
     return cls(**{name: read(message) for name, read in readers.items() if name not in others}, **others)
@@ -40,7 +42,7 @@ def from_message(cls: type[T], message: Any, **others: Any) -> T:
 
 @cache
 def _readers(cls: Any) -> dict[str, _Read] | None:
-    """For each field of a dataclass or named tuple, what reads it from a message. None: `cls` is something else."""
+    """Return a function per field that reads it from a message, or None unless `cls` is a dataclass or named tuple."""
     if not is_dataclass(cls) and not hasattr(cls, "_fields"):
         return None
     return {name: _reader(name, kind) for name, kind in get_type_hints(cls).items()}
@@ -56,7 +58,7 @@ def _reader(name: str, kind: Any) -> _Read:
 
 
 def _converter(kind: Any) -> _Read | None:
-    """What makes a `kind` of a field's value. None: the value is one already."""
+    """Return the function that converts a field's value to `kind`, or None if it needs no conversion."""
     if get_origin(kind) is tuple:
         convert = _converter(get_args(kind)[0])
         return tuple if convert is None else lambda values: tuple([convert(value) for value in values])

@@ -51,7 +51,7 @@ class Kind(Enum):
 
     @property
     def in_code(self) -> str:
-        """Which values programs may give, who write no units."""
+        """Describes the allowed values for programs, which give numbers without units."""
         return self.value.partition(",")[0]
 
 
@@ -216,7 +216,7 @@ class Schema(Generic[SettingsT]):
             option.check(getattr(settings, option.name), prefix)
 
     def since(self, settings: SettingsT) -> int:
-        """The cluster version that a leader needs to write `settings` to the log."""
+        """Return the lowest cluster version in which a leader may write `settings` to the log."""
         return max((option.since for option in self if getattr(settings, option.name) != option.default), default=1)
 
     def table(self) -> str:
@@ -336,7 +336,7 @@ class Schema(Generic[SettingsT]):
 
 
 def _parent(path: str) -> str:
-    """The nested message in a path: `depth` for `depth.max_age`. Empty: the field is in the outer message."""
+    """Return the nested message in a path, such as `depth` for `depth.max_age`, or "" for a top-level field."""
     return path.rpartition(".")[0]
 
 

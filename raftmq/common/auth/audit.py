@@ -50,7 +50,7 @@ client_address: ContextVar[str] = ContextVar("client_address", default="")
 class AuditEvent:
     caller: Caller
     method: str
-    """``Service.Method``."""
+    """The method that was called, as ``Service.Method``."""
     resources: Sequence[str]
     """The affected resources, such as "topic orders"."""
     outcome: str
@@ -79,7 +79,7 @@ class AuditLog:
         self._now = now
         self._second = 0
         self._denials: dict[str, int] = {}
-        """In this second, by caller."""
+        """The number of denials in the current second, by caller."""
         self._left_out = 0
         self._lines: queue.Queue[logging.LogRecord] = queue.Queue(LINES_MAX)
         self._file = _File(directory / FILE, maxBytes=FILE_BYTES, backupCount=FILES - 1, encoding="ascii", delay=True)
@@ -111,7 +111,7 @@ class AuditLog:
         self.refused(AuditEvent(ANONYMOUS, "Access.Login", resources, "UNAUTHENTICATED", address))
 
     def close(self) -> None:
-        """Write what is waiting. Blocks."""
+        """Write the queued lines. This blocks."""
         self._listener.stop()
         self._file.close()
 

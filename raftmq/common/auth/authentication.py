@@ -53,7 +53,7 @@ class SignedIn:
     caller: Caller
     token: str
     expires_s: int
-    """Seconds since 1970."""
+    """The expiry time, in seconds since the Unix epoch."""
 
 
 Finish = Callable[[bytes], tuple[bytes, SignedIn]]
@@ -201,8 +201,10 @@ class Authenticator:
     # -- access keys -------------------------------------------------------------------------------------------------
 
     async def by_access_key(self, key_id: str, address: str, is_signed_by: Callable[[str], bool]) -> Caller:
-        """The user of an access key. `is_signed_by`: whether the request was signed by this secret. Raises UnknownKey,
-        Unauthenticated, Overloaded where too many signatures were wrong, and Unavailable.
+        """Authenticate the user of an access key.
+
+        `is_signed_by` returns whether a given secret signed the request. Raises UnknownKey, Unauthenticated, Overloaded
+        after too many wrong signatures, or Unavailable.
 
         Wrong signatures are rate-limited like wrong passwords, but separately for each key. They differ with each
         request, so a client that keeps using one wrong secret looks like one that guesses, and it must not lock out its
@@ -267,7 +269,7 @@ class Authenticator:
     async def sign_in_by_password(
         self, credential: bytes, address: str, *, is_encrypted: bool, lifetime_s: int = LIFETIME_S
     ) -> SignedIn:
-        """A session for NAME:PASSWORD, as bytes. Raises what `identify` raises."""
+        """Issue a session for the credential NAME:PASSWORD. Raises the errors of `identify`."""
         authorization = f"Basic {base64.b64encode(credential).decode()}"
         caller = await self.identify(authorization, address, is_encrypted=is_encrypted)
         version = self._users().version(caller.name)

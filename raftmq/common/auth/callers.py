@@ -35,7 +35,7 @@ class Caller:
 
     @classmethod
     def user(cls, name: str, proven_until_s: float = math.inf) -> Caller:
-        """The user `name`, or `ANONYMOUS` where that is no name of a user."""
+        """Return the caller for the user `name`, or `ANONYMOUS` if that is not a valid user name."""
         return ANONYMOUS if user_name_problem(name) else cls(CallerKind.USER, name, proven_until_s)
 
     @classmethod

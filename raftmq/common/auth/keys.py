@@ -49,7 +49,7 @@ class AccessKey(Protocol):
 
 
 def new_key_id() -> str:
-    """20 capitals and digits, as programs expect of such an id. 80 bits are random."""
+    """Generate an access key id of 20 capitals and digits, as AWS clients expect. It has 80 random bits."""
     return "RMQK" + base64.b32encode(secrets.token_bytes(10)).decode()
 
 
@@ -63,7 +63,7 @@ def new_seed() -> bytes:
 
 
 def secret_of(seed: bytes, key_id: str, user: str) -> str:
-    """40 capitals and digits (200 bits), which need no escaping in an address such as ``sqs://ID:SECRET@``."""
+    """Derive a secret of 40 capitals and digits (200 bits), which needs no escaping in ``sqs://ID:SECRET@``."""
     return base64.b32encode(hmac.digest(seed, f"secret {key_id} {user}".encode(), "sha256")[:25]).decode()
 
 
@@ -94,7 +94,7 @@ class Seeds:
         return self._seeds
 
     async def for_new_keys(self) -> tuple[str, bytes]:
-        """The name of a seed, and the seed. Raises PreconditionFailed."""
+        """Return the name and the value of the seed for new keys. Raises PreconditionFailed."""
         if self._file is None:
             raise PreconditionFailed(
                 "this cluster has no 'tls:' section, so it accepts any access key and does not issue its own"

@@ -34,7 +34,7 @@ class _Allowance:
         """Failures that are not forgiven yet, and when they were counted."""
 
     def wait_s(self, key: Hashable, now: float) -> float:
-        """How long until a failure is allowed; 0: it is now."""
+        """Return the seconds until another failure is allowed, or 0 if it is allowed now."""
         return max(0.0, (self._left_over(key, now) - self._at_once + 1) / self._per_s)
 
     def spend(self, key: Hashable, now: float) -> None:
@@ -60,7 +60,10 @@ class GuessLimits:
         """Users, with the networks from which they have signed in."""
 
     def check(self, user: str, address: str) -> None:
-        """To be called right before a password is checked. Raises Overloaded, with the time to wait."""
+        """Raise Overloaded, with the time to wait, if the login is throttled.
+
+        Call this just before checking a password.
+        """
         now, network = self._now(), network_of(address)
         if (user, network) in self._known:
             wait_s = self._of_known.wait_s((user, network), now)
@@ -73,7 +76,7 @@ class GuessLimits:
             )
 
     def failed(self, user: str, address: str) -> None:
-        """The password was wrong, or there is no such user."""
+        """Record a login with a wrong password or an unknown user."""
         now, network = self._now(), network_of(address)
         if (user, network) in self._known:
             self._of_known.spend((user, network), now)
@@ -91,8 +94,10 @@ class GuessLimits:
 
 @lru_cache(KEPT)
 def network_of(address: str) -> str:
-    """What counts as one address: an IPv4 address, or the 64 bits of an IPv6 address that belong to one network, as a
-    machine there has as many addresses as it likes. Any other text counts as it is."""
+    """Return the unit that logins are throttled by: an IPv4 address, or the /64 prefix of an IPv6 address.
+
+    An IPv6 host can use any address in its prefix. Text that is not an IP address is returned unchanged.
+    """
     try:
         parsed = ipaddress.ip_address(address)
     except ValueError:

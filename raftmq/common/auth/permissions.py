@@ -28,7 +28,7 @@ class Permissions:
     """Decides what callers may do, and caches the decisions until the ACL rules change."""
 
     def __init__(self, administrators: Collection[str], rules: Callable[[], Rules]) -> None:
-        """`administrators`: users that may do everything, whatever the rules say."""
+        """Create the checker. The users in `administrators` may do everything, regardless of the rules."""
         self.administrators = frozenset(administrators)
         self._rules = rules
         self._decided_by: Rules | None = None

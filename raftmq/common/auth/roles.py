@@ -12,9 +12,9 @@ READ, WRITE, CREATE, ALTER, _, DESCRIBE = map(int, Operation)
 
 class Role(Enum):
     ADMINISTRATOR = "administrator"
-    """May do everything, also change users and rules."""
+    """An administrator may do everything, including changing users and ACLs."""
     OPERATOR = "operator"
-    """Looks after nodes, topics, groups and quotas. Reads and writes no records, and deletes nothing."""
+    """An operator manages nodes, topics, groups and quotas, but cannot read or write records, or delete anything."""
     PRODUCER = "producer"
     """Writes to the topics and exchanges that are named."""
     CONSUMER = "consumer"
@@ -42,8 +42,11 @@ _NAMED = {
 def rules_of(
     role: Role, user: str, topics: Sequence[str] = (), groups: Sequence[str] = (), exchanges: Sequence[str] = ()
 ) -> list[Rule]:
-    """The rules that make `user` a `role`. Names may be prefixes ("orders.*") and "*". Raises ValueError where a role
-    that is about names has none, or any other has some, or one of another kind."""
+    """Return the ACL rules that give `user` a `role`. Names may be prefixes ("orders.*") or "*".
+
+    Raises ValueError if the role needs names and has none, takes no names and has some, or has names of the wrong
+    resource type.
+    """
     given = {Resource.TOPIC: topics, Resource.GROUP: groups, Resource.EXCHANGE: exchanges}
     named = [resource for resource, names in given.items() if names]
     if role in _EVERYWHERE:

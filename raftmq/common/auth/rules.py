@@ -72,7 +72,7 @@ class Resource(IntEnum):
     """Consumer groups, and queue groups of all topics."""
     EXCHANGE = 3
     CLUSTER = 4
-    """Everything else. It has no name: rules say "*"."""
+    """Everything else. The cluster has no name, so rules use "*"."""
 
 
 @frozen
@@ -109,7 +109,7 @@ class UserRules:
 
 
 Rules = Mapping[str, UserRules]
-"""By user."""
+"""The ACL rules, keyed by user."""
 
 
 def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
@@ -145,7 +145,7 @@ def copied(mapping: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
 
 
 def all_rules(rules: Rules) -> list[Rule]:
-    """Sorted by user, resource and name."""
+    """Return all rules, sorted by user, resource and name."""
     found = chain.from_iterable(its_rules.by_name.values() for its_rules in rules.values())
     return sorted(found, key=lambda rule: rule.key)
 
@@ -172,7 +172,7 @@ def is_denied(rules: Rules, user: str, resource: Resource, name: str, operation:
 
 
 def names(operations: int) -> list[str]:
-    """`operations` as words, in their order."""
+    """Return the lowercase names of the operations in the bit mask, in their order."""
     return [operation.name.lower() for operation in Operation if operation & operations and operation.name]
 
 
@@ -190,7 +190,7 @@ def rule_from_proto(rule: rules_pb2.AccessRule, field: str) -> Rule:
 
 
 def _operations(numbers: Iterable[int], field: str) -> int:
-    """In the API an operation is a number, and in the log a bit: the first operation is the lowest bit."""
+    """Convert the API's operation numbers to the log's bit mask, in which the first operation is the lowest bit."""
     found = 0
     for number in numbers:
         if not 1 <= number <= len(Operation):

@@ -25,7 +25,7 @@ from raftmq.common.frozen import frozen
 MECHANISMS: Mapping[str, str] = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
 """Each mechanism with its hash, in the order in which verifiers are made."""
 ITERATIONS = 16_384
-"""For new verifiers. All have the same number, which an unknown user's challenge has, too."""
+"""The iteration count of new verifiers. It is the same for all users, including the decoys of unknown ones."""
 ITERATIONS_MIN, ITERATIONS_MAX = 4_096, 1_000_000
 """A client refuses fewer, as a false server could ask for a cheap proof and guess the password from it. More would keep
 the client busy for minutes."""
@@ -63,7 +63,7 @@ def make_verifier(mechanism: str, password: str, salt: bytes = b"", iterations: 
 
 
 def make_verifiers(password: str) -> tuple[Verifier, ...]:
-    """A verifier for each mechanism: one cannot be made from another."""
+    """Derive a verifier for each mechanism, since one cannot be derived from another."""
     return tuple(make_verifier(mechanism, password) for mechanism in MECHANISMS)
 
 
@@ -74,8 +74,11 @@ def matches(verifier: Verifier, password: str) -> bool:
 
 
 def decoy(mechanism: str, user: str, secret: bytes) -> Verifier:
-    """The verifier for a user that does not exist. Its salt is always the same for a name, as a real one is, and no
-    password fits it. `secret`: known to the servers alone."""
+    """Return a decoy verifier for a user that does not exist.
+
+    Like a real one, it always has the same salt for a name, but no password matches it. `secret` must be known only to
+    the servers.
+    """
     salt = hmac.digest(secret, b"scram salt " + mechanism.encode() + b" " + user.encode(), "sha256")[:SALT_BYTES]
     size = hashlib.new(MECHANISMS[mechanism]).digest_size
     return Verifier(mechanism, salt, ITERATIONS, secrets.token_bytes(size), secrets.token_bytes(size))
@@ -83,7 +86,7 @@ def decoy(mechanism: str, user: str, secret: bytes) -> Verifier:
 
 class ClientExchange:
     def __init__(self, mechanism: str, user: str, password: str, nonce: str = "") -> None:
-        """`nonce`: empty for a random one."""
+        """Start the client side of a SCRAM exchange. An empty `nonce` is replaced by a random one."""
         self._mechanism = mechanism
         self._password = password
         self._nonce = (nonce or secrets.token_urlsafe(24)).encode()
@@ -94,7 +97,10 @@ class ClientExchange:
         return b"n,," + self._bare
 
     def proof(self, challenge: bytes) -> bytes:
-        """The answer to the server's challenge. Takes some milliseconds, by design. Raises ScramError."""
+        """Compute the response to the server's challenge, which takes some milliseconds by design.
+
+        Raises ScramError.
+        """
         found = _attributes(challenge, "rsi")
         nonce, salt, iterations = found["r"], _decoded(found["s"]), int(found["i"]) if found["i"].isdigit() else 0
         if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce):
@@ -121,7 +127,7 @@ class ServerExchange:
     """The server's side of one login, from the client's first message on."""
 
     def __init__(self, mechanism: str, first: bytes) -> None:
-        """`mechanism`: one of MECHANISMS. Raises ScramError if `first` is no first message."""
+        """Parse the client's `first` message for one of MECHANISMS. Raises ScramError if it is malformed."""
         header = _NO_BINDING.match(first[:MESSAGE_BYTES_MAX])
         if header is None:
             raise ScramError("the first message must begin with 'n,,', because channel binding is not supported")
@@ -137,7 +143,7 @@ class ServerExchange:
         self._verifier: Verifier | None = None
 
     def challenge(self, verifier: Verifier, nonce: str = "") -> bytes:
-        """`nonce`: the server's part, empty for a random one."""
+        """Return the server's challenge. `nonce` is the server's part of the nonce, and is random if empty."""
         assert verifier.mechanism == self._mechanism, "a verifier serves one mechanism"
         self._verifier = verifier
         self._nonce += (nonce or secrets.token_urlsafe(24)).encode()
@@ -146,8 +152,11 @@ class ServerExchange:
         return self._challenge
 
     def finish(self, proof: bytes) -> bytes | None:
-        """The server's signature, or None if the password is wrong. Costs microseconds: failures have to be limited by
-        the caller. Raises ScramError if the message is malformed."""
+        """Verify the proof, and return the server's signature, or None if the password is wrong.
+
+        This takes only microseconds, so the caller must rate-limit failures. Raises ScramError if the message is
+        malformed.
+        """
         verifier = self._verifier
         assert verifier is not None, "the challenge comes first"
         found = _attributes(proof, "crp")
@@ -166,7 +175,7 @@ class ServerExchange:
 
 
 def _keys(mechanism: str, password: str, salt: bytes, iterations: int) -> tuple[bytes, bytes]:
-    """The client key and the server key."""
+    """Derive the client key and the server key."""
     salted = hashlib.pbkdf2_hmac(MECHANISMS[mechanism], password.encode(), salt, iterations)
     return _mac(mechanism, salted, b"Client Key"), _mac(mechanism, salted, b"Server Key")
 
@@ -184,8 +193,10 @@ def _xor(left: bytes, right: bytes) -> bytes:
 
 
 def _attributes(message: bytes, names: str) -> dict[str, bytes]:
-    """The values of the attributes `names`, with which `message` begins, in this order. More may follow, but for ``m``,
-    which stands for an extension that must be understood. Raises ScramError."""
+    """Parse the attributes `names`, with which `message` must begin in this order.
+
+    More attributes may follow. A leading ``m``, which marks a mandatory extension, is rejected. Raises ScramError.
+    """
     if len(message) > MESSAGE_BYTES_MAX:
         raise ScramError(f"a SCRAM message can have at most {MESSAGE_BYTES_MAX} bytes")
     parts = message.split(b",")

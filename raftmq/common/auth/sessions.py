@@ -39,7 +39,7 @@ class SessionKind(IntEnum):
 
     PASSWORD = 1
     CERTIFICATE = 2
-    """By a client certificate, outside the TLS handshake: the name need not be that of a user in the metadata."""
+    """The client authenticated with a certificate outside the TLS handshake. Its name need not be a known user."""
 
 
 @frozen
@@ -47,9 +47,9 @@ class Session:
     kind: SessionKind
     name: str
     version: int
-    """That of the user when it signed in. 0 with CERTIFICATE."""
+    """The user's version at login, or 0 for a CERTIFICATE session."""
     expires_s: int
-    """Seconds since 1970. It also says which session of its user this is."""
+    """The expiry in seconds since the Unix epoch, which also identifies the session among its user's."""
 
     @property
     def proven_until_s(self) -> int:
@@ -69,7 +69,9 @@ class SessionSigner:
         return PREFIX + base64.urlsafe_b64encode(self._signature(content) + content).decode().rstrip("=")
 
     def read(self, token: str) -> Session | None:
-        """The session that a token stands for, expired or not; None if no node of this cluster has signed it."""
+        """Return the session of a token, even if it has expired, or None if no node of this cluster signed the
+        token.
+        """
         text = token.removeprefix(PREFIX)
         try:
             data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)

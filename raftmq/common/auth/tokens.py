@@ -37,7 +37,7 @@ CLOCK_SKEW_S = 60
 """An issuer's clock may differ by so much."""
 TOKEN_BYTES_MAX = 8 * 1024
 USABLE = "RSA of 2048 bits or more, ECDSA with P-256, P-384 or P-521, or Ed25519"
-"""Keys whose signatures count."""
+"""Describes the key types that are accepted for signatures."""
 _ED25519 = ("EdDSA", "Ed25519")
 """The old name comes first: nodes and clients of earlier releases know no other."""
 
@@ -51,7 +51,7 @@ class Issuer:
     issuer: str
     """The claim ``iss``, character by character."""
     audience: str
-    """One of the claim ``aud``."""
+    """The audience that the token's ``aud`` claim must include."""
     keys: str | Path
     """A file, or an https address."""
     claim: str = "sub"
@@ -62,13 +62,13 @@ class Issuer:
 class Identity:
     name: str
     expires_s: int
-    """Seconds since 1970."""
+    """The expiry time, in seconds since the Unix epoch."""
 
 
 @frozen
 class _Key:
     id: str
-    """The token's ``kid`` has to be the same. Empty: the key has none, and is tried for every token."""
+    """The key id, which the token's ``kid`` must match. A key with an empty id is tried for every token."""
     key: Any
     """A public key object of ``cryptography``, as ``algorithms_of`` takes it."""
     algorithms: Sequence[str]
@@ -178,7 +178,7 @@ def claims_of(
 
 @cache
 def _teach_new_names() -> None:
-    """PyJWT knows signatures by Ed25519 by the name that RFC 9864 has replaced."""
+    """Register the RFC 9864 name for Ed25519 signatures with PyJWT, which knows only the name that it replaced."""
     import jwt
     from jwt.algorithms import OKPAlgorithm
 
@@ -187,7 +187,7 @@ def _teach_new_names() -> None:
 
 
 def read_keys(source: str | Path) -> tuple[_Key, ...]:
-    """The keys in a file or at an https address. Blocks. Raises OSError and ValueError."""
+    """Read the public keys in a file or at an https URL. This blocks. Raises OSError or ValueError."""
     if isinstance(source, str):
         data = _fetch(source)
     else:
@@ -224,7 +224,7 @@ def _fetch(address: str) -> bytes:
 
 
 def _of_pem(data: bytes) -> list[_Key]:
-    """Public keys and certificates, one after the other."""
+    """Parse a sequence of PEM public keys and certificates."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
@@ -243,7 +243,7 @@ def _of_pem(data: bytes) -> list[_Key]:
 
 
 def _of_key_set(data: bytes) -> list[_Key]:
-    """A JSON web key set (RFC 7517). Keys that this version cannot use are left out."""
+    """Parse a JSON web key set (RFC 7517), skipping the keys that this version cannot use."""
     import jwt
 
     content = json.loads(data)
@@ -267,7 +267,7 @@ def _of_key_set(data: bytes) -> list[_Key]:
 
 
 def algorithms_of(key: PublicKeyTypes) -> tuple[str, ...]:
-    """The algorithms of signatures by this key; none for a private key or another kind."""
+    """Return the signature algorithms of this key, or none for a private key or an unsupported type."""
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
     match key:

@@ -153,7 +153,7 @@ def server(wire: broker_pb2.GetServerInfoResponse) -> ServerDescription:
 
 
 def _described(cls: type[Described], wire: Message, **others: Any) -> Described:
-    """Each field has the value of the same name in `wire`, but for `others`."""
+    """Build a `cls` from the fields of the same name in `wire`, except for those given in `others`."""
     values = {}
     for field in fields(cls):  # type: ignore[arg-type]
         if field.name not in others:

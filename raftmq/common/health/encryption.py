@@ -59,7 +59,7 @@ def progress(views: Mapping[int, NodeView]) -> Progress | None:
 
 
 def _prepared(views: Mapping[int, NodeView]) -> Progress:
-    """All nodes accept both: what is left to do before the last step."""
+    """Describe what is left before the last step of enabling TLS, now that all nodes accept TLS and plain text."""
     state = "enabling TLS, step 1 of 2 is done: all nodes accept TLS and plain text"
     if todo := "; ".join(before_permissions(views)):
         return Progress(state, todo, commands=commands(missing_rules(views)))
@@ -91,7 +91,7 @@ def missing_rules(views: Mapping[int, NodeView]) -> list[MissingRule]:
 
 
 def commands(rules: Iterable[MissingRule]) -> tuple[str, ...]:
-    """Commands that add `rules`."""
+    """Return the shell commands that add `rules`."""
     options: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for rule in rules:
         name = "" if rule.resource == "cluster" else f" {shlex.quote(rule.name)}"
@@ -103,7 +103,7 @@ def commands(rules: Iterable[MissingRule]) -> tuple[str, ...]:
 
 
 def with_commands(text: str, lines: Collection[str]) -> str:
-    """`text`, and below it the first of `lines`."""
+    """Return `text`, followed by the first `COMMANDS_SHOWN` of `lines`."""
     shown = [*lines][:COMMANDS_SHOWN]
     if len(lines) > len(shown):
         shown.append(f"and {len(lines) - len(shown)} more: 'raftmq cluster status --json' has all missing rules")

@@ -38,7 +38,9 @@ class Level(Enum):
 PARTITIONS_NAMED = 3
 EXPIRES_SOON = timedelta(days=14)
 CLOCKS_APART_MS = 60_000
-"""Nodes answer within seconds of each other, and clocks that a time service sets differ by less than one."""
+"""Clocks that differ by more are reported. Nodes respond within seconds of each other, and synchronized clocks differ
+by less than a second.
+"""
 
 
 @frozen
@@ -91,7 +93,7 @@ class Snapshot:
 
     @property
     def views(self) -> Mapping[int, NodeView]:
-        """What each node reports of itself. Nodes whose raftmq is too old for such a report are left out."""
+        """The nodes' reports about themselves. Nodes that run a release without such a report are left out."""
         answers = {} if self.survey is None else self.survey.views
         return {node: answer.view for node, answer in answers.items() if answer.view is not None}
 
@@ -104,7 +106,7 @@ class Snapshot:
         return [(topic, partition) for topic in self.cluster.topics for partition in topic.partitions]
 
     def lag(self, topic: str, partition: int, node: int) -> int | None:
-        """Entries that a node is behind the partition's leader; None if no leader reports the lag."""
+        """Return how many entries a node lags behind the partition's leader, or None if no leader reports it."""
         for replicas in self.replicas.values():
             for replica in replicas or ():
                 if replica.role == "leader" and (replica.topic, replica.partition) == (topic, partition):
@@ -158,7 +160,7 @@ def health(snapshot: Snapshot) -> Health:
 
 
 def findings(snapshot: Snapshot) -> list[Finding]:
-    """The reasons of ``health``, where the cluster is not healthy."""
+    """Return the reasons why ``health`` considers the cluster unhealthy, if any."""
     return [*(Finding(text, is_urgent=True) for text in _fatal(snapshot)), *_lesser(snapshot)]
 
 
@@ -275,7 +277,7 @@ def _clocks(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def duration(milliseconds: int) -> str:
-    """A length of time for people: "4 s", "3 min", "2 h", "5 days"."""
+    """Format a duration for people, such as "4 s", "3 min", "2 h" or "5 days"."""
     for unit, size in (("days", 172_800_000), ("h", 7_200_000), ("min", 120_000)):
         if milliseconds >= size:
             return f"{milliseconds // (size // 2)} {unit}"

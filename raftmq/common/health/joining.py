@@ -39,7 +39,7 @@ class Survey:
 
     @property
     def lost(self) -> tuple[tuple[int, int], ...]:
-        """(from, to) for each two running nodes where messages of the first do not reach the second."""
+        """The (from, to) pairs of running nodes for which messages from the first do not reach the second."""
         running = self.views.keys() | self.heard
         found: set[tuple[int, int]] = set()
         for node, said in self.views.items():
@@ -84,7 +84,7 @@ def joined(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
 
 
 def newest(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
-    """The description of the node with the newest metadata."""
+    """Return the description from the node with the newest metadata."""
 
     def knows(one: ClusterDescription) -> tuple[int, int]:
         return (0 if one.view is None else one.view.metadata_index), len(one.nodes)
@@ -93,8 +93,10 @@ def newest(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
 
 
 def _leading(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) -> _Claim | None:
-    """The claim of the highest term that the leader itself makes. Where the leader did not answer, the claim of a node
-    that receives its messages counts as well."""
+    """Return the highest-term claim that the leader itself makes.
+
+    If the leader did not respond, the claim of a node that receives its messages counts as well.
+    """
     for claim in sorted(claims, key=lambda claim: (-claim.epoch, claim.node)):
         if claim.leader == claim.node or (claim.leader not in views and _hears(views[claim.node], claim.leader)):
             return claim
@@ -136,7 +138,7 @@ def _partition(
 
 
 def _node(node: ClusterNodeDescription, led: int, views: Mapping[int, ClusterDescription]) -> ClusterNodeDescription:
-    """The description of a node, with the software version and the disk that the node itself reports."""
+    """Return a node's description, with the software version and the disk level that the node itself reports."""
     said = views.get(node.info.node_id)
     if said is None:
         return replace(node, led_partitions=led)

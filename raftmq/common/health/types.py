@@ -141,7 +141,7 @@ class OperationDescription:
     """A long-running change to the cluster's nodes or replicas."""
 
     operation_id: int
-    """0: the operation was only checked, not begun."""
+    """The operation's id, or 0 if it was only validated and not started."""
     kind: str
     """add_node, drain_node, remove_node, move_replica, repair_node or balance."""
     state: str
@@ -162,7 +162,7 @@ class OperationDescription:
     ended_ms: int | None
     """In milliseconds since the Unix epoch; None: the operation is not over."""
     plan: OperationPlan | None = None
-    """What the operation would do. None: it was not only checked, or the cluster is too old to tell."""
+    """What the operation would do. None if this was not a dry run, or if the cluster is too old to report it."""
 
     @property
     def is_over(self) -> bool:
@@ -190,7 +190,7 @@ class Restraint:
     group: str = ""
     """The consumer group or queue group that causes it; "" where no group does."""
     refuses: bool = True
-    """True: producers are refused or delayed, or lose records, because of it. False: they soon may be."""
+    """True if this already rejects, delays or drops producers' records, and False if it soon may."""
 
 
 @frozen
@@ -234,9 +234,9 @@ class NodeView:
     suspect: bool = False
     """Replicas of the node may have lost synced data, and do not count until they have caught up."""
     missing_rules: tuple[MissingRule, ...] = ()
-    """While the node uses TLS and enforces no permissions: what they would have refused within the last day."""
+    """The ACL rules that requests of the last day would have needed, while the node uses TLS but enforces no ACLs."""
     nameless_clients: tuple[str, ...] = ()
-    """In the same state: the hosts of clients that made requests without a user name within the last hour."""
+    """The hosts of clients that made unauthenticated requests in the last hour, under the same condition."""
     slow_sync_ms: int = 0
     """How long a sync of the node's disk takes, while the disk is slow; 0: it keeps up."""
     time_ms: int = 0

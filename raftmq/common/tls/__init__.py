@@ -23,7 +23,7 @@ DOMAIN = "raftmq.internal"
 
 
 def node_name(node: int, cluster: str) -> str:
-    """The name by which the certificate of one node is known."""
+    """Return the DNS name that identifies a node in its certificate."""
     return f"node-{node}.{cluster}.{DOMAIN}".lower()
 
 

@@ -50,8 +50,10 @@ class Authority:
 
     @classmethod
     def load(cls, certificate_file: Path, key_file: Path) -> Authority:
-        """The authority of a key file: of the certificates in the other file, the one that the key belongs to. Raises
-        CertificateError."""
+        """Load the authority from a key file and the matching certificate in `certificate_file`.
+
+        Raises CertificateError.
+        """
         try:
             key = serialization.load_pem_private_key(read(key_file), None)
         except (TypeError, ValueError):
@@ -65,7 +67,7 @@ class Authority:
 
     @property
     def certificate(self) -> bytes:
-        """What others need to trust it, as PEM."""
+        """The authority's certificate as PEM, which others need in order to trust it."""
         return self._certificate.public_bytes(_PEM)
 
     @property
@@ -73,7 +75,10 @@ class Authority:
         return _key_pem(self._key)
 
     def issue(self, name: str, names: Sequence[str], use: Use, days: float = CERTIFICATE_DAYS) -> Pems:
-        """A new key with its certificate. `name`: the common name; `names`: DNS names and IP addresses."""
+        """Issue a new key and certificate.
+
+        `name` is the common name, and `names` are the DNS names and IP addresses.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         draft = _draft(_common_name(name), self._certificate.subject, self._key, key.public_key(), days)
         draft = draft.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)

@@ -40,12 +40,12 @@ class Certificate:
 
 
 def parse(pem: bytes, source: Path | str) -> Certificate:
-    """The first certificate of a PEM text. Raises CertificateError."""
+    """Parse the first certificate of a PEM text. Raises CertificateError."""
     return parse_all(pem, source)[0]
 
 
 def parse_all(pem: bytes, source: Path | str) -> list[Certificate]:
-    """All certificates of a PEM text, at least one. Raises CertificateError."""
+    """Parse all certificates of a PEM text, which must have at least one. Raises CertificateError."""
     try:
         return [_describe(found) for found in x509.load_pem_x509_certificates(pem)]
     except ValueError:
@@ -53,7 +53,7 @@ def parse_all(pem: bytes, source: Path | str) -> list[Certificate]:
 
 
 def check_pair(pems: Pems, certificate_file: Path | str, key_file: Path | str) -> Certificate:
-    """The certificate, if its key fits and it is valid now. Raises CertificateError."""
+    """Check that the key matches the certificate and that it is valid now, and return it. Raises CertificateError."""
     own = parse(pems.certificate, certificate_file)
     try:
         key = serialization.load_pem_private_key(pems.key, None)

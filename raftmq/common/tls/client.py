@@ -33,8 +33,10 @@ def read_tls(tls: Tls) -> Pems:
 
 
 def read_bundle(file: Path) -> Pems:
-    """What ``raftmq certs client`` writes into one file: a key, its certificate, and the authorities. Without a key all
-    certificates are authorities. Raises CertificateError."""
+    """Read a bundle as ``raftmq certs client`` writes it: a key, its certificate, and the CA certificates.
+
+    In a file without a key, all certificates are CAs. Raises CertificateError.
+    """
     found = blocks(read(file))
     keys = [pem for label, pem in found if label.endswith("PRIVATE KEY")]
     certificates = [pem for label, pem in found if label == "CERTIFICATE"]

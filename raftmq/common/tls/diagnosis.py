@@ -37,7 +37,7 @@ WRONG_PORT = "this port does not serve gRPC: connect to a node's `client_port`"
 
 @cache
 def client_hello() -> bytes:
-    """The first message of a TLS handshake."""
+    """Return a ClientHello, the first message of a TLS handshake."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -76,7 +76,7 @@ def speaks_tls(host: str, port: int) -> bool:
 
 
 def _answer(host: str, port: int, question: bytes) -> bytes:
-    """The first bytes of the answer; empty: the connection was closed without one. Raises OSError."""
+    """Send `question`, and return the first bytes of the response, or b"" if the peer closed. Raises OSError."""
     with socket.create_connection((host, port), LOOK_TIMEOUT_S) as connection:
         connection.settimeout(LOOK_TIMEOUT_S)
         connection.sendall(question)
@@ -130,7 +130,7 @@ class Accepted:
 
 
 async def accepted_at(address: str, timeout_s: float = ASK_TIMEOUT_S) -> Accepted:
-    """What the gRPC server at ``host:port`` accepts. Asks for `timeout_s` at most."""
+    """Probe for up to `timeout_s` whether the gRPC server at ``host:port`` accepts TLS, plain text or both."""
     try:
         async with asyncio.timeout(timeout_s):
             answer = await _first_byte(address, client_hello())

@@ -40,8 +40,10 @@ def _read(files: NodeFiles) -> Pems:
 
 
 def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
-    """The own certificate and the contexts of a node whose `files` hold `pems`. Raises CertificateError where it could
-    not use them."""
+    """Validate `pems`, the contents of `files`, and return the node's certificate and TLS contexts.
+
+    Raises CertificateError if a node could not use them.
+    """
     from raftmq.common.tls.certificates import check_pair, parse_all  # slow to import, and not needed in plain text
 
     parse_all(pems.roots, files.roots)
@@ -55,7 +57,7 @@ def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
 
 
 def _authorities(pems: Pems) -> str:
-    """As ``ssl`` takes them: without the comments between them, which may be in any language."""
+    """Return the CA certificates for ``ssl``, without the comments between them, which may not be ASCII."""
     return b"".join(block for label, block in blocks(pems.roots) if label == "CERTIFICATE").decode("ascii", "ignore")
 
 
@@ -88,7 +90,7 @@ def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
 
 
 def read_files(files: NodeFiles) -> tuple[Pems, Certificate]:
-    """What is there, and the node's own certificate. Raises CertificateError where a node could not use it."""
+    """Read a node's PEM files, and return them with its certificate. Raises CertificateError if they are unusable."""
     pems = _read(files)
     own, _ = _check(pems, files)
     return pems, own
@@ -171,11 +173,11 @@ class NodeTls:
             _log.warning("every user of this machine can read the key of this node", file=str(files.key))
 
     def expires_s(self) -> int:
-        """When the certificate in use ends, in seconds since 1970."""
+        """Return when the current certificate expires, in seconds since the Unix epoch."""
         return int(self.certificate.not_after.timestamp())
 
     def authorities(self) -> bytes:
-        """Those whose certificates are accepted, as PEM."""
+        """Return the trusted CA certificates as PEM."""
         return self._pems.roots
 
     # -- listening ---------------------------------------------------------------------------------------------------
@@ -212,7 +214,7 @@ class NodeTls:
         return context
 
     async def open_http(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """A connection to this node's own http port, from another process of its machine."""
+        """Connect to this node's HTTP port from another process on the same machine."""
         context = ssl.create_default_context(cadata=_authorities(self._pems))
         context.load_cert_chain(self._files.certificate, self._files.key)
         return await asyncio.open_connection(host, port, ssl=context, server_hostname=self.name)
@@ -236,20 +238,20 @@ class NodeTls:
         return node_name(node, self._cluster) in (names or ())
 
     def nodes_of(self, names: Names) -> frozenset[int]:
-        """The nodes for which a certificate stands: one, unless an authority makes them otherwise. None in plain
-        text."""
+        """Return the node ids that a certificate names, normally one. A plain-text connection has none."""
         found = map(self._any_node.fullmatch, names or ())
         return frozenset(-int(name[1]) for name in found if name is not None and name[1])
 
     # -- dialling ----------------------------------------------------------------------------------------------------
 
     async def toward(self, address: str) -> Security:
-        """How to dial the node at ``host:port``: with these certificates, or, while the cluster moves to TLS, in plain
-        text where that node accepts nothing else."""
+        """Return the security for dialling ``host:port``: these certificates or, while the cluster moves to TLS, plain
+        text if that node accepts nothing else.
+        """
         return PLAIN_TEXT if self.accepts_both and await needs_plain_text(address) else self
 
     def dialling(self, node: int | None) -> dict[str, Any]:
-        """Arguments of asyncio for a connection to the port for nodes of `node`; None: of any node."""
+        """Return asyncio's TLS arguments for connecting to the peer port of `node`, or of any node if it is None."""
         name = self._name_of(node)  # proxies may choose by it; ``ssl`` sends no part that is longer than DNS allows
         is_for_dns = all(0 < len(part) <= _LABEL_MAX for part in name.split("."))
         return {"ssl": self._between_nodes.dialling, "server_hostname": name if is_for_dns else ""}
@@ -264,7 +266,7 @@ class NodeTls:
         return any_node_name(self._cluster) if node is None else node_name(node, self._cluster)
 
     def dial(self, address: str, node: int | None, options: Options) -> aio.Channel:
-        """A channel to the port for clients of `node` alone, whatever the address leads to; None: of any node."""
+        """Open a channel to a client port that must present the certificate of `node`, or of any node if it is None."""
         expected, pems = self._name_of(node), self._pems
         credentials = grpc.ssl_channel_credentials(pems.roots, pems.key, pems.certificate)
         return aio.secure_channel(address, credentials, [*options, ("grpc.ssl_target_name_override", expected)])
@@ -272,7 +274,7 @@ class NodeTls:
     # -- new files ---------------------------------------------------------------------------------------------------
 
     async def watch(self, changed: Callable[[], Awaitable[None]]) -> None:
-        """Take new files into use, until cancelled."""
+        """Reload the certificate files whenever they change, until cancelled."""
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             if await asyncio.to_thread(self.refresh):  # reading takes as long as the disk takes

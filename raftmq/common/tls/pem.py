@@ -27,7 +27,7 @@ class Pems:
     roots: bytes
     """Authorities whose certificates are accepted; empty: those that the system trusts."""
     certificate: bytes = b""
-    """Its own, followed by those between it and the root, if there are any."""
+    """The own certificate, followed by any intermediate certificates."""
     key: bytes = b""
 
 
@@ -44,12 +44,12 @@ def read(path: Path) -> bytes:
 
 
 def blocks(data: bytes) -> list[tuple[str, bytes]]:
-    """The (label, text) of each PEM block, in order."""
+    """Return the (label, text) of each PEM block, in order."""
     return [(found[1].decode(), found[0].rstrip(b"\n") + b"\n") for found in _BLOCK.finditer(data)]
 
 
 def is_exposed(key_file: Path) -> bool:
-    """Users of this machine who are neither the owner nor in the file's group can read the key."""
+    """Return whether the key file is readable by users other than its owner and group."""
     try:
         return bool(key_file.stat().st_mode & stat.S_IROTH)
     except OSError:
