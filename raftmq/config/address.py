@@ -36,7 +36,7 @@ class Address:
 
 
 def _of_url(text: str) -> str:
-    """The error text for a URL that was given as an address. It names the address to write instead."""
+    """Return the error text for a URL that was given as an address. It names the address to write instead."""
     scheme, _, rest = text.strip().partition("://")
     address = rest.split("/")[0].rpartition("@")[2]
     try:

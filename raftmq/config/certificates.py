@@ -90,8 +90,10 @@ def make(folder: CertificateDirectory, days: int = CERTIFICATE_DAYS) -> list[Pat
 
 
 def closed(config: ClusterConfig, directory: Path) -> ClusterConfig:
-    """`config` with TLS, and with permissions whose administrator is ``admin``. Makes the certificates below
-    `directory`. Raises CertificateError, OSError."""
+    """Return `config` with TLS and with ACLs whose administrator is ``admin``.
+
+    The certificates are created below `directory`. Raises CertificateError or OSError.
+    """
     tls = Tls.model_validate({}, context={"base": directory.resolve()})
     permissions = Permissions(administrators=(ADMIN_FILE.removesuffix(".pem"),))
     secured = config.model_copy(update={"tls": tls, "permissions": permissions})

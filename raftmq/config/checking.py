@@ -72,7 +72,7 @@ def _steps(key: str) -> list[str | int]:
 
 
 def _line(root: yaml.Node | None, key: str) -> int | None:
-    """The line of a key or, if the key is missing, the line of the section that lacks it."""
+    """Return the line of a key or, if the key is missing, the line of the section that lacks it."""
     if whole := _child(root, key):  # an unknown key whose name contains dots
         return whole[1].line + 1
     node, line = root, None

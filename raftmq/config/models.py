@@ -63,7 +63,7 @@ def _check_name(name: str) -> str:
 
 
 def _beside_the_file(value: Path, info: ValidationInfo) -> Path:
-    """Relative paths are relative to the file."""
+    """Resolve a relative path against the directory of the configuration file."""
     base: Path = (info.context or {}).get("base", Path.cwd())
     return base / value.expanduser()
 
@@ -306,8 +306,10 @@ class ClusterConfig(Model):
     @field_validator("defaults", "timeouts", "limits", "tls", "permissions", mode="before")
     @classmethod
     def _accept_empty_section(cls, value: object) -> object:
-        """In YAML, a section is null if all its lines are commented out. An empty ``tls`` or ``permissions`` section
-        enables it with the default settings."""
+        """Treat a null ``tls`` or ``permissions`` section as enabled with the default settings.
+
+        In YAML, a section is null if all its lines are commented out.
+        """
         return {} if value is None else value
 
     @model_validator(mode="after")
@@ -378,7 +380,7 @@ class ClusterConfig(Model):
         return hashlib.sha256(text.encode("ascii")).digest()
 
     def node(self, node_id: int) -> NodeConfig:
-        """The configuration of a node. Raises ConfigError if the file has no such node."""
+        """Return the configuration of a node. Raises ConfigError if the file has no such node."""
         for entry in self.nodes:
             if entry.id == node_id:
                 return NodeConfig(self, entry)
@@ -455,12 +457,15 @@ class NodeConfig:
         return Address(self.entry.host, self.entry.peer_port)
 
     def dial(self, node_id: NodeId) -> Address:
-        """The address at which this node connects to `node_id`. Raises ConfigError if the file has no such node."""
+        """Return the address at which this node connects to `node_id`.
+
+        Raises ConfigError if the file has no such node.
+        """
         peer = self.cluster.node(node_id)
         return self.entry.peer_overrides.get(node_id, peer.peer_address)
 
     def kafka_address(self, node_id: NodeId) -> tuple[str, int] | None:
-        """The address at which Kafka's clients reach a node, as the file says; None: it does not."""
+        """Return the address at which Kafka clients reach a node, or None if the file configures none."""
         entry = next((node for node in self.cluster.nodes if node.id == node_id), None)
         if entry is None or entry.kafka_port is None:
             return None
@@ -500,7 +505,7 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
 
 
 def _duplicates(nodes: Sequence[NodeEntry]) -> Iterator[str]:
-    """Node ids must be unique. Ports and directories must be unique among the nodes of a host only."""
+    """Report duplicates. Node ids must be unique in the cluster, and ports and directories on each host."""
     ids: set[int] = set()
     first_uses: dict[tuple[str, int | Path], tuple[int, str]] = {}
     for position, node in enumerate(nodes):
