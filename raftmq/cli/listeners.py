@@ -50,7 +50,7 @@ def holder(port: int) -> str | None:
 
 
 def command_line(pid: int) -> str:
-    """A process's command line with blanks between the arguments; empty if there is none to be read."""
+    """Return a process's command line with spaces between the arguments, or "" if it cannot be read."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
     except OSError:

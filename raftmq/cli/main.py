@@ -88,7 +88,7 @@ COMPLETING = "_RAFTMQ_COMPLETE"
 
 
 def module_of(verb: str) -> str:
-    """The module has a group of commands as ``app``, or a function named as the verb."""
+    """Return the module of a verb, which has either a command group named ``app`` or a function named as the verb."""
     return f"raftmq.cli.commands.{_MODULES.get(verb, verb)}"
 
 
@@ -120,7 +120,7 @@ def command_line_for(first: str) -> typer.Typer:
 
 
 def _serve_if_plainly_asked() -> None:
-    """Does not return where the command line is that of a node, as units and supervisors write it."""
+    """Run a node and exit if the command line is a plain ``serve``, as systemd units and supervisors write it."""
     if sys.argv[1:2] == ["serve"] and COMPLETING not in os.environ:
         from raftmq.cli import serving
 

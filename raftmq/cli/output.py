@@ -126,8 +126,11 @@ def printable(text: str) -> str:
 def table(
     title: str, columns: Sequence[str], rows: Iterable[Sequence[object]], *, markup: bool = False
 ) -> RenderableType:
-    """A table whose columns are aligned right where their heading begins with ``#``. `markup`: cells may have colours,
-    and the caller has escaped all text in them that is not its own."""
+    """Build a table.
+
+    Columns whose heading begins with ``#`` are aligned right. With `markup`, cells may have colours, and the caller
+    must have escaped all untrusted text in them.
+    """
     cells = [[str(cell) if markup else escape(printable(str(cell))) for cell in row] for row in rows]
     return _FittedTable(title, columns, cells)
 

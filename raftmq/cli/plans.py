@@ -21,7 +21,7 @@ def summary(plan: OperationPlan) -> str:
 
 
 def tables(plan: OperationPlan) -> RenderableType:
-    """The moves, and what nodes have before and after them."""
+    """Render the planned moves, and what each node holds before and after them."""
     moves = [
         (f"{move.topic}/{move.partition}", move.from_node_id, move.to_node_id, output.size(move.bytes))
         for move in plan.moves[:MOVES_SHOWN]

@@ -108,8 +108,10 @@ class RetryNotifier:
 
 
 def certificates(cluster: ClusterConfig) -> Path | raftmq.Tls | None:
-    """The `tls` argument for ``raftmq.connect`` on a machine with the cluster's files. While the cluster moves to TLS:
-    None as long as a node has yet to be restarted, and accepts plain text alone."""
+    """Return the `tls` argument for ``raftmq.connect`` on a machine with the cluster's files.
+
+    While the cluster moves to TLS, this is None as long as some node accepts only plain text.
+    """
     for node in cluster.nodes if cluster.accepts_both else ():
         address = cluster.node(node.id).client_address
         with suppress(OSError):

@@ -19,8 +19,10 @@ if TYPE_CHECKING:
 
 
 def parse_simple_arguments(arguments: Sequence[str]) -> tuple[int, Path] | None:
-    """The node and the file of ``--node ID [--config FILE]``, in either order. None: anything else, for typer to read,
-    and to refuse where it is wrong."""
+    """Parse ``--node ID [--config FILE]``, in either order, into the node and the file.
+
+    Returns None for anything else, which typer then parses or rejects.
+    """
     options = dict(zip(arguments[::2], arguments[1::2], strict=False))
     if 2 * len(options) != len(arguments):
         return None

@@ -79,7 +79,7 @@ def _node_row(snapshot: Snapshot, node: ClusterNodeDescription) -> tuple[object,
 
 
 def _software(snapshot: Snapshot, node: int) -> str:
-    """The version of raftmq that a node reports."""
+    """Return the version of raftmq that a node reports."""
     return escape(snapshot.views[node].software_version) if node in snapshot.views else "?"
 
 
@@ -160,7 +160,7 @@ def _node_state(snapshot: Snapshot, node: ClusterNodeDescription) -> str:
 
 
 def _state(snapshot: Snapshot, node: int) -> str:
-    """The state of a node that does not answer, or that does not belong to the cluster."""
+    """Return the state of a node that does not respond, or that does not belong to the cluster."""
     if node in snapshot.away:
         return "[red]no answer[/]"
     return "[yellow]no answer, runs[/]" if node in snapshot.silent else "[yellow]outside[/]"

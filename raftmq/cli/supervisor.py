@@ -64,7 +64,7 @@ class _View:
     """The cluster as a node knows it."""
 
     controller: int
-    """0: none is known."""
+    """The node id of the controller's leader, or 0 if none is known."""
     live: frozenset[int]
 
 
@@ -118,7 +118,7 @@ class LocalCluster:
         return pid if config_file == str(self.config_file) else None
 
     def elsewhere(self, node: NodeId) -> str | None:
-        """The configuration file of a process on this node's data directory, if it is not `config_file`; else None."""
+        """Return the configuration file of the process on this node's data directory, if it is not `config_file`."""
         _, config_file = self._found(node)
         return None if config_file == str(self.config_file) else config_file
 
@@ -133,7 +133,7 @@ class LocalCluster:
         return directory.with_name(directory.name + ".log")
 
     def log_tail(self, node: NodeId, lines: int = 5) -> str:
-        """The last lines that a node printed."""
+        """Return the last lines that a node printed."""
         try:
             with self.log_file(node).open(errors="replace") as log:
                 return "".join(deque(log, maxlen=lines)).rstrip()
@@ -315,8 +315,11 @@ class LocalCluster:
         return reason
 
     async def _sign_in(self, node: NodeId, channel: grpc.aio.Channel) -> Metadata:
-        """What shows at every node who asks, where the TLS handshake does not ask for the node's own certificate.
-        Raises AioRpcError, RaftmqError, CertificateError."""
+        """Log in with the node's certificate, and return call metadata that every node accepts.
+
+        This is for listeners whose TLS handshake does not request the certificate. Raises AioRpcError, RaftmqError or
+        CertificateError.
+        """
         files = self.config.node(node).tls_files
         if files is None:
             raise Unauthenticated("this cluster requires authentication, but has no certificates")
@@ -360,8 +363,10 @@ class LocalCluster:
         return ["-m", "raftmq", "serve", "--node", str(node), "--config", str(self.config_file)]
 
     def _found(self, node: NodeId) -> tuple[int, str | None]:
-        """The process that the pid file names, and its configuration file; None: it is not this node. Pid files outlive
-        crashes and pids are used again: only the command line identifies a process."""
+        """Return the pid in the pid file and that process's configuration file, which is None if it is not this node.
+
+        Pid files outlive crashes and pids are reused, so only the command line identifies a process.
+        """
         try:
             pid = int(self._pid_file(node).read_text())
         except (OSError, ValueError):

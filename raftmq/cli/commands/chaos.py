@@ -59,7 +59,7 @@ app = typer.Typer(
 
 @contextmanager
 def _usage_errors() -> Iterator[None]:
-    """Turn what is wrong about an experiment into wrong usage."""
+    """Report an invalid experiment as a usage error."""
     try:
         yield
     except ExperimentError as error:

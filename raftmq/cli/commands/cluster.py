@@ -76,8 +76,11 @@ async def transfer_leader(
 
 
 async def _query_status(target: Target) -> status.Snapshot:
-    """Ask without having learnt from any node which topics there are: one that the controller's leader does not reach
-    cannot tell, and still knows the other nodes. If none answers at once, give them the usual time."""
+    """Query the status without first fetching the topics.
+
+    A node that the controller's leader cannot reach does not know the topics, but still knows the other nodes. If no
+    node responds at once, wait for the usual timeout.
+    """
     client = target.client()
     try:
         return await take_snapshot(client, target.named)

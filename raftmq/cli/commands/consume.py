@@ -218,7 +218,7 @@ class _Printer:
             await self._print(batch.records async for batch in consumer.batches())
 
     async def _print(self, portions: AsyncIterator[Sequence[ConsumedRecord]]) -> None:
-        """Each portion is from one partition."""
+        """Print the records of `portions`, each of which comes from one partition."""
         async for found in portions:
             records = found if self.maximum is None else found[: self.maximum - self.printed]
             await self.write(b"".join(self.line(record) for record in records))

@@ -185,7 +185,7 @@ async def reset(
 
 
 def _to(position: object, shift: int | None) -> dict[str, object]:
-    """As the API names where offsets are set to."""
+    """Return the API's field for the target of an offset reset."""
     if isinstance(position, str):
         return {position: True}
     return (

@@ -296,7 +296,7 @@ class DeadLetters:
             raise typer.BadParameter("requires --partition, because offsets are per partition", param_hint="--offset")
 
     def change(self, topic: str, group: str, maximum: int, **times: datetime | None) -> dict[str, Any]:
-        """As plans take them."""
+        """Return the change that selects these dead letters, in the form that plans take."""
         chosen = {"offsets": self.offset, "reason": self.reason or None, "error_contains": self.error_contains, **times}
         return {"topic": topic, "group": group, "partition": self.partition, "filter": chosen, "max_messages": maximum}
 

@@ -307,7 +307,7 @@ def delete_records(
 
 
 def _kept_from(bounds: PartitionOffsets, offset: int | None) -> int:
-    """The first offset of a partition that stays: `offset`, or that of the time that was asked for, or the end."""
+    """Return a partition's first offset to keep: `offset`, or else that of the requested time, or else the end."""
     wanted = bounds.offset_appended_at if offset is None else offset
     return bounds.high_watermark if wanted is None else min(wanted, bounds.high_watermark)
 

@@ -199,8 +199,11 @@ def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | No
 
 
 def _torn(rows: Sequence[_Row], *, has_blanks: bool) -> tuple[float, float]:
-    """How much speaks against the delimiter that gave these rows: the share of fields with half a pair of brackets, and
-    of those behind a blank, as words are behind a comma. `has_blanks`: all are, and `rows` lack the blanks."""
+    """Score the evidence against the delimiter that gave these rows.
+
+    The score is the share of fields with unbalanced brackets, and the share that begin with a space, as words do after
+    a comma. `has_blanks` means that all fields began with one, and that it was stripped from `rows`.
+    """
     fields = [field for row in rows for field in row.fields]
     behind = [field for row in rows for field in row.fields[1:]]
     halves = sum(any(field.count(left) != field.count(right) for left, right in ("()", "[]", "{}")) for field in fields)
@@ -216,8 +219,11 @@ def name_of(delimiter: str) -> str:
 
 
 def _has_blanks(lines: Sequence[str], delimiter: str) -> bool | None:
-    """Whether a blank follows each delimiter and belongs to no field, as people type it. Where only the names in the
-    header begin with blanks, these belong to the names. None: the next lines may decide it."""
+    """Return whether each delimiter is followed by a space that belongs to no field, as people type it.
+
+    If only the header's names begin with spaces, those belong to the names. Returns None if more lines are needed to
+    decide.
+    """
     behind = re.compile(rf'{re.escape(delimiter)}( ?)("(?:[^"]|"")*"?|[^{re.escape(delimiter)}\r\n]*)')
     is_header = True
     for line in lines:

@@ -147,7 +147,7 @@ class StubLoad:
     async def _stream(
         self, partition: int, broker: broker_pb2_grpc.BrokerAsyncStub, produced: ProduceResults, window: int
     ) -> None:
-        """One stream, on which the results may come in any order; the correlation id is the time of sending."""
+        """Produce on one stream, whose results may arrive in any order. The correlation id is the send time."""
         slots = asyncio.Semaphore(window)
 
         async def requests() -> AsyncIterator[broker_pb2.ProduceStreamRequest]:

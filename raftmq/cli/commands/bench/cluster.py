@@ -90,7 +90,7 @@ class BenchCluster:
         return await self.wait_leaders(name)
 
     async def wait_leaders(self, topic: str, without: NodeId | None = None) -> TopicDescription:
-        """Returns when every partition has a leader, and none of them is `without`. Raises CommandError."""
+        """Wait until every partition has a leader other than `without`. Raises CommandError."""
 
         def led(description: TopicDescription) -> bool:
             return all(p.leader is not None and p.leader != without for p in description.partitions)
@@ -99,11 +99,11 @@ class BenchCluster:
         return await _in_time(launcher.wait_topic(self.client, topic, led, complaint, SETTLE_SECONDS))
 
     async def wait_in_sync(self, topic: str) -> TopicDescription:
-        """Returns when every replica of every partition is in sync. Raises CommandError."""
+        """Wait until every replica of every partition is in sync. Raises CommandError."""
         return await _in_time(launcher.wait_in_sync(self.client, topic, SETTLE_SECONDS))
 
     async def leaders(self, topic: TopicDescription) -> Mapping[int, str]:
-        """Partition -> address of its leader."""
+        """Return the address of each partition's leader."""
         addresses = await self.addresses_of_nodes()
         return {p.partition: addresses[p.leader] for p in topic.partitions if p.leader is not None}
 
@@ -119,11 +119,11 @@ class BenchCluster:
         return {bounds.partition: bounds.high_watermark for bounds in await self.client.list_offsets(topic)}
 
     async def epochs(self, topic: str) -> int:
-        """Sum of the partitions' leader epochs: it grows by one at least with every election that has a winner."""
+        """Return the sum of the partitions' leader epochs, which grows with every successful election."""
         return sum(bounds.leader_epoch for bounds in await self.client.list_offsets(topic))
 
     async def terms(self) -> dict[int, int]:
-        """Group -> the highest term that a replica of it is in: of all topics, the controller and the coordinators."""
+        """Return the highest term of each Raft group, including those of the controller and the coordinators."""
         found: dict[int, int] = {}
         for node in await self.client.cluster.nodes():
             for replica in await self.client.cluster.list_replicas(node.node_id):
@@ -187,6 +187,6 @@ def _new_folder(directory: Path) -> Path:
 
 
 def configuration(pattern: Path, folder: Path) -> ClusterConfig:
-    """Three nodes on free ports, with the timeouts and limits of `pattern`, where that exists or was named."""
+    """Configure three nodes on free ports, with the timeouts and limits of `pattern` if it exists or was named."""
     given = None if pattern == DEFAULT_CONFIG and not pattern.exists() else load(pattern)
     return launcher.configuration("bench", folder, pattern=given)

@@ -31,7 +31,7 @@ def connect(addresses: str) -> Client:
 
 @asynccontextmanager
 async def dialled(addresses: Iterable[str]) -> AsyncIterator[Mapping[str, grpc.aio.Channel]]:
-    """A connected channel to each address, for loads that speak by the generated stubs. Raises RaftmqError."""
+    """Open a channel to each address, for loads that use the generated stubs. Raises RaftmqError."""
     channels = {address: open_channel(address, certificate(), OPTIONS) for address in addresses}
     await asyncio.gather(*(channel.channel_ready() for channel in channels.values()))
     shown = await _identity(next(iter(channels)))
@@ -43,7 +43,7 @@ async def dialled(addresses: Iterable[str]) -> AsyncIterator[Mapping[str, grpc.a
 
 
 async def _identity(address: str) -> Metadata | None:
-    """What each call has to show; None: nothing, or the connection's certificate does. Raises RaftmqError."""
+    """Return the metadata that authenticates each call, or None if none is needed. Raises RaftmqError."""
     if (file := certificate()) is None:
         return None
     credentials = Credentials(file)
@@ -66,7 +66,7 @@ class _AuthenticatedChannel:
         self._metadata = metadata
 
     def __getattr__(self, kind: str) -> Any:
-        """`kind`: ``unary_unary`` and the like, by which generated stubs make their methods."""
+        """Return the channel's factory `kind`, such as ``unary_unary``, with the credentials added to each call."""
         make = getattr(self._channel, kind)
         return lambda *path, **options: partial(make(*path, **options), metadata=self._metadata)
 

@@ -76,7 +76,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consu
 
 
 def all_read(there: int, read: Sequence[ConsumeResults]) -> Check:
-    """Every consumer got every record that the topic holds."""
+    """Check that every consumer read every record in the topic."""
     counts = [record.records for record in read]
     return Check("all read", all(count == there for count in counts), f"{there:,} there, read: {counts}")
 

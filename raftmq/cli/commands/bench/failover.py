@@ -25,12 +25,12 @@ from raftmq.testing.history import statistics
 from raftmq.testing.history.statistics import Percentiles
 
 PAUSE_SECONDS = 0.005
-"""Between two batches: a pause of produce is to be seen to some milliseconds, and the machine not to be busy."""
+"""The pause between two batches. It lets an outage be measured to a few milliseconds without loading the machine."""
 IN_FLIGHT = 4
 DOWN_SECONDS = 2.0
 """A killed node stays down this long, so that the pause at its restart is not mistaken for the pause at its death."""
 QUIET_SECONDS = 1.0
-"""Before the next kill, and up to as much again, so that kills do not fall into step with heartbeats."""
+"""The minimum wait before the next kill. Up to as much again is added, so that kills do not align with heartbeats."""
 
 
 class Victim(Enum):
@@ -47,7 +47,7 @@ class Kill:
     killed_at: float
     restarted_at: float
     settled_at: float
-    """All replicas in sync again."""
+    """When all replicas were in sync again."""
 
 
 def failover(
@@ -99,7 +99,7 @@ async def measure(
 
 
 def pauses(produced: ProduceResults, events: Sequence[Kill]) -> tuple[Percentiles, Percentiles]:
-    """Longest pauses of produce, from each kill to the restart, and from each restart until all was well again."""
+    """Return the longest produce outages from each kill to the restart, and from each restart to full recovery."""
     at_kill = [statistics.longest_pause(produced.samples, event.killed_at, event.restarted_at) for event in events]
     at_return = [statistics.longest_pause(produced.samples, event.restarted_at, event.settled_at) for event in events]
     return statistics.percentiles(at_kill), statistics.percentiles(at_return)

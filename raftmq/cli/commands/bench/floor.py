@@ -21,7 +21,7 @@ from raftmq.testing.history.statistics import Percentiles, percentiles
 
 MESSAGE = 100
 BATCH = 100_000
-"""Bytes: of a small record, and of a batch of a thousand of them."""
+"""The sizes in bytes of a small record, and of a batch of a thousand of them."""
 WRITES = (4_096, 100_000)
 MANY = 64
 STREAM_WINDOW = 8
@@ -75,7 +75,7 @@ class Floors:
 
 
 async def measure(directory: Path, seconds: float) -> Floors:
-    """Each of the six measurements for `seconds`, one after the other; files are made in `directory`."""
+    """Run each of the six measurements for `seconds`, one after another. Files are created in `directory`."""
     (port,) = free_ports(1)
     async with working([Echo(port)]) as (server,):
         server.begin()
@@ -91,7 +91,7 @@ async def measure(directory: Path, seconds: float) -> Floors:
 
 
 async def _unary(call: Callable[[bytes], Awaitable[bytes]], in_flight: int, seconds: float) -> list[float]:
-    """Latencies of all calls."""
+    """Make unary calls for `seconds`, and return the latency of each."""
     latencies: list[float] = []
     end = time.monotonic() + seconds
     message = os.urandom(MESSAGE)
@@ -106,7 +106,7 @@ async def _unary(call: Callable[[bytes], Awaitable[bytes]], in_flight: int, seco
 
 
 async def _stream(channel: grpc.aio.Channel, size: int, seconds: float) -> float:
-    """Messages that came back, per second."""
+    """Echo messages on a stream for `seconds`, and return the messages per second."""
     message = os.urandom(size)
     stream = channel.stream_stream(STREAM, None, None)(None)
     window = asyncio.Semaphore(STREAM_WINDOW)

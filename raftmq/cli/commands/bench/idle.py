@@ -17,7 +17,7 @@ from raftmq.cli.exits import CommandError
 from raftmq.common.ids import NodeId
 
 SETTLE_SECONDS = 5.0
-"""After creating: what is still going on then is not what idle means."""
+"""The wait after creating the partitions, so that start-up work is not measured as idle cost."""
 
 
 def idle(
@@ -65,7 +65,7 @@ def _figures(usage: tuple[Usage, ...]) -> tuple[Figure, Figure]:
 
 
 async def _fail_one(cluster: BenchCluster, topic: str) -> float:
-    """Seconds from the death of a node until other nodes lead all that it led."""
+    """Kill a node, and return the seconds until other nodes lead all of its partitions."""
     node = NodeId(cluster.own.nodes[-1])
     began = time.monotonic()
     await cluster.own.kill(node)

@@ -23,7 +23,7 @@ STAMP = struct.Struct("!q")
 """Each record starts with the time when it was enqueued, in nanoseconds of CLOCK_MONOTONIC."""
 SIZE_MIN = STAMP.size
 VARIANTS = 16
-"""Different contents in turn, so that nothing along the way can profit from seeing one again."""
+"""The number of different payloads that are sent in turn, so that nothing on the way benefits from repetition."""
 IN_FLIGHT_MAX = 64
 """The limit on batches in flight across all partitions of one producer. With many partitions, they take turns."""
 BUFFER_BYTES = 256 * 1024 * 1024
@@ -39,11 +39,11 @@ class ProduceResults:
     """One per acknowledged batch."""
     acknowledged: int = 0
     unknown: int = 0
-    """Records that failed and may be there all the same."""
+    """The number of records that failed but may have been stored."""
     failures: Counter[str] = field(default_factory=Counter)
     """Reason of the error -> records."""
     messages: int = 0
-    """In which the acknowledged records travelled, where that was up to the client."""
+    """The number of gRPC messages that carried the acknowledged records, if the client chose that."""
 
     def acknowledge(self, partition: int, records: int, enqueued_at: float) -> None:
         now = time.monotonic()
@@ -87,7 +87,7 @@ class Setting:
         )
 
     def loads(self, addresses: str, topic: TopicDescription) -> list[ProduceLoad]:
-        """One for each producer. The partitions are dealt out; where there are fewer, producers share some."""
+        """Return one load per producer. Partitions are distributed round-robin, and shared if there are too few."""
         numbers = [partition.partition for partition in topic.partitions]
         return [
             ProduceLoad(
@@ -129,7 +129,7 @@ class ProduceLoad:
 
 
 def together(outcomes: Sequence[ProduceResults]) -> ProduceResults:
-    """What all producers did, from the first that began."""
+    """Merge the results of all producers, starting when the first one began."""
     return ProduceResults(
         began=min(outcome.began for outcome in outcomes),
         samples=[sample for outcome in outcomes for sample in outcome.samples],
@@ -165,7 +165,7 @@ class _Feeder:
         await asyncio.sleep(0)  # receipts settle in callbacks, which come one turn of the loop later
 
     def _take(self, wanted: int) -> int:
-        """How many records may be sent now; 0: it is over."""
+        """Return how many records may be sent now, or 0 once the load has ended."""
         if self._signals.ending.is_set():
             return 0
         if self._left is None:
@@ -253,7 +253,7 @@ class ConsumeLoad:
     starts: Mapping[int, int]
     """Partition -> offset of the first record to read."""
     ends: Mapping[int, int] | None = None
-    """Exclusive. None: they come with the word to end, and the reader waits for more until then."""
+    """The exclusive end offsets. If None, they arrive with the stop signal, and the reader continues until then."""
 
     async def run(self, signals: Signals) -> ConsumeResults:
         consumed = ConsumeResults()
@@ -281,7 +281,7 @@ async def _read(consumer: Consumer, consumed: ConsumeResults) -> None:
 async def _read_until_signalled(
     reading: asyncio.Task[None], signals: Signals, consumed: ConsumeResults, already: int
 ) -> None:
-    """Returns when all records below the ends that came with the word are read. Raises what `reading` raises."""
+    """Wait until all records below the stop signal's end offsets are read. Raises the errors of `reading`."""
     ending = asyncio.ensure_future(signals.ending.wait())
     await asyncio.wait((reading, ending), return_when=asyncio.FIRST_COMPLETED)
     ending.cancel()

@@ -27,7 +27,7 @@ from raftmq.testing.history import statistics
 from raftmq.testing.history.charts import Line, Panel
 
 WARM_UP_SHARE, WARM_UP_SECONDS_MAX = 0.2, 60.0
-"""Caches and buffers fill at first, which says nothing of what comes later."""
+"""The limits of the warm-up, which is not measured because caches and buffers are still filling."""
 
 
 def produce(
@@ -67,7 +67,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: Setting) -> Re
 async def load(
     cluster: BenchCluster, setting: Setting, topic: str, others: Mapping[str, int] | None = None
 ) -> tuple[ProduceResults, Sequence[Usage]]:
-    """Produce to a topic, and what it cost; `others` are processes (name and pid) to look at as well.
+    """Produce to a topic, and measure the resource usage. `others` are further processes (name and pid) to watch.
 
     Raises CommandError if nothing was acknowledged.
     """
@@ -82,7 +82,7 @@ async def load(
 
 
 def warm_up(setting: Setting) -> float:
-    """Seconds after which the growth of memory is looked at."""
+    """Return the seconds after which memory growth is measured."""
     return min(WARM_UP_SHARE * (setting.seconds or 0.0), WARM_UP_SECONDS_MAX)
 
 

@@ -229,7 +229,7 @@ async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
 
 
 async def _write_scheduled(cluster: BenchCluster, topic: TopicDescription, size: int) -> tuple[float, float]:
-    """When they are due, in seconds of CLOCK_MONOTONIC, and how long before that the last one was acknowledged."""
+    """Write the scheduled records. Return their due time (CLOCK_MONOTONIC) and the seconds left until then."""
     deliver_at_ms = int((time.time() + LEAD_SECONDS) * 1000) + 1
     due = time.monotonic() + deliver_at_ms / 1000 - time.time()
     partitions = len(topic.partitions)
@@ -288,7 +288,7 @@ def _compared(outcome: CommitLatencies, floors: Floors, there: Check, committed:
 async def _receive_load(
     cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, group: str, expected: int, seconds: float
 ) -> ReceiveLoad:
-    """The load of a new group."""
+    """Create a queue group, and return the load that receives from it."""
     await cluster.client.queues.set_group(topic.name, group)
     batch = HOLD_BATCH if group == HOLD else setting.batch
     return ReceiveLoad(topic.name, group, await cluster.leaders(topic), setting.workers, batch, expected, seconds)

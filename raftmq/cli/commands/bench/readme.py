@@ -20,18 +20,18 @@ SUMMARY_COLUMNS = ("Benchmark", "Result", "Median / 99th percentile, ms")
 
 
 def document(results: Sequence[Result], machine: str, note: str, day: str, version: str) -> str:
-    """Everything, for between the markers of the page that explains it."""
+    """Return the full report, to be inserted between the markers of the page that explains it."""
     return f"raftmq {version}, {day}, in one run, on {machine}; {note}.\n\n{_table(COLUMNS, map(row, results))}"
 
 
 def summary(results: Iterable[tuple[str, Result]], machine: str, note: str, day: str) -> str:
-    """A line for each named result, for between the markers of the first page."""
+    """Return a table with a row per named result, to be inserted between the markers of the front page."""
     table = _table(SUMMARY_COLUMNS, (summary_row(name, result) for name, result in results))
     return f"{table}\n\nMeasured on {day}, in one run, on {machine}; {note}."
 
 
 def summary_row(name: str, result: Result) -> tuple[str, ...]:
-    """Its first figure, and its first latency if it has any."""
+    """Return a result's summary row, with its first figure and its first latency, if any."""
     spread = result.latencies[0].percentiles if result.latencies else None
     times = "" if spread is None else f"{milliseconds(spread.p50)} / {milliseconds(spread.p99)}"
     return (name, f"{result.figures[0].name} {result.figures[0]}", times)
@@ -54,7 +54,7 @@ def row(result: Result) -> tuple[str, ...]:
 
 
 def insert(text: str, between: str) -> str:
-    """`text` with what lies between the markers replaced. Raises CommandError if they are not there, once, in order."""
+    """Replace the text between the markers. Raises CommandError unless each marker appears once, in order."""
     begin, end = text.find(BEGIN), text.find(END)
     if not 0 <= begin < end or text.count(BEGIN) != 1 or text.count(END) != 1:
         raise CommandError(f"the document needs one line {BEGIN} and, below it, one {END}", code=ExitCode.USAGE)
@@ -87,7 +87,7 @@ GIBIBYTE = 1024**3
 
 
 def describe_machine() -> str:
-    """One sentence: cores, processor, memory, kernel, Python, and the libraries that matter."""
+    """Describe the cores, CPU, memory, kernel, Python and key libraries in one sentence."""
     cores = len(os.sched_getaffinity(0))
     libraries = ", ".join(f"{name} {version(name)}" for name in ("grpcio", "rocksdict", "uvloop"))
     return (

@@ -57,7 +57,7 @@ async def measure(cluster: BenchCluster, _floors: Floors, volume: int, *, size: 
 
 
 async def _restart_one(cluster: BenchCluster, topic: str) -> tuple[float, float]:
-    """Seconds from the start of the node that leads most to its first answer, and until it is in sync everywhere."""
+    """Restart the node that leads the most partitions. Return the seconds until it responds and until it is in sync."""
     description = await cluster.wait_in_sync(topic)
     led = Counter(p.leader for p in description.partitions if p.leader is not None)
     node = NodeId(min(led, key=lambda node: (-led[node], node)))
@@ -72,7 +72,7 @@ async def _restart_one(cluster: BenchCluster, topic: str) -> tuple[float, float]
 
 
 async def _restart_all(cluster: BenchCluster, topic: str) -> float:
-    """Seconds from the start of all nodes until every partition has a leader that answers for its offsets."""
+    """Restart all nodes, and return the seconds until every partition has a leader that serves its offsets."""
     for node in cluster.own.nodes:
         await cluster.own.kill(node)
     began = time.monotonic()

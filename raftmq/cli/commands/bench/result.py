@@ -153,7 +153,7 @@ def latency_panel(title: str, samples: Sequence[Sample], began: float) -> Panel:
 
 
 def number(value: float) -> str:
-    """Three digits that mean something, and no more than the number has."""
+    """Format a number with three significant digits, or fewer if it has no more."""
     if value == int(value):
         return f"{int(value):,}"
     if abs(value) < 10:

@@ -56,7 +56,7 @@ def soak(
 
 
 async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, keep: int = 0) -> Result:
-    """`keep`: bytes of each partition; 0: everything."""
+    """Run the soak benchmark. Each partition retains `keep` bytes, or everything if it is 0."""
     topic = await cluster.create_topic("soak", setting.partitions, keep)
     before = await cluster.terms()
     produced, usage = await produce.load(cluster, setting, topic.name)

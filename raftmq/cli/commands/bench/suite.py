@@ -43,10 +43,10 @@ FLOOR_SECONDS = 3.0
 SUSTAINED = 3
 """Sustained-load benchmarks run this many times as long as the others, so that the disk has to keep up."""
 BACKLOG_PER_SECOND = 100_000
-"""Records to read, per second that the others get."""
+"""The number of records to read, per second of the other benchmarks' duration."""
 
 QUEUED_PER_SECOND = 50_000
-"""Messages to work on and to hold, per second that the others get."""
+"""The number of messages to process and to hold, per second of the other benchmarks' duration."""
 
 
 def everything(
@@ -109,7 +109,7 @@ def everything(
 
 
 def selection(seconds: float, kills: int, partitions: int, volume: int) -> Sequence[tuple[str, Benchmark]]:
-    """Name and benchmark, in the order in which they run."""
+    """Return the names and benchmarks in the order in which they run."""
     sustained = SUSTAINED * seconds
     return (
         ("a plain Python program", plain(seconds / 4)),
@@ -133,7 +133,7 @@ def selection(seconds: float, kills: int, partitions: int, volume: int) -> Seque
 async def _run_all(
     benchmarks: Sequence[tuple[str, Benchmark]], setup: Setup
 ) -> tuple[list[tuple[str, Result]], list[str]]:
-    """All results by name, that of the floor first, and the names of those that failed or have none."""
+    """Run the benchmarks. Return the named results, baseline first, and the names of those that failed."""
     output.notice(f"{readme.describe_machine()}; {where_the_load_is(own=True)}")
     floors = await measure_floor(setup.directory, FLOOR_SECONDS)
     floor = floors.result(setup.directory)

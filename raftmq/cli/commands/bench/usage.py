@@ -23,9 +23,9 @@ class Reading:
 
     at: float
     cpu_seconds: float
-    """Since its start, in user and system mode, of all threads."""
+    """The user and system CPU time of all threads since the process started."""
     memory_bytes: int
-    """Resident."""
+    """The resident memory in bytes."""
     written_bytes: int
     """Handed to the block layer since its start; 0 where the system does not say."""
 
@@ -40,7 +40,7 @@ class Usage:
     memory_first: int
     memory_max: int
     memory_last: int
-    """Bytes, resident."""
+    """The resident memory at the last reading, in bytes."""
     memory_slope: float
     """Bytes per minute, least squares, after the warm-up."""
     written_bytes: int
@@ -66,7 +66,7 @@ def _written(process: Path) -> int:
 
 
 def summarise(name: str, readings: Sequence[Reading], warm_up: float = 0.0) -> Usage:
-    """`readings` must not be empty, and in order of time; the growth of memory is that after `warm_up` seconds."""
+    """Summarize non-empty, chronological `readings`. Memory growth is measured after `warm_up` seconds."""
     first, last = readings[0], readings[-1]
     settled = [reading for reading in readings if reading.at >= first.at + warm_up]
     elapsed = last.at - first.at

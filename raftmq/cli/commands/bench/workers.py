@@ -43,7 +43,7 @@ class Signals:
         self._begun = asyncio.Event()
         self.ending = asyncio.Event()
         self.payload: Any = None
-        """What came with the word to end."""
+        """The payload of the stop signal."""
 
     async def started(self) -> None:
         """Say that all is prepared, and return when all loads are to begin."""
@@ -78,7 +78,7 @@ class _Signal(Enum):
     END = auto()
     DONE = auto()
     FAILED = auto()
-    """With the error and its traceback, as texts."""
+    """The load failed. The message carries the error and its traceback as text."""
 
 
 class Worker(Generic[OutcomeT]):
@@ -96,21 +96,21 @@ class Worker(Generic[OutcomeT]):
         return self._process.pid
 
     async def ready(self) -> None:
-        """Returns when it waits for `begin`. Raises CommandError as `outcome`."""
+        """Wait until the worker is ready for `begin`. Raises CommandError as `outcome` does."""
         await self._hear(_Signal.READY)
 
     def begin(self) -> None:
         self._connection.send((_Signal.BEGIN, None))
 
     def end(self, payload: object = None) -> None:
-        """Tell a load that has no end of its own. Nothing happens if it has ended already."""
+        """Signal a load without a fixed end to stop. This does nothing if it has already ended."""
         try:
             self._connection.send((_Signal.END, payload))
         except OSError:
             return  # `outcome` says how it ended
 
     async def outcome(self) -> OutcomeT:
-        """Waits for its end. Raises CommandError if the load raised anything, or the process died."""
+        """Wait for the load's result. Raises CommandError if the load raised an exception or the process died."""
         outcome: OutcomeT = await self._hear(_Signal.DONE)
         return outcome
 
@@ -143,7 +143,7 @@ class Worker(Generic[OutcomeT]):
 
 @asynccontextmanager
 async def working(loads: Sequence[Load[OutcomeT]]) -> AsyncIterator[tuple[Worker[OutcomeT], ...]]:
-    """One process for each load, all of them ready; they are gone when the block ends."""
+    """Start one process per load, and wait until all are ready. They are stopped when the block ends."""
     workers = tuple(Worker(load) for load in loads)
     try:
         for worker in workers:
@@ -162,7 +162,7 @@ async def run_all(workers: Sequence[Worker[OutcomeT]]) -> list[OutcomeT]:
 
 
 def certificate() -> str | None:
-    """The file with which this process connects to the cluster; None: the nodes speak plain text."""
+    """Return the certificate file with which this process connects, or None if the nodes use plain text."""
     return os.environ.get(TLS_VARIABLE) or None
 
 

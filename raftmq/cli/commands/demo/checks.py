@@ -64,7 +64,7 @@ class Check:
 
 
 def report(title: str, figures: Iterable[tuple[str, str]], checks: Sequence[Check], claim: str) -> RenderableType:
-    """A run's figures and checks as tables, and below them `claim`, if it holds."""
+    """Render a run's figures and checks as tables, followed by `claim` if all checks passed."""
     measured = Table(title=title, title_justify="left", show_header=False)
     measured.add_column()
     measured.add_column(justify="right")
@@ -80,7 +80,7 @@ def report(title: str, figures: Iterable[tuple[str, str]], checks: Sequence[Chec
 
 
 def digest(value: bytes | None) -> bytes:
-    """Eight bytes that stand for a value, so that a change on the way is seen without keeping all values."""
+    """Hash a value to eight bytes, so that corruption is detected without keeping all values."""
     return hashlib.blake2b(value or b"", digest_size=8).digest()
 
 
@@ -109,7 +109,7 @@ def judge(
 
 
 def _history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica]) -> History:
-    """Each key is a client whose records have an order. What was changed on the way counts as foreign."""
+    """Build the history. Each key counts as a client with ordered records, and altered records count as foreign."""
     history, contents = History(replicas=list(replicas)), {}
     for record in sent:
         contents[record.row] = record.key, record.digest
@@ -128,7 +128,7 @@ def _compared(replicas: Sequence[Replica]) -> str:
 
 
 def _silent(replicas: Sequence[Replica], nodes: Iterable[int]) -> list[str]:
-    """Replicas that nodes say nothing of, and those that hold nothing."""
+    """Describe the replicas that their nodes do not report, and those that are empty."""
     known = {(replica.node, replica.partition) for replica in replicas}
     partitions = sorted({partition for _, partition in known})
     silent = [
@@ -148,7 +148,7 @@ def _hold(
     evidence: str,
     violations: Sequence[str] = (),
 ) -> Check:
-    """A check that fails for `violations`, and where one of the properties does not hold."""
+    """Return a check that fails if there are `violations` or one of the `properties` does not hold."""
     found = [check(history) for check in properties]
     return _check(name, [*violations, *(said for finding in found for said in finding.violations)], evidence)
 

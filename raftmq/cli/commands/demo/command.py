@@ -28,7 +28,7 @@ from raftmq.config.certificates import closed
 from raftmq.testing.history.launcher import HOST, entry, free_ports, with_nodes
 
 ROWS_MIN = 4
-"""Fewer have no half and no three quarters."""
+"""The minimum number of rows. Fewer cannot be divided at one half and at three quarters."""
 
 
 class Scenario(Enum):
@@ -110,7 +110,10 @@ def demo(
 async def _data(
     given: Callable[[], Dataset] | None, records: int | None, directory: Path, view: View
 ) -> tuple[Dataset, int]:
-    """The data and how many rows of it, read through once, so that its faults show before anything starts."""
+    """Load the dataset, and return it with its row count.
+
+    It is read once so that errors show before the demo starts.
+    """
     try:
         if given is not None:
             data = given()
@@ -165,7 +168,7 @@ CONFIG_NAME = "cluster.yml"
 
 
 def prepare(config: Path, directory: Path) -> ClusterConfig:
-    """The configuration of a new run: see `clear` and `topology`. Raises CommandError and ConfigError.
+    """Return the configuration of a new run (see `clear` and `topology`). Raises CommandError or ConfigError.
 
     Without a cluster.yml here there are three nodes all the same; a file that was named must exist.
     """

@@ -27,12 +27,12 @@ from raftmq.v1 import broker_pb2, types_pb2
 TOPIC, WORKERS = "flash-sale", "checkout"
 PARTITIONS = 3
 DEPTH = 500
-"""Records of a partition."""
+"""The depth limit of a partition, in records."""
 DRAIN_PER_S = 200
 RUSH = 10
 RECORD_BYTES = 500
 BASKET = 20
-"""Records of a request."""
+"""The number of records in a request."""
 CONCURRENCY = 16
 """Messages that workers have at once."""
 PRODUCE_TIMEOUT_MS = 60_000
@@ -48,7 +48,7 @@ class Sale:
     offered: int = 0
     accepted: set[int] = field(default_factory=set)
     refused: int = 0
-    """Refused: surely not stored."""
+    """The number of records that were rejected, and so certainly not stored."""
     untimely: int = 0
     """The number of rejections that had no retry-after time."""
     doubtful: set[int] = field(default_factory=set)
@@ -147,7 +147,7 @@ class FlashSale:
         await asyncio.gather(*(node.close() for node in nodes))
 
     async def _offer(self, node: NodeChannel, partition: int) -> None:
-        """One request, once: a basket of records, and what the node says to it."""
+        """Send one basket of records without retries, and record the outcome."""
         sale = self._sale
         numbers = range(sale.offered, sale.offered + BASKET)
         sale.offered += BASKET

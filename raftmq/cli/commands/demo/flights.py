@@ -174,7 +174,7 @@ class Demo:
     # -- afterwards ------------------------------------------------------------------------------------------------
 
     async def _wait_in_sync(self, client: Client, node: NodeId) -> float:
-        """Returns when every replica of every partition is in sync."""
+        """Wait until every replica of every partition is in sync, and return the time."""
         try:
             await launcher.wait_in_sync(client, TOPIC, SETTLE_SECONDS)
         except TimeoutError as error:
@@ -199,7 +199,7 @@ class Demo:
         return read, loop.time() - began
 
     async def _compare_replicas(self, client: Client) -> Sequence[Replica]:
-        """Ask every node for its chain hashes, until all say them of the same log indexes or time is over.
+        """Poll every node's chain hashes until all report the same log indexes or the time is up.
 
         A node that has just come back may not answer yet, or not know the topic's name: its data catch up first.
         """
@@ -216,7 +216,7 @@ class Demo:
 
 
 async def _replicas_of(client: Client, node: NodeId) -> list[Replica]:
-    """What a node says of its replicas of the topic; nothing while it cannot be asked."""
+    """Return a node's replicas of the topic, or [] while it cannot be reached."""
     try:
         states = await client.cluster.list_replicas(node, topics=[TOPIC])
     except RaftmqError as error:
@@ -230,7 +230,7 @@ async def _replicas_of(client: Client, node: NodeId) -> list[Replica]:
 
 
 def _row(value: bytes | None) -> int:
-    """The row number in a record; -1 for a record that is none of ours, which the checks will name."""
+    """Return the row number in a record, or -1 for a foreign record, which the checks will report."""
     try:
         return int(json.loads(value or b"")[ROW])
     except (ValueError, KeyError, TypeError):

@@ -11,7 +11,7 @@ from rich.markup import escape
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
 Advance = Callable[[int], None]
-"""Tells how much is done in all."""
+"""Reports the total amount of work that is done so far."""
 
 
 class View:
@@ -22,14 +22,14 @@ class View:
         self._began = time.monotonic()
 
     def event(self, text: str, style: str = "") -> None:
-        """Something happened: one line with its time since the start."""
+        """Print one line about an event, with the time since the start."""
         self._console.print(
             f"[dim]{time.monotonic() - self._began:6.1f} s[/]  {escape(text)}", style=style or None, soft_wrap=True
         )
 
     @contextmanager
     def phase(self, title: str, total: int | None = None, unit: str = "") -> Iterator[Advance]:
-        """A bar (off a terminal: nothing) until the block ends; `total` None is an open end."""
+        """Show a progress bar during the block, on a terminal only. If `total` is None, the bar is indeterminate."""
         with Progress(
             TextColumn("          {task.description}"),
             BarColumn(),

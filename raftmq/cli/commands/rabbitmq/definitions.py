@@ -26,7 +26,7 @@ _CONSOLE_CODE_PAGES = ("cp437", "cp850", "cp1252")
 
 
 def _as_table(value: Any) -> Any:
-    """Erlang writes some tables as lists of pairs, and an empty one as an empty list."""
+    """Convert a table that Erlang wrote as a list of pairs, or as an empty list, to a dict."""
     is_pairs = isinstance(value, list) and all(
         isinstance(pair, list) and len(pair) == 2 and isinstance(pair[0], str) for pair in value
     )
@@ -114,7 +114,7 @@ class Definitions(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _with_operator_policies(cls, document: dict[str, Any]) -> dict[str, Any]:
-        """They stand among the parameters."""
+        """Move the operator policies, which RabbitMQ exports among the parameters, to a field of their own."""
         if not isinstance(parameters := document.get("parameters"), list):
             return document
         policies, others = [], []
@@ -128,7 +128,7 @@ class Definitions(BaseModel):
 
     @property
     def used_vhosts(self) -> list[str]:
-        """Those that have queues or exchanges."""
+        """The virtual hosts that have queues or exchanges."""
         return sorted({thing.vhost for thing in (*self.queues, *self.exchanges) if thing.vhost is not None})
 
 

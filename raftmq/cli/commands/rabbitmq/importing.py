@@ -46,13 +46,13 @@ class ImportResult:
 
     made: Counter[str] = field(default_factory=Counter)
     altered: Counter[str] = field(default_factory=Counter)
-    """They were there, and have got the settings of their policies."""
+    """Counts the objects that already existed and were given the settings of their policies."""
     present: Counter[str] = field(default_factory=Counter)
     conflicts: Remarks = field(default_factory=Remarks)
 
 
 async def carry_out(client: Client, plan: Plan, *, dry_run: bool) -> ImportResult:
-    """Adds to what the plan has left out. Raises RaftmqError."""
+    """Import the plan, and add whatever is skipped to its list of omissions. Raises RaftmqError."""
     return await _Import(client, plan, dry_run).run()
 
 
@@ -107,8 +107,11 @@ class _Import:
         await self._do(changes)
 
     async def _create(self, topics: list[NewTopic]) -> None:
-        """On a busy cluster some have no leader in time. They are made all the same, and the next call tells of the
-        others."""
+        """Create the topics.
+
+        On a busy cluster, one may be created without getting a leader in time, and the next call then continues with
+        the rest.
+        """
         while topics:
             try:
                 await self._client.admin.create_topics(
@@ -121,7 +124,7 @@ class _Import:
                 topics = topics[[topic.name for topic in topics].index(error.metadata["topic"]) + 1 :]
 
     def _policies(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
-        """What a queue that is there lacks of its policies: a program may have declared it first."""
+        """Return the changes that apply its policies to an existing queue, which an application may have declared."""
         if queue.governed == queue.declared:
             return []
         if settings is None or not topic.amqp_settings:  # a policy would remove what others keep there

@@ -47,7 +47,7 @@ class Queue:
 
     declared: Declaration
     governed: Declaration
-    """With what policies add."""
+    """The declaration, including the arguments that policies add."""
 
     @property
     def unused_ms(self) -> int:
@@ -66,7 +66,7 @@ class Exchange:
 
     declared: Declaration
     alternate: str = ""
-    """Stands before it in the plan."""
+    """The alternate exchange, which precedes this one in the plan."""
 
 
 @dataclass
@@ -175,7 +175,10 @@ class _Planner:
         return declarations.declared_queue(name, True, False, False, usable)
 
     def _supported(self, arguments: Mapping[str, Any], what: str, of: str) -> dict[str, Any]:
-        """Those that the port takes. `what`: "arguments", or keys of a policy."""
+        """Return the arguments that the AMQP listener supports.
+
+        `what` names them in reports: "arguments" or policy keys.
+        """
         found, is_policy = {}, what != "arguments"
         for name, value in arguments.items():
             value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
@@ -195,7 +198,7 @@ class _Planner:
         return found
 
     def _given(self, policy: Policy) -> dict[str, Any]:
-        """The arguments that a policy gives to queues."""
+        """Return the arguments that a policy gives to queues."""
         given = {}
         for key, value in policy.definition.items():
             if (name := f"x-{key}") in OF_QUEUES:
@@ -227,7 +230,7 @@ class _Planner:
                     self._leave_out("arguments", why, f"{name}={value!r} of {exchange.name}")
 
     def _alternate(self, exchange: Declaration) -> str:
-        """As its argument or its policy says."""
+        """Return the alternate exchange that the exchange's arguments or its policy name."""
         policy = self._policies[0].of(exchange.name, EXCHANGE)
         given = {} if policy is None else policy.definition
         for key, value in given.items():

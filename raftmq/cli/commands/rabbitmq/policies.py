@@ -14,7 +14,7 @@ from typing import Any
 from raftmq.cli.commands.rabbitmq.definitions import Policy
 
 EXCHANGE = "exchange"
-"""Beside "classic" and "quorum": what a policy may hold for."""
+"""The kind that a policy applies to for exchanges, besides "classic" and "quorum" for queues."""
 LIMITS = ("x-message-ttl", "x-expires", "x-max-length", "x-max-length-bytes", "x-delivery-limit")
 """If several sources set one of these limits, the lowest value applies."""
 OF_QUEUES = (*LIMITS, "x-overflow", "x-dead-letter-exchange", "x-dead-letter-routing-key")
@@ -66,13 +66,16 @@ class Policies:
 
     @property
     def unused(self) -> list[Policy]:
-        """Those that `of` has never returned."""
+        """The policies that `of` has never returned."""
         return [policy for _, policy in self._ranked if policy.name not in self._used]
 
 
 def with_policy(arguments: Mapping[str, Any], given: Mapping[str, Any], kind: str) -> dict[str, Any]:
-    """What holds for a queue with `arguments`, to which a policy has `given` others. Its own count first, but for
-    limits, and for the overflow of quorum queues."""
+    """Merge a queue's `arguments` with those `given` by a policy.
+
+    The queue's own take precedence, except that the lower limit wins, and so does the policy's overflow setting for a
+    quorum queue.
+    """
     merged = {**given, **arguments}
     for name in given.keys() & arguments.keys():
         if name in LIMITS:  # below 0: no limit

@@ -72,14 +72,17 @@ class Delivery(NamedTuple):
     tag: int
     route: bytes
     properties: bytes
-    """Both as they are written, for an `Envelope`."""
+    """The encoded properties. Like the body, they are passed to an `Envelope` unchanged."""
     body: bytes
 
 
 @asynccontextmanager
 async def opened(address: Address, queue: str, ca: Path | None) -> AsyncIterator[Source]:
-    """`ca`: who signs the broker's certificate; None: one whom this machine trusts. What was not acknowledged when the
-    context ends goes back to the queue."""
+    """Connect to the source broker for the duration of the block.
+
+    `ca` signs the broker's certificate, and None uses the system's CAs. Messages that are unacknowledged when the block
+    ends return to the queue.
+    """
     try:
         tls = ssl.create_default_context(cafile=ca) if address.is_tls else None
         async with asyncio.timeout(SILENCE_S):
@@ -136,7 +139,7 @@ class Source:
         await self._ask("channel.open")
 
     async def beat(self) -> None:
-        """Keeps the connection alive, also while nobody reads from it."""
+        """Send heartbeats, which keep the connection alive even while nothing reads from it."""
         while True:
             await asyncio.sleep(HEARTBEAT_S / 3)
             if self._writer.is_closing():
@@ -144,7 +147,7 @@ class Source:
             self._writer.write(methods.frame(HEARTBEAT, 0, b""))
 
     async def count(self) -> tuple[int, int]:
-        """The queue's messages that no consumer has, and its consumers."""
+        """Return the queue's number of ready messages and of consumers."""
         answer = await self._ask("queue.declare", name=self.queue, passive=True)
         return answer.messages, answer.consumers
 
@@ -170,7 +173,7 @@ class Source:
         self._send("basic.ack", tag=tag, multiple=with_earlier)
 
     async def take(self, wait_s: float) -> list[Delivery]:
-        """The messages that come next. Empty: nothing has come for `wait_s`."""
+        """Return the next messages, or [] if none arrives within `wait_s`."""
         while not self._arrived and not self._is_cancelled and await self._read(wait_s):
             pass
         arrived, self._arrived = self._arrived, []
