@@ -170,5 +170,5 @@ class WorkerProcesses:
                 await asyncio.sleep(0.1)
 
     def links(self, name: str) -> list[str]:
-        """Names of the proxies through which a worker dials the nodes."""
+        """Return the names of the proxies through which a worker dials the nodes."""
         return [link(name, node) for node in self.topology.nodes]

@@ -58,7 +58,7 @@ def render(title: str, subtitle: str, panels: Sequence[Panel]) -> str:
 
 
 def ceiling(value: float) -> float:
-    """The least number not below `value` that is 1, 2, 2.5, 5 or 10 times a power of ten."""
+    """Round `value` up to 1, 2, 2.5, 5 or 10 times a power of ten."""
     if value <= 0:
         return 1.0
     power = 10.0 ** math.floor(math.log10(value))

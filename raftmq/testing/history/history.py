@@ -117,7 +117,7 @@ class FinalLog:
         return self.value[position]
 
     def rows(self) -> Iterator[tuple[int, int, int]]:
-        """(offset, value, epoch) of each record."""
+        """Return (offset, value, epoch) for each record."""
         return zip(self.offset, self.value, self.epoch, strict=True)
 
 
@@ -448,7 +448,7 @@ class Queue:
         return self.by_token.get((delivery.partition, delivery.offset, delivery.lease), [])
 
     def taken(self, kind: str, *outcomes: Outcome) -> set[Message]:
-        """Messages with a settlement of this kind that had one of the `outcomes`."""
+        """Return the messages with a settlement of this kind that had one of the `outcomes`."""
         return {
             (settlement.partition, settlement.offset)
             for settlement in self.settlements
@@ -549,7 +549,7 @@ class History:
         return spans
 
     def sent_row(self, value: int) -> int:
-        """The row in ``sends`` with this value. -1: the value was not sent."""
+        """Return the row in ``sends`` with this value, or -1 if the value was not sent."""
         near, far = self.row_of
         return near[value] if 0 <= value < len(near) else far.get(value, -1)
 

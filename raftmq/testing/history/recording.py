@@ -171,7 +171,7 @@ class Recorder:
 
 
 def beside(path: Path, name: str) -> Path:
-    """The file to which the separate process `name` writes its part of the history at `path`."""
+    """Return the file to which the separate process `name` writes its part of the history at `path`."""
     return path.with_name(f"{path.stem}-{name}{path.suffix}")
 
 
@@ -265,7 +265,7 @@ class Reader:
             take(event)
 
     def ended(self) -> History:
-        """The history, once all events are taken."""
+        """Finish and return the history, once all events are read."""
         self._queues.place(self.history)
         return self.history
 

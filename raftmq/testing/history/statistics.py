@@ -31,18 +31,18 @@ class Percentiles(NamedTuple):
 
 
 def percentile(values: Iterable[float], share: float) -> float:
-    """The least value that a `share` of all values does not exceed (nearest rank). `values` must not be empty."""
+    """Return the nearest-rank percentile `share` of `values`, which must not be empty."""
     ordered = sorted(values)
     return ordered[max(math.ceil(share * len(ordered)), 1) - 1]
 
 
 def percentiles(values: Sequence[float]) -> Percentiles:
-    """Percentiles of `values`, by nearest rank. `values` must not be empty."""
+    """Return the nearest-rank percentiles of `values`, which must not be empty."""
     return _percentiles([(value, 1) for value in values])
 
 
 def latencies(samples: Sequence[Sample]) -> Percentiles:
-    """Percentiles over all records, each with the latency of its sample. `samples` must not be empty."""
+    """Return the latency percentiles over all records, each with its sample's latency. `samples` must not be empty."""
     return _percentiles([(sample.latency, sample.records) for sample in samples])
 
 
@@ -56,24 +56,24 @@ def _percentiles(weighted: list[tuple[float, int]]) -> Percentiles:
 
 
 def rate(samples: Sequence[Sample], began: float) -> float:
-    """Records per second from `began` to the last sample. 0 if there is no sample."""
+    """Return the records per second from `began` to the last sample, or 0 if there is no sample."""
     ended = max((sample.at for sample in samples), default=began)
     return sum(sample.records for sample in samples) / (ended - began) if ended > began else 0.0
 
 
 def throughput(samples: Sequence[Sample], began: float) -> list[Point]:
-    """The number of records in each full second since `began`. Returns at least one point if there is a sample."""
+    """Return the number of records in each full second since `began`, with at least one point if there is a sample."""
     return [(float(second), float(sum(s.records for s in group))) for second, group in _full_seconds(samples, began)]
 
 
 def latency_over_time(samples: Sequence[Sample], began: float) -> tuple[list[Point], list[Point]]:
-    """The p50 and the p99 of each full second with samples, in milliseconds."""
+    """Return the p50 and the p99 latency of each full second with samples, in milliseconds."""
     found = [(float(second), latencies(group)) for second, group in _full_seconds(samples, began) if group]
     return [(at, each.p50 * 1000) for at, each in found], [(at, each.p99 * 1000) for at, each in found]
 
 
 def longest_pause(samples: Sequence[Sample], since: float, until: float) -> float:
-    """The longest time without a sample, among the pauses that overlap [since, until]. 0 if there is no pause.
+    """Return the longest pause between samples that overlaps [since, until], or 0 if there is none.
 
     A pause begins at a sample, which may be earlier than `since`, and ends at the next sample.
     """
@@ -83,7 +83,7 @@ def longest_pause(samples: Sequence[Sample], since: float, until: float) -> floa
 
 
 def longest_pauses(samples: Sequence[Sample], since: float, until: float) -> dict[int, float]:
-    """`longest_pause` of each partition."""
+    """Return the `longest_pause` of each partition."""
     by_partition: dict[int, list[Sample]] = {}
     for sample in samples:
         by_partition.setdefault(sample.partition, []).append(sample)
@@ -91,8 +91,7 @@ def longest_pauses(samples: Sequence[Sample], since: float, until: float) -> dic
 
 
 def slope(points: Sequence[Point]) -> float:
-    """The slope per second of the line that fits the points best (least squares). 0 if the points have fewer than two
-    different times."""
+    """Return the least-squares slope per second, or 0 if the points have fewer than two different times."""
     if len({at for at, _ in points}) < 2:
         return 0.0
     mean_at = sum(at for at, _ in points) / len(points)
@@ -102,7 +101,7 @@ def slope(points: Sequence[Point]) -> float:
 
 
 def risen(before: Mapping[int, int], after: Mapping[int, int]) -> int:
-    """The total increase of counters that never fall, over the keys that are in both `before` and `after`."""
+    """Return the total increase of monotonic counters, over the keys that are in both `before` and `after`."""
     return sum(after[key] - value for key, value in before.items() if key in after)
 
 

@@ -121,7 +121,7 @@ class Summary:
         return seed in self.clean or seed in self.failures
 
     def next_seeds(self, number: int) -> list[int]:
-        """The lowest seeds that have not run yet."""
+        """Return the lowest seeds that have not run yet."""
         return list(islice((seed for seed in count() if not self.has(seed)), number))
 
     @property

@@ -541,8 +541,8 @@ class Faults:
         return bool(assemblies)
 
     def _late_ends(self, step: Step) -> bool:
-        """From now on, deliver each of a coordinator's commit or abort messages a second time to the partition's
-        leader, after at most the step's length.
+        """Start to deliver each of a coordinator's commit or abort messages a second time to the partition's leader,
+        after at most the step's length.
 
         This imitates an attempt that the coordinator had given up on.
         """

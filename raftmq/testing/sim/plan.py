@@ -324,9 +324,7 @@ def _limit_queues(seed: int, plan: Plan) -> None:
 
 
 def _leave_alone(rng: Random, plan: Plan) -> None:
-    """In a quarter of the queue seeds, start the workers late, so that retention may remove messages before their
-    delivery.
-    """
+    """Start the workers late in a quarter of the queue seeds, so that retention may remove undelivered messages."""
     if rng.random() >= 0.25:
         return
     schedules = all(step.kind != "wall_jump" for step in plan.steps)

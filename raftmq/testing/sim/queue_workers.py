@@ -170,7 +170,7 @@ class QueueWorkers:
         )
 
     def rest(self) -> None:
-        """In a run with queues, stop leaders from trimming their logs. The trim that is due next may still happen."""
+        """Stop leaders from trimming their logs if the run has queues. The trim that is due next may still happen."""
         trim_ms = self._cluster.plan.retention.trim_ms
         if self._plans and trim_ms < FOREVER:
             for node in self._cluster.nodes.values():

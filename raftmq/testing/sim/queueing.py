@@ -73,7 +73,7 @@ class QueuePlan:
     timeout_ms: int
     """The timeout of a settlement."""
     tending: tuple[str, ...]
-    """What operators do to this group."""
+    """The actions that operators perform on this group."""
     keys: int
     """The number of distinct record keys. 0 means that records have no keys."""
     special: float
@@ -511,7 +511,7 @@ class WorkerFault:
 
     at: int
     queue: str
-    """``QueuePlan.name``."""
+    """The queue's name, as in ``QueuePlan.name``."""
     kind: str
     length: int
     pick: int

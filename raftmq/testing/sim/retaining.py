@@ -117,7 +117,7 @@ class History:
         return self._entries[index - 1]
 
     def holding(self, offset: Offset) -> LogEntry:
-        """The entry with the record at `offset`, which must be committed."""
+        """Return the entry that holds the record at `offset`, which must be committed."""
         return self._entries[bisect_right(self._entries, offset, key=lambda entry: entry.next_offset)]
 
 

@@ -22,7 +22,7 @@ SHARE = 0.25
 CALM = 0.5
 """The share of transaction seeds that are short and have few faults. In the others, few transactions complete."""
 ORDERS = "orders"
-"""The topic."""
+"""The name of the workload's topic."""
 BILLING = "billing"
 """The queue group of the topic, in seeds with billing."""
 

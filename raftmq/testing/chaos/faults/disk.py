@@ -208,7 +208,7 @@ def _written_bytes(content: bytes) -> int:
 
 
 def _last_line(log: Path, word: str = "") -> str:
-    """The last line of a log, or the last one with `word` in it."""
+    """Return the last line of a log, or the last one that contains `word`."""
     lines = [line for line in log.read_text(errors="replace").splitlines() if word in line]
     return lines[-1][:300] if lines else ""
 

@@ -28,7 +28,7 @@ def render(verdict: Verdict, folder: Path) -> RenderableType:
 
 
 def sentence(figures: dict[str, Any]) -> str:
-    """The run's figures, in words."""
+    """Describe the run's figures in words."""
     words = (
         f"{figures['sent']:,} records sent: {figures['acknowledged']:,} acknowledged, {figures['failed']:,} failed, "
         f"{figures['unknown']:,} unknown; {figures['polled']:,} polled"

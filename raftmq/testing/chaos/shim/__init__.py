@@ -45,7 +45,7 @@ class Shim(SharedCounters):
 
     @property
     def environment(self) -> tuple[str, ...]:
-        """Shell lines that preload it."""
+        """The shell lines that preload the library."""
         lines = [f'export LD_PRELOAD="{self._library}"', f'export RAFTMQ_CHAOS_SHIM="{self.path}"']
         if self.synced is not None:
             lines.append(f'export RAFTMQ_CHAOS_SYNCED="{self.synced.path}"')

@@ -145,7 +145,7 @@ class _Member:
                     await load.client_died(self.name, error)
 
     async def _live(self, client: Client) -> None:
-        """Join, read, and after a while leave; after the load, stay."""
+        """Join the group, read, and leave after a while. Once the load has ended, stay in the group."""
         consumer = client.group_consumer(
             self.load.topic,
             self.group,

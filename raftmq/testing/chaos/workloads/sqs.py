@@ -112,7 +112,7 @@ class _Program:
 
 
 class _Sender(_Program):
-    """A sender.
+    """A client that sends messages through SQS.
 
     For a FIFO queue, it retries a batch with the same deduplication ids until it succeeds or the load ends.
     """

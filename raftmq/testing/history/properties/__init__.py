@@ -62,7 +62,7 @@ NAMES: tuple[str, ...] = tuple(map(_name, _PROPERTIES))
 
 
 def promised(bounds: Bounds) -> dict[str, str]:
-    """The properties for which an experiment sets a bound, with the bound in words."""
+    """Return the properties for which an experiment sets a bound, each with the bound in words."""
     found: dict[str, str] = {}
     times = (("most", bounds.unavailable_s_max), ("least", bounds.unavailable_s_min))
     if allowed := [f"at {word} {bound:g} s" for word, bound in times if bound is not None]:
@@ -73,7 +73,7 @@ def promised(bounds: Bounds) -> dict[str, str]:
 
 
 def all_checks(bounds: Bounds) -> tuple[Check, ...]:
-    """All properties, in the order in which reports show them."""
+    """Return all properties, in the order in which reports show them."""
     return tuple(
         Check(
             _name(check),

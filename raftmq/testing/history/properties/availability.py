@@ -56,7 +56,7 @@ def availability(history: History, bounds: Bounds) -> Findings:
 
 
 def longest_in_faults(history: History) -> dict[int, Outage]:
-    """The longest outage within faults, for each partition that had records to acknowledge."""
+    """Return the longest outage during faults, for each partition that had records to acknowledge."""
     spans, found = history.fault_spans, {}
     if not spans:
         return {}
@@ -72,7 +72,7 @@ def longest_in_faults(history: History) -> dict[int, Outage]:
 
 
 def outages(history: History, shortest_us: int = SHORTEST_US) -> dict[int, list[Outage]]:
-    """The outages of each partition, in the order of time."""
+    """Return the outages of each partition, in chronological order."""
     sends = history.sends
     rows: dict[int, tuple[array[int], array[int], array[int]]] = {}
     for partition, invoked, returned, outcome in zip(

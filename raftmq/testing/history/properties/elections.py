@@ -51,8 +51,9 @@ def _is_excused(history: History, election: Election) -> bool:
 
 
 def in_faults(history: History) -> dict[str, list[Election]]:
-    """The elections between the start of the first fault and the end of the last fault, for each partition that had a
-    leader before."""
+    """Return the elections between the start of the first fault and the end of the last fault, for each partition that
+    had a leader before.
+    """
     if not history.fault_spans:
         return {}
     begin, end = history.fault_spans[0][0], history.fault_spans[-1][1]

@@ -30,7 +30,7 @@ def _partitions(history: History) -> Iterator[tuple[Group, str]]:
 
 
 def _highest_before(times: Iterable[int], facts: Iterable[Fact], rank: Callable[[Fact], int]) -> Iterator[Fact | None]:
-    """For each of the ascending `times`, yield the highest-ranked fact that had returned before it, or None."""
+    """Yield, for each of the ascending `times`, the highest-ranked fact that had returned before it, or None."""
     by_return = deque(sorted(facts, key=attrgetter("returned")))
     highest = None
     for time in times:

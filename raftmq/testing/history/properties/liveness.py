@@ -62,14 +62,16 @@ def _judge_latency(history: History, found: Findings, served: int, bound: float)
 
 
 def healed_at(history: History) -> int | None:
-    """When the last fault was healed; 0 if there was no fault. None: a fault was never healed."""
+    """Return when the last fault was healed, 0 if there was no fault, or None if a fault was never healed."""
     last = max((window.healed for window in history.windows), default=0)
     return None if last == NEVER else last
 
 
 def first_leader(history: History, partition: str, since: int) -> float | None:
-    """Seconds from `since` until a node reported that it leads `partition`. 0 if the node had reported the same term
-    before `since`: a leader leads its term without interruption, even if it did not answer for a while.
+    """Return the seconds from `since` until a node reported that it leads `partition`.
+
+    This is 0 if the node had reported the same term before `since`, because a leader leads its term without
+    interruption even if it did not respond for a while.
     """
     led = [
         (observation.time, (observation.node, observation.leads[partition][0]))
@@ -83,7 +85,7 @@ def first_leader(history: History, partition: str, since: int) -> float | None:
 
 
 def first_acknowledged(history: History, partition: int, since: int) -> float | None:
-    """Seconds from `since` until a record of `partition` was acknowledged."""
+    """Return the seconds from `since` until a record of `partition` was acknowledged, or None if none was."""
     sends = history.sends
     first = min(
         (

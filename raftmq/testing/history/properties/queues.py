@@ -26,7 +26,7 @@ from raftmq.testing.history.properties.findings import Findings, seconds
 
 
 def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
-    """The deliveries of each message of each queue."""
+    """Yield the deliveries of each message of each queue."""
     for queue in history.queues.values():
         for deliveries in queue.by_message.values():
             yield queue, deliveries
@@ -193,8 +193,7 @@ def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -
 
 
 def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:
-    """The least and the greatest number of failures that this delivery can have caused, given that the message was
-    delivered again."""
+    """Return the minimum and maximum number of failures that a delivery caused, given that it was redelivered."""
     ended = [
         settlement
         for settlement in queue.said(delivery)
@@ -469,7 +468,7 @@ def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], foun
 
 
 def _acknowledgements(queue: Queue) -> dict[Message, list[Settlement]]:
-    """The acknowledgements of each message, in the order in which workers sent them."""
+    """Return the acknowledgements of each message, in the order in which workers sent them."""
     found: dict[Message, list[Settlement]] = {}
     for settlement in queue.settlements:
         if settlement.kind == "ack":

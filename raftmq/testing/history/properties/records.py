@@ -190,7 +190,7 @@ def _consumed(history: History, found: Findings) -> None:
 
 
 def _consumer(reader: str) -> str:
-    """The consumer of a session: each of its sessions continues where the previous session ended."""
+    """Return the consumer that a session belongs to. Each of its sessions continues where the previous one ended."""
     return reader.rpartition(" session ")[0]
 
 

@@ -53,8 +53,10 @@ def topics(history: History) -> Findings:
 
 
 def _ends(change: TopicOperation) -> int:
-    """The time by which the change has happened. A change with unknown outcome may happen at any time, even long after
-    its client gave up."""
+    """Return the time by which the change has happened.
+
+    A change with an unknown outcome may happen at any time, even long after its client gave up.
+    """
     return change.returned if change.outcome is Outcome.OK else NEVER
 
 

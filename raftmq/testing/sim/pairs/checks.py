@@ -68,7 +68,7 @@ class Checks:
         self._removes_acknowledged = context.removes_acknowledged
 
     def run(self) -> None:
-        """Raises Violated."""
+        """Check all properties. Raises Violated if one does not hold."""
         self._writes()
         self._transactions()
         self._retention()

@@ -74,7 +74,7 @@ class SimChannel(NodeChannel):
         return 0 if process is None else process.info.boot
 
     async def call(self, method: Any, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
-        """See ``NodeChannel.call``. Latency does not depend on the size of the request."""
+        """Send a request like ``NodeChannel.call``. Latency does not depend on the size of the request."""
         data = request.SerializeToString()
 
         async def serve(target: NodeProcess) -> bytes:
@@ -83,8 +83,11 @@ class SimChannel(NodeChannel):
         return method.read(await self._exchange(serve, timeout_ms))
 
     async def read(self, method: Any, request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
-        """See ``NodeChannel.read``. Streams that are opened together start at different times, so they see different
-        states of the cluster. The answers travel together, after the node has sent the last one."""
+        """Yield a stream's responses like ``NodeChannel.read``.
+
+        Streams that are opened together start at different times, so they see different states of the cluster. The
+        responses travel together, after the node has sent the last one.
+        """
         await asyncio.sleep(self._process.rng.random() * STREAM_DELAY_MAX_S)
         answers: list[bytes] = []
 
@@ -111,7 +114,7 @@ class SimChannel(NodeChannel):
 
 
 def sim_client(network: Network, process: Process, nodes: Iterable[int], rng: Random) -> Client:
-    """A ``raftmq.Client`` that lives in `process` and knows all `nodes`."""
+    """Create a ``raftmq.Client`` that runs in `process` and knows all `nodes`."""
 
     def connect(address: Address) -> SimChannel:
         if asyncio.get_running_loop() is not process.loop:

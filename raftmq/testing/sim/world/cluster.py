@@ -109,7 +109,7 @@ class SimCluster:
             raise RecoveryTimeout(complaint)
 
     def expect_well(self, micros: int, unwell: Callable[[], str], complaint: str) -> None:
-        """Like ``expect``, until `unwell` returns an empty string.
+        """Run like ``expect``, until `unwell` returns an empty string.
 
         It is polled, because calling it after every step would cost more than the steps.
         """

@@ -103,7 +103,7 @@ class SimDriver:
     async def read_entries(
         self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
     ) -> list[LogEntry]:
-        """See ``Store.read_entries``. Raises DataLoss where what is stored cannot be read."""
+        """Read entries like ``Store.read_entries``. Raises DataLoss if the stored data cannot be read."""
         return await self._for_reader(partial(self._store.read_entries, generation, first, last, max_bytes))
 
     async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:

@@ -117,13 +117,13 @@ class Links:
         self._dialers: dict[NodeId, dict[Channel, Dialer]] = {}
 
     def send(self, node: NodeId, channel: Channel, frame: Frame) -> None:
-        """See ``interfaces.Transport.send``."""
+        """Send a frame over the simulated network. See ``interfaces.Transport.send``."""
         dialers = self._dialers.get(node)
         if dialers is not None and (stream := dialers[channel].stream) is not None:
             self.network.send(stream, frame)
 
     def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
-        """See ``interfaces.Transport.has_room``. Simulated queues are unbounded."""
+        """Return True, because simulated queues are unbounded. See ``interfaces.Transport.has_room``."""
         return True
 
     def is_connected(self, node: NodeId) -> bool:
@@ -168,13 +168,13 @@ class Links:
         return peer_pb2.ForwardResponse(response=response)
 
     def fetch_snapshot(self, node: NodeId, group: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
-        """The parts of a snapshot of `node`'s replica. Raises RaftmqError."""
+        """Yield the parts of a snapshot of `node`'s replica. Raises RaftmqError."""
         if node not in self._dialers:
             raise Unavailable(f"the address of node {node} is not known")
         return Transfer(self.network, self._source, node, group, from_index).parts()
 
     def lost(self, node: NodeId, boot: BootCount) -> None:
-        """See ``interfaces.Receiver.on_peer_lost``."""
+        """Tell the node that a peer's process has ended. See ``interfaces.Receiver.on_peer_lost``."""
         self._source.core.on_peer_lost(node, boot)
 
 

@@ -126,7 +126,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._timers.clear()
 
     def next_timer(self) -> int | None:
-        """When the earliest timer is due, by the process's own clock."""
+        """Return when the earliest timer is due, by the process's own clock."""
         timers = self._timers
         while timers:
             due, _, handle = timers[0]
@@ -205,7 +205,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         """
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        """See ``call_exception_handler``."""
+        """Ignore the error, as ``call_exception_handler`` does."""
 
     def _timer_handle_cancelled(self, handle: object) -> None:
         """Called by asyncio's own handles; ours are dropped when their time comes."""

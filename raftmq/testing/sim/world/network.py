@@ -125,7 +125,7 @@ class Network:
         """Calls whose request or answer was lost."""
 
     def find(self, number: int) -> NodeProcess | None:
-        """The process that runs on a node."""
+        """Return the process that runs on a node, if any."""
         node = self._cluster.nodes.get(number)
         return None if node is None else node.process
 
@@ -223,7 +223,7 @@ class Network:
             process.post(self._greeted, dialer, attempt, process)
 
     def _greeted(self, dialer: Dialer, attempt: int, process: NodeProcess) -> None:
-        """On the target's loop: its listener reads the hello."""
+        """Accept or refuse a stream's hello. This runs on the target's loop."""
         stream = Stream(dialer, process)
         if process.node_core is not None and dialer.source.is_alive and process.accept(stream):
             self.later(self._answered, dialer, attempt, stream)

@@ -73,7 +73,7 @@ class SimClock:
         return self._base + (self._agenda.now - self._began) * self._rate // 1000
 
     def until(self, micros: int) -> int:
-        """Microseconds of virtual time until this clock shows `micros`."""
+        """Return the microseconds of virtual time until this clock shows `micros`."""
         return max(0, -((self.micros() - micros) * 1000 // self._rate))
 
     def set_rate(self, per_mille: int) -> None:
