@@ -113,7 +113,7 @@ class GroupConsumer:
         self._hand: Owned | None = None
         self._after_hand = 0
         self._transaction_reads: TransactionReads | None = None
-        """What an open transaction has of this consumer; None: there is none."""
+        """The records that an open transaction has consumed, or None if there is no transaction."""
         self._hand_free = asyncio.Event()
         self._hand_free.set()
         self._turn: list[Owned] = []

@@ -425,9 +425,11 @@ class Queues(ClientPart):
         topic_id: int = 0,
         timeout_ms: int = 30_000,
     ) -> tuple[Redriven, ...]:
-        """Deliver parked messages again: those that match all of the filter, up to `max_messages` of each partition, at
-        most `rate_per_s` a second (0: all at once). `dry_run`: only count them. Pass `PeekedMessage.topic_id` along
-        with `offsets`: the call then raises UnknownTopic if the topic has been deleted and created again.
+        """Redeliver the parked messages that match every filter, up to `max_messages` per partition.
+
+        At most `rate_per_s` are redriven per second, or all at once if it is 0. With `dry_run`, they are only counted.
+        Pass `PeekedMessage.topic_id` along with `offsets`, so that the call raises UnknownTopic if the topic has been
+        deleted and recreated.
 
         Raises InvalidArgument, UnknownQueueGroup. If only some partitions fail, their results have the error.
         """
@@ -472,8 +474,11 @@ class Queues(ClientPart):
         topic_id: int = 0,
         timeout_ms: int = 30_000,
     ) -> tuple[Dropped, ...]:
-        """Remove parked messages from the group: those that match all of the filter, up to `max_messages` of each
-        partition. The records stay in the topic. `dry_run`: only count them. `topic_id` and errors: see `redrive`."""
+        """Remove the parked messages that match every filter from the group, up to `max_messages` per partition.
+
+        The records stay in the topic. With `dry_run`, they are only counted. See `redrive` for `topic_id` and the
+        errors.
+        """
         request = checked(queue_pb2.DropParkedRequest)(
             topic=topic,
             group=group,
@@ -540,9 +545,10 @@ class Queues(ClientPart):
         topic_id: int = 0,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> dict[int, int]:
-        """Let the group begin again at an offset, at a time (with a time zone), or at the start or end of the log; in
-        these partitions (empty: all). Leases end, parked messages are forgotten. Returns where each begins. See
-        `redrive` for `topic_id`.
+        """Restart the group at an offset, at a time (with a time zone), or at the start or end of the log.
+
+        This applies to the given partitions, or to all if none are given. Leases end, and parked messages are
+        forgotten. Returns the new start offset of each partition. See `redrive` for `topic_id`.
 
         Raises InvalidArgument, UnknownQueueGroup, and the error of a partition that failed.
         """
@@ -585,8 +591,9 @@ class Queues(ClientPart):
         topic_id: int = 0,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Do not deliver a record that waits for its `deliver_at_ms` to `group`; empty: to any group of the topic.
-        Pass the receipt's `topic_id`: the call then raises UnknownTopic if the topic was deleted and created again.
+        """Cancel the delivery of a record that waits for its `deliver_at_ms`, to `group` or, if that is empty, to all.
+
+        Pass the receipt's `topic_id`, so that the call raises UnknownTopic if the topic has been deleted and recreated.
 
         Returns the groups that will not get it, and those for which it was too late. Raises OffsetOutOfRange.
         """

@@ -240,7 +240,7 @@ class Table(Mapping[K, V]):
         )
 
     def _wake(self) -> None:
-        """Let those that wait for changes see that there are no more."""
+        """Wake the iterators over changes, so that they see that there are no more."""
         for changes in self._watchers:
             changes.note(())
 
@@ -321,7 +321,7 @@ class _Reader(Consumer):
                 self._waits.append((ends, reached))
 
     def go_on(self) -> None:
-        """Ask partitions again that have failed to answer."""
+        """Restart fetching from the partitions that failed to respond."""
         for fetcher in self._fetchers.values():
             if fetcher.error is not None:
                 fetcher.start()

@@ -149,7 +149,7 @@ class Pauses:
         self._are_all = self._are_all or not partitions
 
     def end(self, partitions: Collection[Partition], assigned: Iterable[Partition]) -> None:
-        """Resume `partitions`. Empty: all. If all were paused, the others of `assigned` stay paused."""
+        """Resume `partitions`, or all if it is empty. If all were paused, the others of `assigned` stay paused."""
         if self._are_all:
             self._named.update(assigned)
         self._are_all = False

@@ -187,7 +187,7 @@ class LoopThread:
         self._left: frozenset[Future[Any]] = frozenset()
         """The waits that `_exit` has ended."""
         self._is_exit_due = False
-        """`_exit` has ended no wait yet."""
+        """Whether `_exit` has yet to end a wait."""
         self._is_stopping = False
         self._thread = threading.Thread(target=self._run_loop, name="raftmq-client", daemon=True)
         self._thread.start()

@@ -316,10 +316,12 @@ class Router:
         rack: str = "",
         load: Load | None = None,
     ) -> Reply:
-        """Call a partition's leader once, or a replica of the partition in `rack` that is in sync. Where the error says
-        that the metadata is stale, the metadata is refreshed before the error is raised, so that the next attempt goes
-        to the right node. The refresh must end `left_ms` after the beginning of this call; None: after twice
-        `timeout_ms`. `load`: see `NodeChannel.call`."""
+        """Call a partition's leader once, or an in-sync replica in `rack`.
+
+        If the error shows that the metadata is stale, it is refreshed before the error is raised, so that the next
+        attempt goes to the right node. The refresh must end within `left_ms` of the start of this call, or twice
+        `timeout_ms` if that is None. See `NodeChannel.call` for `load`.
+        """
         until = asyncio.get_running_loop().time() + (2 * timeout_ms if left_ms is None else left_ms) / 1000
         channel = (self._channel_in(rack, topic, partition) if rack else None) or self._channel_for(topic, partition)
         response = channel.call(select(channel), request, timeout_ms=timeout_ms, load=load)

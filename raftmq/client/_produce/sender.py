@@ -179,7 +179,10 @@ class PartitionSender:
         return ProducerBatch(self._settings, self._on_finished, whole)
 
     def append(self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0) -> asyncio.Future[RecordReceipt]:
-        """Add a record to the open batch. `data`, `size`: as in `EncodedRecords`. Raises what ended this sender."""
+        """Add a record to the open batch.
+
+        `data` and `size` are as in `EncodedRecords`. Raises the sender's fatal error.
+        """
         batch = self._open
         if batch is None or batch.size + size > self.max_batch_bytes:
             self.raise_if_dead()
@@ -257,7 +260,7 @@ class PartitionSender:
         return tasks
 
     def start_over(self) -> None:
-        """Number the next batch from 0, under another identity. Only while no batch is unfinished."""
+        """Restart the sequence at 0 under a new identity. No batch may be unfinished."""
         assert not self.unfinished()
         self._outgrown, self._identity = self._identity, None
         self._refused = True  # the first batch travels alone

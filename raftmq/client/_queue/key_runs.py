@@ -88,7 +88,7 @@ class KeyRun:
             self.end()
 
     def end(self) -> None:
-        """Give back the messages that the program has not come to."""
+        """Release the messages that the application has not received yet."""
         self._timer.cancel()
         self._worker._runs.pop(self, None)
         back, self._behind = list(self._behind), deque()

@@ -36,7 +36,7 @@ class Lease:
 
     length_ms: int
     since: float
-    """Begin of the lease by the event loop's clock; never later than its begin at the broker."""
+    """When the lease began, by the event loop's clock. This is never later than its start at the broker."""
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop, repr=False)
     """The event loop of this clock. The program may read `left_ms` from a thread without an event loop."""
     is_fixed: bool = False
