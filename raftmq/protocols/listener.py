@@ -72,7 +72,7 @@ class ConnectionRegistry(Generic[ConnectionT]):
         self.limit = limit
         self._open: dict[ConnectionT, None] = {}
         self._idle: dict[ConnectionT, None] = {}
-        """In the order in which they became idle."""
+        """The idle connections, in the order in which they became idle."""
         self._log_limiter = LogLimiter()
 
     def __len__(self) -> int:

@@ -126,9 +126,7 @@ class Follower(RoleBehaviour):
         self._reply(message, meta.index)
 
     def on_timeout_now(self, message: TimeoutNow) -> None:
-        """Campaign without a pre-vote, because the leader is transferring its leadership (dissertation, section
-        3.10).
-        """
+        """Campaign at once, without a pre-vote, for a leadership transfer (dissertation, section 3.10)."""
         core = self.core
         if core.leader == message.source and core.may_campaign:
             core.roles.campaign(transfer=True)

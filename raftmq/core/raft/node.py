@@ -244,9 +244,7 @@ class RaftNode(ForcedReconfiguration):
         core.role.step(message)
 
     def _answers_pre_vote(self, message: Message) -> bool:
-        """Return whether `message` is a granted pre-vote, whose term is the proposed one that no replica has
-        entered.
-        """
+        """Return whether `message` grants a pre-vote. Its term is only proposed, and no replica has entered it."""
         return isinstance(message, VoteReply) and message.pre_vote and message.granted
 
     def _answer_stale(self, message: Message) -> None:

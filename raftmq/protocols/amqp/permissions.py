@@ -40,7 +40,10 @@ def to_see(queue: str) -> Permission:
 
 
 def to_create(queue: str, *, is_durable: bool) -> Permission:
-    """A durable queue is a topic, so it needs the right to create one even if the server generates its name."""
+    """Return the permission that creating a queue needs.
+
+    A durable queue is a topic, so it needs the right to create one even if the server generates its name.
+    """
     return Permission(rpc.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name=queue), "" if is_durable else queue)
 
 

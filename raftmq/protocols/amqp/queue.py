@@ -157,7 +157,7 @@ class Queue(ABC):
     """Whether a delivered message must stay in memory. It need not if it can be read again from its source."""
 
     def __init__(self, key: str, declared: Declaration, changed: Callable[[Queue], None]) -> None:
-        """`key` is the queue's ``own_name``. `changed` is called when a consumer is added or removed."""
+        """Create a queue. `key` is its ``own_name``, and `changed` is called when a consumer is added or removed."""
         self.key = key
         self.declared = declared
         self.owner: object | None = None

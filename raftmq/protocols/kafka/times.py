@@ -49,8 +49,10 @@ async def first_since(
 
 
 async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
-    """The batch with the last record in [`start`, `end`), or None if there is none. This takes one read, or a binary
-    search if log compaction has removed the records at the end."""
+    """Return the batch with the last record in [`start`, `end`), or None if there is none.
+
+    This takes one read, or a binary search if log compaction has removed the records at the end.
+    """
     found, low, high, middle = None, start, end, Offset(end - 1)
     while low < high:
         batch = next(iter(await read(middle, 1)), None)

@@ -35,7 +35,7 @@ class Pages:
     """Serves the metrics and health endpoints of one node."""
 
     def __init__(self, observed: NodeParts, further: AddRoutes | None = None) -> None:
-        """`further` adds the routes of other pages."""
+        """Create the pages. `further` adds the routes of other pages."""
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._own)

@@ -67,7 +67,7 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
 def _count(
     records: Sums, offsets: Sums, place: Place, machine: PartitionMachine, group: QueueGroup, hidden: int = 0
 ) -> None:
-    """`hidden` is the number of transaction markers and aborted records that the group has yet to pass."""
+    """Add a group's counts to the sums. `hidden` counts the markers and aborted records that it has yet to pass."""
     counts = GroupCounts.of(group)
     unseen = machine.next_offset - counts.frontier - hidden
     for state in STATES:

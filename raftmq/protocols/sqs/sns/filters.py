@@ -257,7 +257,7 @@ def _on_text(test: Callable[[str, str], bool], given: Any) -> Test:
 
 
 def _wildcard(given: Any) -> Test:
-    """A star stands for any text; ``\\*`` is a star, and ``\\\\`` a backslash."""
+    """Compile a wildcard pattern. A star matches any text, ``\\*`` is a literal star, and ``\\\\`` a backslash."""
     parts, characters = [""], iter(_text(given))
     for character in characters:
         if character == "*":
