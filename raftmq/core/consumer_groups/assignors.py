@@ -160,7 +160,7 @@ class _Assignment:
                 heaps[readers] = [(self._load[reader], reader) for reader in readers]
                 heapify(heaps[readers])
             heap = heaps[readers]
-            while heap[0][0] != self._load[heap[0][1]]:  # another heap has given it something meanwhile
+            while heap[0][0] != self._load[heap[0][1]]:  # the member got a partition through another heap meanwhile
                 _, stale = heappop(heap)
                 heappush(heap, (self._load[stale], stale))
             _, member_id = heappop(heap)

@@ -143,7 +143,7 @@ class ConsumerGroup:
     # -- members ---------------------------------------------------------------------------------------------------
 
     def join(self, member: Member, assignor: Assignor | None, facts: Iterable[TopicMetadata]) -> None:
-        """Add `member`, or give a present one other topics or settings. `assignor`: None keeps the present one.
+        """Add `member`, or update the topics or settings of an existing one. If `assignor` is None, it is unchanged.
 
         A member with an instance id replaces the one that has it. Raises PreconditionFailed where the group is full, or
         has members that speak Kafka's protocol.
@@ -213,7 +213,7 @@ class ConsumerGroup:
             del self.offsets[key]
         self.pending.forget([key for key in self.pending if key.topic_id in gone])
         self.owners = {key: owner for key, owner in self.owners.items() if key.topic_id not in gone}
-        self._views = {}  # a topic that nobody reads any more is in no facts, but may still have an owner
+        self._views = {}  # a topic without readers has no metadata here, but may still have an owner
         if self.facts != before:
             self._assign()
         return lost

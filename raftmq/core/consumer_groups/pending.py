@@ -108,7 +108,7 @@ class ProducerEpoch:
     log_tick: int
     """The time of its last commit, or of the end of its last transaction."""
     last_end: int = 0
-    """The number of the last end in this epoch; 0: none had one."""
+    """The number of the last transaction marker in this epoch, or 0 if no marker had one."""
 
     def expect_turn(self, epoch: int, *, is_open: bool) -> None:
         """Raise FencedProducer if `epoch` is stale, or NotReady while the previous transaction has yet to end here."""

@@ -23,9 +23,11 @@ class Consumers:
     is_awaited: bool = False
     """A group reads the partition, and has committed nothing of it yet."""
     lowest_group: str = ""
-    """The group that is furthest behind, the first by name; empty: none, or its name is not known."""
+    """The group that is furthest behind, with ties broken by name. Empty if there is none or its name is unknown."""
     slowest: Offset | None = None
-    """As `lowest`, but groups whose members read other topics by now are at `LEFT`. None: that is the same."""
+    """The same as `lowest`, except that groups that now read other topics count as `LEFT`. None if it equals
+    `lowest`.
+    """
 
     @property
     def behind(self) -> Offset | None:

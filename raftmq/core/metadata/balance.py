@@ -30,15 +30,16 @@ BAND = 0.1
 BAND_LEAST = 0.005
 """The minimum band, as a fraction of the disk's size. A smaller difference is not worth a move."""
 UNEVEN = 1.5
-"""In bands. Disks are evened out only if one is farther from the average than this: sizes change all the time, and a
-balanced cluster is to stay so."""
+"""Disks are balanced only if one is more than this many bands from the average. Sizes change all the time, and a
+balanced cluster should stay balanced.
+"""
 FULL = 0.9
 """A disk that would be fuller gets no replicas."""
 CAPACITY_UNKNOWN = 1 << 40
 TRAFFIC_LEAST = 1 << 20
-"""In bytes per second. Partitions with less traffic count as partitions without any."""
+"""Partitions with fewer bytes per second than this count as having no traffic."""
 LEADERS_LEAST = 0.5
-"""In partitions. A preferred leader changes only if it evens out more than this."""
+"""A preferred leader changes only if that evens out the load by more than this many partitions."""
 
 
 @frozen
@@ -67,7 +68,7 @@ class PlannedMove:
 @frozen
 class BalancePlan:
     moves: tuple[PlannedMove, ...]
-    """In order. Several may belong to one partition, which makes them one after the other."""
+    """The moves, in order. Several may belong to one partition, which then makes them one after another."""
     preferences: Mapping[GroupId, Assignment]
     """The replicas of each partition that gets another preferred leader, after all moves, in order of preference."""
     unmoved: int
@@ -87,8 +88,9 @@ def plan_balance(
 ) -> BalancePlan:
     """Plan the moves that balance the cluster. The plan is empty if the cluster is balanced.
 
-    `in_sync`: as the leaders report it. A replica is moved only while all others of its partition are in sync. Nodes
-    that are fenced or drained get no replicas, and partitions with a replica on such a node stay as they are.
+    `in_sync` has the in-sync sets that the leaders report. A replica is moved only while all others of its partition
+    are in sync. Nodes that are fenced or drained get no replicas, and partitions with a replica on such a node stay as
+    they are.
     """
     draft = _Draft(image, measured, in_sync)
     while draft.part_racks() | draft.even_disks() | draft.even_nodes():

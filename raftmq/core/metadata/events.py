@@ -44,7 +44,7 @@ class NodeRegistered:
     peer_port: int
     http_port: int
     rack: str
-    """Empty: the node has no rack setting."""
+    """The node's rack, or "" if it has none."""
     max_cluster_version: int
     """Highest version of commands and events that the node understands."""
 
@@ -165,9 +165,9 @@ class OperationStarted:
     replica: ReplicaId | None
     """The disk that is added or removed, or that replaces a lost disk."""
     group: GroupId
-    """For MOVE_REPLICA: the partition's group. Otherwise 0."""
+    """The partition's group for MOVE_REPLICA, and otherwise 0."""
     to_node: NodeId
-    """For MOVE_REPLICA: the node that gets the replica. Otherwise 0."""
+    """The node that gets the replica for MOVE_REPLICA, and otherwise 0."""
     peer_host: str
     """With `peer_port`, the peer address of a node that is added or removed. Otherwise empty."""
     peer_port: int
@@ -261,8 +261,9 @@ def decode_command(body: bytes, version: int) -> tuple[list[Event], LogIndex]:
 _CLASSES: dict[str, type[Event]] = {
     re.sub(r"(?<=.)(?=[A-Z])", "_", cls.__name__).lower(): cls for cls in get_args(Event)
 }
-"""By the event's field in ``MetadataEvent``: `topic_created` for TopicCreated. An event has the fields of its message,
-except that the message has a field for each setting in `settings`."""
+"""The event classes, keyed by their fields in ``MetadataEvent``, such as `topic_created` for TopicCreated. An event has
+the fields of its message, except that the message has a field for each setting in `settings`.
+"""
 _FIELDS = {cls: name for name, cls in _CLASSES.items()}
 _SETTINGS: dict[type[Event], tuple[Schema[Any], str]] = {
     TopicCreated: (TOPIC_SETTINGS, "a topic"),

@@ -37,7 +37,7 @@ class ExchangeKind(IntEnum):
     DIRECT = 1
     """Bindings whose routing key equals the record's."""
     FANOUT = 2
-    """Every binding."""
+    """A record follows every binding."""
     TOPIC = 3
     """Bindings whose routing key is a pattern of words that matches the record's routing key."""
     HEADERS = 4
@@ -130,7 +130,7 @@ class ExchangeDeclared:
     name: str
     kind: ExchangeKind
     alternate: str = ""
-    """The exchange that receives the records that no binding matches. Empty: none."""
+    """The exchange that receives the records that no binding matches, or "" if there is none."""
     label: str = ""
     """Opaque data of the client that first declared the exchange."""
 
@@ -140,7 +140,7 @@ class ExchangeRecord(ExchangeDeclared):
     """An exchange in the image."""
 
     bindings: Collection[Binding] = ()
-    """In the order in which they were added."""
+    """The bindings, in the order in which they were added."""
 
 
 @frozen
@@ -321,10 +321,10 @@ def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -
 def delete_exchange(
     image: MetadataImage, name: str, *, force: bool = False, names: Callable[[str], bool] = lambda _: True
 ) -> list[ExchangeEvent]:
-    """Delete an exchange.
+    """Delete an exchange. Raises UnknownExchange, or PreconditionFailed if other exchanges are bound to it or have it
+    as their alternate, and `force` is False.
 
-    Raises UnknownExchange, or PreconditionFailed if other exchanges are bound to it or have it as their alternate, and
-    `force` is False. `names` says whether that error may name an exchange.
+    `names` says whether that error may name an exchange.
     """
     _exchange(image, name, "name")
     users = sorted({user for user, _ in image.ways.get(("", name), ())} - {name})

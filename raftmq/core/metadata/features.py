@@ -120,7 +120,7 @@ class VersionStatus:
 
 
 def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatus:
-    """Report how far the cluster version can rise, and which nodes prevent more. `members`: as in ``allowed``."""
+    """Report how far the cluster version can rise, and which nodes prevent more. See ``allowed`` for `members`."""
     newest = max([image.cluster_version, *(node.max_cluster_version for node in image.nodes.values())])
     unheard = _unheard(image, members)
     behind = [
@@ -134,7 +134,7 @@ def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatu
 def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequence[Event]) -> list[Event]:
     """Return the events `decided`, preceded by an event that raises the cluster version if they need a newer version.
 
-    `members`: the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
+    `members` are the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
     NotReady while a member has not reported yet which version it understands.
     """
     needed = max((needed_for(event) for event in decided), default=1)
@@ -187,9 +187,7 @@ class Hold:
     version: int
     """The newer version."""
     rises_in_ms: int | None
-    """When the cluster version rises. None: it does not rise automatically, because of the nodes in `held_by` and
-    `away`.
-    """
+    """The milliseconds until the cluster version rises, or None if the nodes in `held_by` and `away` prevent that."""
     held_by: tuple[NodeId, ...] = ()
     """Nodes whose cluster.yml leaves the raise to an operator, ascending."""
     away: tuple[NodeId, ...] = ()
@@ -201,9 +199,9 @@ def hold(
 ) -> Hold | None:
     """Return why the cluster version does not rise yet, or None if it may rise, or has no reason to.
 
-    `windows`: for each node the time in milliseconds, by its configuration, that the version stays after all nodes
-    understand the next one; 0: until an operator raises the version. `elapsed_ms`: how long all nodes have understood
-    it.
+    `windows` has each node's configured downgrade window: the milliseconds for which the version is kept after all
+    nodes support the next one. 0 keeps it until an operator raises it. `elapsed_ms` is how long all nodes have
+    supported it.
     """
     version = common(image, members)
     if not version or image.cluster_version == NEW_CLUSTER:

@@ -54,10 +54,9 @@ class PartitionRecord(events.PartitionAssigned):
     move: events.MoveBegun | None = None
     """The replica move that is in progress."""
     moves: int = 0
-    """How many times the replicas have changed. 0: `replicas` are the group's initial replicas."""
+    """The number of times that the replicas have changed. At 0, `replicas` are the group's initial replicas."""
     added_ms: int = 0
-    """When the partition was added to its topic, by the clock of the controller's leader. 0: the topic was created with
-    it."""
+    """When the partition was added, by the controller leader's clock, or 0 if the topic was created with it."""
 
     @property
     def replicas_after(self) -> tuple[ReplicaId, ...]:
@@ -103,7 +102,7 @@ class OperationState(IntEnum):
 
 @frozen
 class OperationRecord(events.OperationStarted):
-    """An operation. `wall_ms`: when it started."""
+    """A long-running cluster operation in the image. `wall_ms` is when it started."""
 
     state: OperationState = OperationState.RUNNING
     reason: str = ""
@@ -182,7 +181,7 @@ class MetadataImage:
     nodes: Mapping[NodeId, NodeRecord] = field(default_factory=_empty)
     topics: Mapping[str, TopicRecord] = field(default_factory=_empty)
     groups: Mapping[GroupId, tuple[str, PartitionId]] = field(default_factory=_empty)
-    """For each group its topic in `topics`, and its partition number."""
+    """Maps each Raft group to its topic in `topics` and its partition number."""
     next_group_id: GroupId = GroupId(1)
     next_topic_id: int = 1
     next_producer_id: ProducerId = FIRST_PRODUCER_ID

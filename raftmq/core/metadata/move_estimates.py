@@ -27,7 +27,7 @@ class Share:
     leaders: int
     """Partitions whose preferred leader is this node."""
     size: int
-    """In bytes."""
+    """The size of the node's replicas, in bytes."""
 
 
 @frozen

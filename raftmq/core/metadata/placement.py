@@ -33,7 +33,7 @@ class Candidate:
 
     id: ReplicaId
     rack: str = ""
-    """Empty: unknown; the node then counts as a separate rack."""
+    """The node's rack. If it is empty, the node counts as a rack of its own."""
     fenced: bool = False
     """A fenced node gets no replicas."""
 
@@ -236,9 +236,9 @@ def plan_transfers(
 ) -> list[Transfer]:
     """Return at most `limit` transfers to preferred leaders, sorted by group.
 
-    `leaders`: the known leaders. `in_sync`: the nodes whose replicas are in sync. A group that is missing from either
-    gets no transfer. `session_ms`: the age of each node's session. `resting`: groups that get no transfer now, because
-    a transfer is in progress or has just failed.
+    `leaders` has the known leaders, and `in_sync` the nodes whose replicas are in sync. A group that is missing from
+    either gets no transfer. `session_ms` is the age of each node's session. The groups in `resting` get no transfer
+    now, because one is in progress or has just failed.
     """
     transfers: list[Transfer] = []
     for group in sorted(image.groups):
@@ -284,8 +284,11 @@ def plan_voters(
     match_index: Mapping[ReplicaId, LogIndex],
     silent: Collection[ReplicaId] = (),
 ) -> MembershipPlan:
-    """Plan the next change of the controller group's configuration. `membership`: the present configuration, which is
-    committed. `match_index`: the last log index that each member has durably. `silent`: members that do not respond."""
+    """Plan the next change of the controller group's configuration.
+
+    `membership` is the current, committed configuration. `match_index` is the last log index that each member holds
+    durably, and `silent` has the members that do not respond.
+    """
     registered = frozenset(taken(node.id for node in image.nodes.values()))
     if missing := registered - membership.all:
         return MembershipPlan(Membership(membership.voters, learners=membership.learners | missing))

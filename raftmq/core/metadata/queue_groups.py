@@ -79,7 +79,7 @@ class SetQueueGroup:
     name: str
     settings: QueueSettings = QueueSettings()
     expected_version: int = 0
-    """The request is refused unless the group has this version. 0: any version will do."""
+    """The request is rejected unless the group has this version. 0 accepts any version."""
     only_new: bool = False
 
 

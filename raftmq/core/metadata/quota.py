@@ -26,10 +26,10 @@ _CLIENT_ID = re.compile(r"[!-~]{1,128}")
 
 @frozen
 class ClientQuotaSet:
-    """The limits of `client_id` per second, for all nodes together. 0: no limit."""
+    """A quota was set: the per-second limits of `client_id` over all nodes. 0 means no limit."""
 
     client_id: str
-    """Empty: the limits apply to each client for which no quota is set."""
+    """The client, or "" for the default quota, which applies to each client without its own."""
     produce_bytes_per_s: int = 0
     fetch_bytes_per_s: int = 0
     requests_per_s: int = 0

@@ -57,14 +57,14 @@ class TopicPolicy:
     partitions: int = 3
     replication_factor: int = 3
     min_in_sync_replicas: int = 0
-    """For topics that are created without this setting and without a replication factor. 0: the majority."""
+    """The default for topics created without this setting and without a replication factor. 0 means a majority."""
     max_batch_bytes: int = 1024 * 1024
     message_id_window_ms: int = 10 * 60 * 1000
     message_id_window_count: int = 10_000
     partitions_max: int = 10_000
     topics_total_max: int = 10_000
     partitions_total_max: int = 20_000
-    """The most partitions of all topics together."""
+    """The maximum number of partitions of all topics together."""
 
 
 @frozen
@@ -93,7 +93,7 @@ class AlterTopic:
     replication_factor: int | None = None
     """Cannot be altered: the request is refused if the topic has another number."""
     expected_version: int = 0
-    """The request is refused unless the topic has this version. 0: any version will do."""
+    """The request is rejected unless the topic has this version. 0 accepts any version."""
 
 
 def create_topic(
@@ -133,7 +133,7 @@ def create_topic(
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
     if not request.queue_groups:
         return [created]
-    # The groups come first: to them all partitions are added ones, which they read from the first record on.
+    # The groups come first, so that they treat all partitions as added, and read them from the first record.
     return [*first_groups(image.replay(created), request.name, request.queue_groups), created]
 
 
@@ -236,8 +236,10 @@ def with_defaults(
     settings: TopicSettings, policy: TopicPolicy, replicas: int, min_in_sync_replicas: int = 0
 ) -> TopicSettings:
     """Return `settings` with each 0 that stands for a default replaced by the cluster's default.
-    `min_in_sync_replicas`: the default of the setting of that name; 0: the majority of `replicas`. Raises
-    InvalidArgument."""
+
+    `min_in_sync_replicas` is the default of that setting, where 0 means a majority of `replicas`. Raises
+    InvalidArgument.
+    """
     defaults: dict[str, Any] = {
         option.name: getattr(policy, option.name, option.default)
         for option in TOPIC_SETTINGS

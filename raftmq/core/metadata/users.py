@@ -182,7 +182,7 @@ def replay_user(users: Users, event: UserEvent) -> Users:
 def set_user(
     image: MetadataImage, name: str, verifiers: tuple[Verifier, ...], secret: bytes, *, is_known: bool = False
 ) -> Sequence[UserEvent]:
-    """Add a user or, with `is_known`, give a user another password. `secret`: random, for a cluster that has none yet.
+    """Add a user or, with `is_known`, change a password. The random `secret` is used if the cluster has none yet.
 
     Raises InvalidArgument, which names the field of ``raftmq.v1.SetUserRequest``, AlreadyExists, NotFound, and
     PreconditionFailed if there are `USERS_MAX` users.
@@ -191,7 +191,7 @@ def set_user(
     _check(verifiers)
     known = image.users.by_name.get(name)
     if known is not None and known.verifiers == verifiers:
-        return []  # salts are random: this is the same request once more
+        return []  # salts are random, so this is a retry of the same request
     if is_known and known is None:
         raise NotFound(f"there is no user {name} with a password", field="name")
     if not is_known and known is not None:
@@ -214,7 +214,7 @@ def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
     """
     check_name(key.user, "user")
     if key.key_id in image.users.keys:
-        return []  # ids are random: this is the same request once more
+        return []  # ids are random, so this is a retry of the same request
     if len(image.users.keys_of(key.user)) >= KEYS_OF_USER_MAX:
         raise PreconditionFailed(f"{key.user} has {KEYS_OF_USER_MAX} access keys: withdraw one first", field="user")
     if len(image.users.keys) >= KEYS_MAX:

@@ -124,9 +124,9 @@ class Core:
     def may_campaign(self) -> bool:
         """Whether this replica may start an election: it is a voter, and is not suspect.
 
-        That includes a voter that its newest configuration removes, as long as that is not known to be committed: no
-        replica but it may hold that entry, and no other log may then be as up to date (dissertation, section 4.2.2). It
-        does not count itself, because votes are counted by the newest configuration.
+        This includes a voter that the newest configuration removes, until that configuration is known to be committed.
+        The voter may be the only replica with that entry, and then no other log is as up to date (dissertation, section
+        4.2.2). It does not count its own vote, because votes are counted by the newest configuration.
         """
         in_doubt = self.memberships.since(self.commit_index)
         return not self.suspect and any(self.me in membership.all_voters for membership in in_doubt)
@@ -140,7 +140,7 @@ class Core:
     def set_term(self, term: Term, vote: ReplicaId | None = None) -> None:
         """Enter a higher term. Unsent replies to appends of an older term are dropped, since they are of no use."""
         assert term > self.term, f"term would fall from {self.term} to {term}"
-        self.merge_leader_contact()  # the timer runs from there, and who led is forgotten now
+        self.merge_leader_contact()  # before the leader is forgotten, since the timer runs from its last contact
         self.hard_state = HardState(term, vote)
         self.leader = None
         replies = self.outbox.send_after_persist

@@ -1,9 +1,9 @@
 """Forced reconfiguration, which lets a group continue after it has permanently lost a majority of its replicas.
 
-It is used for nothing else.
+It has no other use.
 
-Raft cannot tell a majority that is lost from one that is cut off; the operator who orders this can, and takes
-responsibility for it. Two steps, each of them durable before the next:
+Raft cannot tell a lost majority from one that is cut off. The operator who orders the recovery can, and takes
+responsibility for it. There are two steps, and the first must be durable before the second:
 
     1.  every replica that is left *stands back* in a new term above all that any of them knows: it is suspect from
         then on, neither votes nor stands, and takes nothing from a leader of an older term
@@ -61,7 +61,7 @@ class ForcedReconfiguration:
     _core: Core
 
     def stand_back(self, term: Term, now: Tick) -> None:
-        """Enter `term` as a follower (step 1).
+        """Enter `term` as a suspect follower (step 1).
 
         Raises MembershipRefused if this replica knows of it or of a later term.
         """

@@ -1,7 +1,7 @@
 """The leader role, which replicates and commits entries and confirms reads (Raft, sections 5.3, 5.4, 6 and 8).
 
-Its own disk is a voter like any other: its match index is what ``persisted`` reported. Appends may leave
-before that (dissertation, section 10.2.1), so a follower's disk may well be first.
+The leader's own disk is a voter like any other, whose match index is what ``persisted`` reported. Appends may be sent
+before that (dissertation, section 10.2.1), so a follower may persist an entry first.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class ReadRounds:
     number n has thereby confirmed every round up to n. Numbers only rise within a term and answers carry the term, so
     an answer to an older round, to a retry, or from another term can never confirm a newer request.
 
-    Nothing is asked before an entry of the leader's own term is committed: until then its commit index may be behind
-    what an earlier leader has already acknowledged.
+    No round starts before an entry of the leader's own term is committed, because until then its commit index may be
+    behind what an earlier leader has acknowledged.
 
     An instance serves one term. It holds the requests that wait for a round, and the rounds that wait for a quorum.
     """
@@ -332,7 +332,7 @@ class Leader(RoleBehaviour):
         heard = quorum_value(core.membership, self._last_contact)
         if heard is None:
             return False
-        # It is heard at every moment where this replica is the only voter, which it need not be for the whole term.
+        # A sole voter always counts as heard, but this replica need not stay the sole voter for the whole term.
         self._quorum_until = Tick(min(heard, core.now) + core.election_timeout)
         return core.now < self._quorum_until
 

@@ -1,6 +1,6 @@
 """The core's view of the log, which holds only the term of each index and no entries.
 
-Terms never fall along a log, so a handful of *runs* (term, first index) says all there is:
+Terms never decrease along a log, so a few *runs* of (term, first index) describe it completely:
 
     index   start-1 | start ...                         last
     term        2   |   2   2   2   4   4   4   4   7   7

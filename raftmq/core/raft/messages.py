@@ -9,8 +9,8 @@
     leader     -- InstallSnapshot --->  follower     (the *order* to fetch one; the bytes go another way)
     leader     -- TimeoutNow -------->  follower     (leadership transfer; dissertation, section 3.10)
 
-Every message names its sender, its target and the sender's term. Nothing else may be assumed of delivery:
-messages may be lost, late, doubled and reordered.
+Every message names its sender, its target and the sender's term. Nothing else may be assumed of delivery: messages may
+be lost, delayed, duplicated and reordered.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class VoteReply(Message):
 class AppendEntries(Message):
     """Entries after (``prev_index``, ``prev_term``), which must match the receiver's log; may be empty.
 
-    ``admission``: how often the leader had admitted newcomers in its term when it admitted the receiver; 0: it was a
+    ``admission`` is the number of the membership change in the leader's term that added the receiver, or 0 if it was a
     member all along.
     """
 
@@ -125,8 +125,8 @@ class AppendOrder:
     The host reads entries [``first``, ``last``] (or fewer: at least one where ``first <= last``, at most ``max_bytes``
     of them unless a single one is larger), checks each against ``runs``, builds the message and calls
     ``RaftNode.sent``. An empty range (``last == first - 1``) is a message without entries: a probe, or a new commit
-    index. An order is only good in the pass it was taken in, and while ``term`` is the node's term and ``first`` is not
-    below the log start.
+    index. An order is valid only in the pass in which it was taken, and while ``term`` is the node's term and ``first``
+    is not below the log start.
     """
 
     target: ReplicaId

@@ -60,9 +60,10 @@ REPLIES = (VoteReply, AppendReply, HeartbeatReply)
 def admits(core: Core, message: Message) -> bool:
     """Whether `message` is for this replica, well formed, and from a replica that may send it.
 
-    Peers may be old, removed, misled or hostile: what cannot come from a correct replica is dropped here, so that the
-    roles may rely on the rest. Requests for votes and appends do not consult the configuration: a replica that is
-    behind may not know yet that their sender is a member (Raft, section 6). Replies do: only members are counted.
+    Peers may be outdated, removed, misconfigured or hostile. Whatever cannot come from a correct replica is dropped
+    here, so that the roles can rely on the rest. Vote requests and appends are not checked against the configuration,
+    because a lagging replica may not know yet that their sender is a member (Raft, section 6). Replies are checked, so
+    only members are counted.
     """
     if message.target != core.me or message.source == core.me or not 0 <= message.term < LIMIT:
         return False
@@ -151,7 +152,7 @@ class Transitions:
         if not self._core.campaign_allowed():
             self.follow()
             self._core.forget_leader()
-            self._core.draw_full_timer()  # also after a death: it is the host that is waited for
+            self._core.draw_full_timer()  # even after a leader's death, since the wait is for the host
             return
         standing = PreCandidate(self._core)
         self._enter(standing)
@@ -176,15 +177,15 @@ class Transitions:
 class RaftNode(ForcedReconfiguration):
     """One replica of a Raft group. The module docstring gives the caller's contract.
 
-    ``last_contact(member)``: the newest tick at which the host knows that `member` was alive *and agreed with this
-    replica on the present term and leader* of this group (a very old tick if never). For a follower it is asked about
-    the leader, for a leader about its followers. Its answer is merged (max) with what the core saw itself, whenever the
-    core must decide whether someone is alive: at its own deadlines and before it answers a vote.
+    ``last_contact(member)`` returns the latest tick at which the host knows that `member` was alive *and agreed with
+    this replica on the current term and leader* of this group, or a very old tick if it never did. A follower asks
+    about the leader, and a leader about its followers. The core takes the later of this tick and its own whenever it
+    must decide whether a replica is alive: at its own deadlines, and before it answers a vote request.
 
-    ``campaign_allowed()``: asked before every pre-vote. If the host says no, it calls ``campaign`` later.
+    ``campaign_allowed()`` is called before every pre-vote. If it returns False, the host calls ``campaign`` later.
 
-    ``adaptive_timeout(leader)``: how long the host would wait now for a sign of that leader, or (None) for the answers
-    of a majority. Where that is longer than the configured election timeout, it takes its place: see ``RaftConfig``.
+    ``adaptive_timeout(leader)`` returns how long the host would now wait to hear from that leader or, given None, from
+    a majority. If that is longer than the configured election timeout, it replaces it. See ``RaftConfig``.
 
     A *suspect* replica (``InitialState.suspect``: its disk may have lost synced entries) never campaigns and grants
     neither votes nor pre-votes. It is cleared when a leader of a term at or above the raised one has committed an entry
@@ -219,8 +220,8 @@ class RaftNode(ForcedReconfiguration):
     def set_clock(self, now: Tick) -> None:
         """Advance the clock without acting on it.
 
-        Call this before sending anything. Timeouts are counted from the core's idea of the present, and the last input
-        of an idle group was long ago.
+        Call this before sending anything. Timeouts are counted from the core's clock, which in an idle group was last
+        set long ago.
         """
         self._core.advance_clock(now)
 
@@ -280,7 +281,7 @@ class RaftNode(ForcedReconfiguration):
     def transfer_leadership(self, target: ReplicaId, now: Tick) -> None:
         """Stop proposals, bring `target` up to date, tell it to campaign; give up after one election timeout.
 
-        Raises NotLeader, TransferRefused (unknown, learner, suspect or self).
+        Raises NotLeader, or TransferRefused if the target is unknown, a learner, suspect or this replica.
         """
         self._core.advance_clock(now)
         self._leader().transfer_leadership(target)
@@ -311,8 +312,8 @@ class RaftNode(ForcedReconfiguration):
 
         Its progress returns to PROBE.
 
-        What it acknowledged before stays counted (it was durable), but is probed again. A new process is not in sync
-        before its first answer (``member_suspect``): its disk may have lost what the one before had synced.
+        Its earlier acknowledgements still count, because they were durable, but it is probed again. A new process is
+        not in sync before its first response (``member_suspect``), because its disk may have lost synced entries.
         """
         if isinstance(self._core.role, Leader):
             self._core.role.member_restarted(member, is_new_process)
@@ -348,10 +349,10 @@ class RaftNode(ForcedReconfiguration):
     def begin_install(self, meta: SnapshotMeta) -> bool:
         """Return whether a snapshot that was ordered earlier is still needed. The call may produce a new Ready.
 
-        To be asked right before the host puts it in place of the log: meanwhile the log may have caught up, and the
-        snapshot would throw away what this replica has acknowledged. It may also be of a term that this replica has
-        not heard of, which says the same as any message of that term: no log may hold an entry of a term that its
-        replica never entered, and who leads in an older one leads no more.
+        Call this just before the snapshot replaces the log. The log may have caught up meanwhile, and the snapshot
+        would then discard entries that this replica has acknowledged. The snapshot may also have a term that this
+        replica does not know yet, which has the same effect as any message of that term: no log may hold an entry of a
+        term that its replica never entered, and a leader of an older term steps down.
         """
         core = self._core
         if not core.wants_snapshot(meta):
@@ -364,8 +365,8 @@ class RaftNode(ForcedReconfiguration):
 
         `log` describes the entries that came with the snapshot and can be sent to others, or is None if there are none.
 
-        Everything that the log held is gone: it ended before the snapshot, or conflicted with it (otherwise
-        ``begin_install`` said no, and the host did nothing but call this). Readies taken before are durable too.
+        The previous log is gone entirely, since it ended before the snapshot or conflicted with it. (Otherwise
+        ``begin_install`` returned False, and the host only calls this method.) All earlier Readies are durable too.
         """
         core = self._core
         if not core.install(meta, log) and meta.index > core.commit_index:
@@ -483,7 +484,7 @@ class RaftNode(ForcedReconfiguration):
         """The number of messages dropped as forged since the start, for a term that no correct cluster can reach."""
         return self._core.terms_refused
 
-    # cheap views, for the host's every round
+    # cheap views, which the host reads in every round
     @property
     def term(self) -> Term:
         return self._core.term

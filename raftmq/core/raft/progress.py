@@ -47,13 +47,14 @@ class Progress:
 
     Invariants: ``match_index < next_index``; ``match_index`` never falls; the window is empty unless REPLICATE.
 
-    What a member acknowledged in this term stays true in this term: it was durable when it said so, and a follower
-    never truncates what it holds in common with its leader. A disk that lost it is another replica, or is suspect and
-    comes back with a higher term, which ends this leader's. A replica that is removed and comes back to the same disk,
-    empty, within the term is named like the one before: it is admitted again, with a progress of its own, and only
-    answers to messages of this ``admission`` count for it. That must be the leader's number, and not one that the
-    replica gives itself: an answer of the one before may be all that has been heard when it is looked at, and whatever
-    lowered the match index later, an entry could have been committed by then.
+    What a member acknowledged in this term stays true in this term: it was durable then, and a follower never truncates
+    what it shares with its leader. A disk that lost it is a different replica, or is suspect and returns with a higher
+    term, which ends this leader's term.
+
+    A replica that is removed and then re-added, empty, on the same disk within the term has the same id as before. It
+    gets a new Progress, and only replies to messages of the new ``admission`` count for it. The leader must choose that
+    number, not the replica. Otherwise a reply from the earlier incarnation could be the only one heard so far, and
+    could commit an entry before anything lowered the match index again.
     """
 
     config: RaftConfig
@@ -63,7 +64,9 @@ class Progress:
     stretched: Callable[[int], int] = int
     """Scales a timeout by the adaptive election timeout. See ``Core.stretched``."""
     admission: int = 0
-    """The number of the membership change that added the member in this term, or 0 if it was there at the election."""
+    """The number of the membership change that added the member in this term, or 0 if it was a member at the
+    election.
+    """
     match_index: LogIndex = LogIndex(0)
     state: ProgressState = ProgressState.PROBE
     suspect: bool = False
@@ -87,7 +90,7 @@ class Progress:
     """REPLICATE: the window has stalled, and one more append must follow it even if it is full."""
     _notified_at: Tick = Tick(0)
     _notify_due: Tick | None = None
-    """REPLICATE: until then a new commit index waits for entries to travel with. None: it does not wait."""
+    """In REPLICATE, the tick until which a new commit index waits for entries to carry it, or None if it does not."""
     _entries_sent_at: Tick = Tick(0)
     _moved_at: Tick = Tick(0)
     """REPLICATE: when the window was last empty, last got shorter, or was last checked for a loss."""
@@ -238,9 +241,9 @@ class Progress:
 
         It costs nothing with the next entries, but a round trip on its own.
 
-        A producer that waits for each acknowledgement sends its next record in about the time that the last one took to
-        its commit, so the new index waits for twice that: longer where the cluster is slow, which extra messages would
-        make slower still. It waits a heartbeat interval at most.
+        A producer that waits for each acknowledgement sends its next record after about the commit latency of the last
+        one, so the new index waits for twice that. It thus waits longer in a slow cluster, which extra messages would
+        slow down further, but never longer than a heartbeat interval.
         """
         if self._notify_due is None and self.state is ProgressState.REPLICATE:
             delay = self.config.commit_notify_delay
@@ -336,7 +339,7 @@ class ProgressTracker:
     def membership_changed(self) -> None:
         """Track the current members. New ones are probed at the end of the log, and reply with where to continue."""
         core, known = self._core, self._progress
-        self._admissions += 1  # the first time these are no newcomers: all of them have number 0
+        self._admissions += 1  # on the first call, all members get admission number 0
         self._progress = {
             member: known.get(member)
             or Progress(core.config, LogIndex(core.log.last + 1), core.now, core.stretched, admission=self._admissions)
@@ -420,7 +423,7 @@ class ProgressTracker:
         index = core.applied_index
         term, membership = core.log.term_at(index), core.memberships.at(index)
         if term is None or membership is None:
-            return  # right after a restart the applied state is older than what is known of it: it catches up
+            return  # just after a restart, the applied index is below the known log; it will catch up
         progress.snapshot_ordered(index, core.now)
         meta = SnapshotMeta(index, term, membership)
         core.send_now(InstallSnapshot(core.me, member, core.term, meta, progress.admission))

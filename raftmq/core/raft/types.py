@@ -115,7 +115,7 @@ class InitialState:
     ``memberships`` are (log index, configuration) pairs, ascending: first the newest one at or below
     ``commit_index`` (index 0: the configuration the group was created with), then every later one in the log.
 
-    ``suspect``: this disk may have lost synced entries. The host has already raised ``hard_state.term`` above
+    ``suspect`` means that this disk may have lost synced entries. The host has already raised ``hard_state.term`` above
     every term in which this replica may have voted or acknowledged; see ``RaftNode``.
     """
 

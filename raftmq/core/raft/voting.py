@@ -56,9 +56,9 @@ def _goes_first(rival: RequestVote, core: Core) -> bool:
     """Return whether this replica must yield its pre-vote to `rival`, which has a later term, a longer log, or else the
     lower id.
 
-    Where messages take nearly as long as timers differ, all voters ask at once. All would be granted their pre-votes,
-    vote for themselves, and do the same again a timeout later. Of those that hear each other, only one goes on now.
-    To stand back is always safe, and a timer runs in case the rival does not win.
+    If message latency is close to the spread of the timers, all voters start a pre-vote at once. All would win it, vote
+    for themselves, and repeat that a timeout later. With this rule, only one of the voters that hear each other
+    continues. Yielding is always safe, and a timer runs in case the rival does not win.
     """
     ours = core.term + 1, core.log.last_term, core.log.last
     theirs = rival.term, rival.last_term, rival.last_index

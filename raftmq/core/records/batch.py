@@ -494,7 +494,7 @@ HASH_SLOTS = 16_384
 
 
 def slot_of(key: bytes) -> int:
-    """Hash slot of `key`, 0 to 16,383."""
+    """Return the hash slot of `key`, from 0 to 16,383."""
     return binascii.crc_hqx(key, 0) % HASH_SLOTS
 
 

@@ -53,7 +53,7 @@ class CorruptEntry(ValueError):
 
 
 def crc32c(data: bytes) -> int:
-    """CRC-32C (Castagnoli, RFC 3720) of `data`."""
+    """Return the CRC-32C (Castagnoli, RFC 3720) of `data`."""
     return int(google_crc32c.value(data))
 
 
@@ -146,7 +146,7 @@ def next_chain(previous_chain: bytes, fixed: bytes, inline: bytes) -> bytes:
 
 
 def chain_follows(previous_chain: bytes, entry: LogEntry) -> bool:
-    """True where `entry` was sealed on top of a log whose chain is `previous_chain`."""
+    """Return whether `entry` was sealed on top of a log whose chain hash is `previous_chain`."""
     return next_chain(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain
 
 

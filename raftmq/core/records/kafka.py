@@ -257,7 +257,7 @@ def _unsnappy_block(block: bytes, limit: int) -> bytes:
             raise CorruptBatch(f"the records inflate to more than {RAW_SIZE_MAX} bytes")
         return bytes(cramjam.snappy.decompress_raw(block))
     except cramjam.DecompressionError as error:
-        raise RuntimeError(error) from None  # as lz4 says it
+        raise RuntimeError(error) from None  # the error type that lz4 raises
 
 
 def _unzstd(data: bytes) -> bytes:

@@ -151,7 +151,7 @@ encode_indexed = _INDEXED.pack
 def encode_record(record: types_pb2.Record, offset: int, wall_ms: int) -> tuple[bytes, bytes]:
     """Return the value of a record's row and its hash. `wall_ms` is the record's append time."""
     if record.HasField("offset_delta"):
-        record.ClearField("offset_delta")  # its offset says that, whatever a producer has written there
+        record.ClearField("offset_delta")  # the row's offset replaces whatever a producer has written there
     body = _HEAD.pack(_SINGLE_FORMAT, wall_ms) + record.SerializeToString()
     value = body + _CRC.pack(crc32c(body))
     return value, blake2b(_OFFSET.pack(offset) + value, digest_size=HASH_BYTES).digest()

@@ -120,7 +120,7 @@ def encode_records(keys: Sequence[bytes | None], values: Sequence[bytes]) -> byt
     """Encode each key and value as ``encode_record`` does, and join the results."""
     if keys.count(None) < len(keys):
         return b"".join([encode_record(key, value) for key, value in zip(keys, values, strict=True)])
-    if len(set(map(len, values))) == 1:  # as with many a program's records: all begin alike
+    if len(set(map(len, values))) == 1:  # values of equal size, a common case, share one prefix
         beginning = _before_value(len(values[0]))
         return beginning + beginning.join(values)
     return b"".join([_before_value(len(value)) + value for value in values])
@@ -304,7 +304,7 @@ def _fields(descriptor: Descriptor) -> dict[int, Field]:
 
 
 def _has_lists(descriptor: Descriptor, above: tuple[Descriptor, ...]) -> bool:
-    """Whether a message can be large by the elements of its lists. `above`: the messages that contain it."""
+    """Return whether a message type contains lists, which can make it large. `above` has the types that contain it."""
     return descriptor in above or any(
         field.is_repeated or (field.message_type is not None and _has_lists(field.message_type, (*above, descriptor)))
         for field in descriptor.fields

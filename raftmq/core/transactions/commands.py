@@ -49,7 +49,7 @@ class End:
     new_producer_id: ProducerId
     keep_epoch: bool = False
     numbered: bool = False
-    """With `keep_epoch`: it gets a number. See ``transaction.End``."""
+    """Whether the transaction marker gets a number, which applies only with `keep_epoch`. See ``transaction.End``."""
 
 
 @frozen
@@ -99,7 +99,7 @@ TransactionsCommand = Trim | Changes
 _CLASSES: dict[str, type[Change]] = {
     "begin": TakeOver, "enlist": Enlist, "end": End, "abort": Abort, "finish": Finish, "forget": Forget,
 }  # fmt: skip
-"""By their fields in ``TransactionChange``."""
+"""The change classes, keyed by their fields in ``TransactionChange``."""
 _FIELDS = {cls: name for name, cls in _CLASSES.items()}
 
 

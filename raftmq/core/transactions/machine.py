@@ -36,7 +36,7 @@ class TransactionsMachine(StateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.transactions: dict[str, Transaction] = {}
-        """By id."""
+        """The transactions, keyed by transactional id."""
         self.unsettled: dict[str, None] = {}
         """The ids whose transaction is open or has participants that do not know its end yet, oldest first."""
         self._dirty: set[str] = set()

@@ -91,7 +91,7 @@ class Transaction:
     state: State = State.EMPTY
     partitions: frozenset[TopicPartition] = frozenset()
     groups: frozenset[str] = frozenset()
-    """Consumer groups."""
+    """The consumer groups that are enlisted in the transaction."""
     started_tick: int = 0
     """When the open, or last, transaction began; log tick."""
     started_ms: int = 0

@@ -206,8 +206,9 @@ class Routed:
     offsets: Sequence[int]
     remove: bool
     parked_ticks: Sequence[int] = ()
-    """The log tick at which each was parked. A record that was parked again since needs another copy, and is ignored.
-    Empty: not compared. (Wall stamps are not unique: they may stand still.)"""
+    """The log tick at which each record was parked. A record that was parked again since then needs another copy, and
+    is ignored. If this is empty, nothing is compared. Wall-clock times would not be unique, since they may stand still.
+    """
 
 
 @frozen
@@ -238,7 +239,7 @@ class Cause(IntEnum):
     """Why records are swept. The numbers are in the log."""
 
     EXPIRED = 1
-    """They are older than the group allows. Leased ones expire when they come back; redriven ones never do."""
+    """The records are older than the group allows. Leased ones expire when they return, and redriven ones never do."""
     OVERFLOWED = 2
     """The group is too deep. Only the newest ``keep`` ready and waiting records stay."""
     PURGED = 3
@@ -377,9 +378,9 @@ class Status(IntEnum):
     PARKED = 4
     """The record was parked instead of requeued, because it has failed or was delivered too often."""
     DROPPED = 5
-    """Like PARKED, in a group that drops such records."""
+    """The record was dropped where PARKED would apply, because the group drops such records."""
     ALREADY_PROCESSED = 6
-    """It was acknowledged, but its key had been remembered as processed before."""
+    """The record was acknowledged, but its key was already recorded as processed."""
 
 
 @frozen

@@ -380,7 +380,7 @@ class Breaker:
         self.failures = failures
         """The number of consecutive failures."""
         self.until = until
-        """Log tick until which nothing is leased; 0: it has not opened since the last success."""
+        """The log tick until which nothing is leased, or 0 if the breaker has not opened since the last success."""
 
     def succeeded(self) -> None:
         """Record an acknowledgement, which closes the breaker."""

@@ -429,7 +429,7 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
         idle = list(islice(group.idle(0, below, delayed=False), min(excess, most)))
         return commands.Swept(pass_over(group, 0, idle, how, now), excess <= most)
     if group.parks(how):
-        below = Offset(min(below, group.frontier))  # among unseen offsets may be some without a message
+        below = Offset(min(below, group.frontier))  # some unseen offsets may hold no message
     idle = list(islice(group.idle(group.expired_below if op.cause is Cause.EXPIRED else 0, below), most + 1))
     is_done = len(idle) <= most
     reached = below if is_done else idle.pop()

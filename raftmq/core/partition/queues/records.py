@@ -67,7 +67,7 @@ class Records:
 
     def __init__(self) -> None:
         self.keys = Column("Q")
-        """Hash of the key; 0: none."""
+        """The hash of each record's key, or 0 if it has none."""
         self.lanes = Column("Q")
         self.due = Column("Q")
         """The delivery time, as twice the milliseconds, plus 1 if they are log ticks. 0 means immediately."""
@@ -318,7 +318,7 @@ class HeldRecords:
         """The total size of the held records."""
         self.changed: set[int] = set()
         self.closed: set[int] = set()
-        """Offsets that a group has closed: perhaps nobody needs them any more."""
+        """Offsets that a group has closed, whose copies may no longer be needed."""
 
     def __contains__(self, offset: int) -> bool:
         return offset in self.records

@@ -49,12 +49,12 @@ class QueueSettings:
     """The settings of a queue group, as the controller decided them. See ``raftmq.core.metadata.queue_groups``."""
 
     version: int = 1
-    """It grows with every change, and settings with an older version are rejected."""
+    """The version rises with every change, and settings with an older version are rejected."""
     ordering: Ordering = Ordering.NONE
     lease_ms: int = 30_000
     """The duration of a lease whose grant specifies none. It is at least 1."""
     attempts_max: int = 10
-    """Failures after which a record is parked or dropped. 0: without limit."""
+    """The number of failures after which a record is parked or dropped. 0 means no limit."""
     at_end: AtEnd = AtEnd.PARK
     backoff_first_ms: int = 1000
     """How long a record that failed is kept back after its first failure, at most `backoff_max_ms`."""
@@ -82,19 +82,22 @@ class QueueSettings:
     version.
     """
     rules: int = 0
-    """0: as before cluster version 6. RULES: one entry applies at most ``DUE_MAX`` changes by time alone, and a waiting
-    record counts as scheduled only until its time has come. TIMED_RULES: also, the time of each record's first delivery
-    is kept, and a late acknowledgement does not count before earlier records of its key. Grows within a version."""
+    """The version of the rules by which partitions decide. It can rise without a change of `version`.
+
+    0 selects the rules before cluster version 6. With RULES, one entry applies at most ``DUE_MAX`` time-driven changes,
+    and a waiting record counts as scheduled only until it is due. With TIMED_RULES, the time of each record's first
+    delivery is also kept, and a late acknowledgement does not count before earlier records of its key.
+    """
     parks_expired: bool = False
     """Records that expire are parked instead of closed."""
     parks_overflowed: bool = False
     """Records that exceed the depth limit are parked instead of closed."""
     deliveries_max: int = 0
-    """A record that comes back after this many deliveries is parked or dropped; each redrive allows as many more. 0:
-    without limit.
+    """A record that comes back after this many deliveries is parked or dropped; each redrive allows as many more. 0
+    means no limit.
     """
     priority_turns: int = 0
-    """One in this many deliveries takes the oldest ready record, whatever its priority and lane. 0: none."""
+    """One in this many deliveries takes the oldest ready record, whatever its priority and lane. 0 disables this."""
     late_acks: bool = False
     """An acknowledgement counts after its lease has ended, unless the record is leased again."""
 
