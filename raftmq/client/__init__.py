@@ -72,7 +72,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        if name == "blocking":  # programs with an event loop, and commands, need none of it
+        if name == "blocking":  # imported lazily, since asynchronous applications and commands do not need it
             return import_module(f"{__name__}.blocking")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

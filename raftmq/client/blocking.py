@@ -37,7 +37,7 @@ from typing import (
 )
 
 from raftmq.client._blocking.parts import BlockingMessage, Facade, WaitingParts, named, waited
-from raftmq.client._blocking.parts import Inner as Inner  # a name of former versions
+from raftmq.client._blocking.parts import Inner as Inner  # kept for compatibility
 from raftmq.client._blocking.table import BlockingTable, WithTables
 from raftmq.client._blocking.transactions import BlockingTransaction
 from raftmq.client._consume.commits import RebalanceCallback
@@ -167,7 +167,7 @@ class BlockingProducer(Facade[Producer]):
         try:
             if self._client_thread.is_here:
                 self.flush()
-        except SystemExit:  # of a callback: the other records are still delivered
+        except SystemExit:  # raised by a callback; the other records are still delivered
             self.flush()
             raise
         finally:

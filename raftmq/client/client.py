@@ -470,6 +470,5 @@ def _credentials(tls: str | os.PathLike[str] | Tls) -> Credentials:
 
 
 def _may_connect_later(error: RaftmqError) -> bool:
-    """Whether connecting again may help. A certificate that is refused now will be refused again, and a port stays what
-    it is."""
+    """Return whether connecting again may help, which it does not after a rejected certificate or a wrong port."""
     return may_retry_read(error) and not isinstance(error, TlsFailed | WrongPort)

@@ -252,8 +252,10 @@ class GroupConsumer:
         return not owned.is_leaving and owned.key not in self._pauses
 
     def _give(self, owned: Owned, after: int) -> None:
-        """Note that the program now works on the records of `owned` below the offset `after`. Once a batch is used up,
-        the other partitions come first."""
+        """Record that the application now processes the records of `owned` below the offset `after`.
+
+        Once a batch is used up, the other partitions come first.
+        """
         self._hand, self._after_hand = owned, after
         self._hand_free.clear()
         if self._transaction_reads is not None:
@@ -415,7 +417,7 @@ class GroupConsumer:
         """Return the partitions that this consumer reads or is about to read."""
         return {key: owned.topic_id for key, owned in self._owned.items() if not owned.is_lost} | dict(self._taking)
 
-    if not TYPE_CHECKING:  # names of former versions, which no editor is to suggest
+    if not TYPE_CHECKING:  # deprecated names, hidden from editors
         assigned, lost, failed, reading = _take_assignment, _lose, _fail, _read_now
 
     def __dir__(self) -> list[str]:
@@ -449,7 +451,7 @@ class GroupConsumer:
                 failure.__cause__ = error
                 self._fail(failure)
                 return
-            except (SystemExit, KeyboardInterrupt) as error:  # of a callback: it ends the program, not this task alone
+            except (SystemExit, KeyboardInterrupt) as error:  # raised by a callback to exit the application
                 self._fail(error)
                 return
             await self._due.wait()

@@ -177,7 +177,7 @@ class Producer:
         are_bytes = type(value) is bytes and (key is None or type(key) is bytes)
         is_plain = are_bytes and not (headers or timestamp_ms) and partition is None
         if is_plain and len(value or b"") + len(key or b"") < self._max_record_bytes // 2:
-            return  # as most records
+            return  # the common case
         size = encode(NewRecord(value, key, headers, timestamp_ms), self._router.metadata.clock).size
         topic = self._router.metadata.image.topics.get(self.topic) or self._topic
         if topic is not None and size > (most := self._record_bytes(topic)):

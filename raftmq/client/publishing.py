@@ -59,7 +59,7 @@ def raise_failure(published: Published) -> None:
         "appended": ",".join(taken),
     }
     if taken or any(topic.receipts for topic in published.failed):
-        error.outcome = Outcome.UNKNOWN  # of the whole publish
+        error.outcome = Outcome.UNKNOWN  # the outcome of the whole publish
     raise error
 
 
@@ -471,6 +471,6 @@ def _receipts(response: broker_pb2.ProduceResponse) -> list[types_pb2.Receipt]:
     for result in response.results:
         if result.HasField("error"):
             error = grpc_status.from_message(result.error)
-            error.outcome = Outcome.UNKNOWN  # of the whole call: other partitions have their records
+            error.outcome = Outcome.UNKNOWN  # for the whole call, since other partitions stored their records
             raise error
     return [result.receipt for result in response.results]

@@ -96,7 +96,7 @@ class QueueWorker:
         """The key runs with messages that wait for an earlier one, and so are not in `_ready`."""
         self._demand = Demand(settings.prefetch)
         self._capacity = self._demand.most
-        # Invariant: room + reserved room + messages held = the most that are held.
+        # Invariant: free capacity + reserved capacity + messages held = the prefetch limit.
         self._reserved = 0
         self._changed = asyncio.Event()
         self._wants_messages = asyncio.Event()
@@ -111,7 +111,7 @@ class QueueWorker:
         self._error: RaftmqError | None = None
         self._is_closing = False
         self._has_warned = False
-        """The warning that the program drops messages without settling them has been logged."""
+        """Whether the warning about messages that the application drops without settling them has been logged."""
         self._affinity = LoopAffinity("the worker")
         self._loop: asyncio.AbstractEventLoop
         self._leases: Leases
@@ -374,7 +374,7 @@ class QueueWorker:
                 while not is_due:
                     self._wants_messages.clear()
                     await self._wants_messages.wait()
-                    is_due = self._wanted() > 0  # polls that were woken at the same time may have reserved all room
+                    is_due = self._wanted() > 0  # polls that were woken together may have reserved all capacity
                 count = max(1, self._wanted() // len(self._polls))
                 reserved = _Reservation(self, count)
                 try:
@@ -402,8 +402,10 @@ class QueueWorker:
         self._changed.set()
 
     async def _wait_at(self, partition: int, count: int) -> int:
-        """Poll until there are messages. Returns their number; 0 also if the program no longer asks for any: other
-        workers are to get the next messages."""
+        """Poll until there are messages, and return their number.
+
+        Returns 0 if the application no longer asks for any, so that other workers get the next messages.
+        """
         poll = asyncio.create_task(self._receive(partition, count, None), name=f"raftmq-queue-wait-{partition}")
         self._waiting.add(poll)
         try:
@@ -431,7 +433,9 @@ class QueueWorker:
         return len(messages)
 
     def _add(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
-        """Add the messages of an answer to this worker's. Returns the surplus, which the program will not need soon."""
+        """Add the messages of a response to the buffer, and return the surplus that the application will not
+        need soon.
+        """
         if not messages:
             return messages
         fitting = self._capacity if self._demand.is_ahead else self._wanted()
@@ -447,7 +451,7 @@ class QueueWorker:
         return messages[len(kept) :]
 
     def _schedule_idle_check(self) -> None:
-        """Release messages that the program does not ask for soon, so that other workers get them."""
+        """Release messages that the application does not ask for soon, so that other workers get them."""
         due = self._demand.idle_at(self._lease_s)
         if self._idle is not None:
             if self._idle_due <= due:
@@ -501,7 +505,7 @@ class QueueWorker:
         if surplus := self._add(messages):
             self._release(surplus)
 
-    if not TYPE_CHECKING:  # names of former versions, which no editor is to suggest
+    if not TYPE_CHECKING:  # deprecated names, hidden from editors
         asked, settler, freed = polled, _settler, _freed
         forget = let_go = _forget
         abandoned = passed_over = _abandoned
@@ -573,7 +577,7 @@ class ReceiveCalls:
         async def attempt() -> tuple[queue_pb2.ReceiveResponse, float]:
             sent = loop.time()
             wait_ms = request.max_wait.ToMilliseconds()
-            acks = [] if wait_ms else settler.take_acks()  # one that waits would keep them waiting for their answers
+            acks = [] if wait_ms else settler.take_acks()  # a long poll would delay the acknowledgements' results
             request.acks[:] = [message.token for message in acks]
             try:
                 response = await self._router.to_partition(

@@ -139,7 +139,7 @@ class QueueMessage:
         self._is_in_transaction = False
         """Whether an open transaction will acknowledge the message."""
         self._processing: contextlib.AbstractContextManager[object] | None = None
-        """The ``async with`` block that the program is in."""
+        """The ``async with`` block that the application is in."""
         self.delivery = Delivery(self.topic, self.partition, self.offset, self.token, lease)
         """The worker's internal state for the message."""
         self.is_settled = False
@@ -253,7 +253,7 @@ class QueueMessage:
             self._worker._leases.watch(self.delivery)
 
     async def _give_back(self) -> None:
-        """Release the message, which the program has not seen: that counts as no delivery."""
+        """Release a message that the application has not seen, which does not count as a delivery."""
         self._leave_key()
         try:
             await self._worker._settler(self.partition).give_back(self.token)
@@ -375,7 +375,7 @@ class QueueMessage:
         """
         await self._find_settle_error()
         if error is self._settle_error and isinstance(error, Unavailable):
-            self.settled()  # nobody has taken the verdict for long: the message comes again when its lease has run out
+            self.settled()  # no node accepted the settlement in time; it is redelivered when the lease expires
         if self.is_settled:
             return True
         is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_cancelled()

@@ -126,7 +126,7 @@ class Table(Mapping[K, V]):
         """
         self._present()
         ends = await self._reader.ends()
-        self._present()  # which may have ended meanwhile
+        self._present()  # raises if the table has failed meanwhile
         await self._reader.has_returned(ends)
 
     async def close(self) -> None:
@@ -204,7 +204,7 @@ class Table(Mapping[K, V]):
 
     def _apply(self, batch: ConsumedBatch) -> None:
         records, read_key = self._records, self._read_key
-        # Only then records of a key may be in several.
+        # Only then can a key have records in several partitions.
         have_others = len(self._reader.partitions) > 1
         changed: list[K] = []
         for record in batch.records:
@@ -327,7 +327,7 @@ class _Reader(Consumer):
                 fetcher.start()
 
     async def _wait(self) -> None:
-        self.tell()  # the last offsets may have no records: then no batch brings the news
+        self.tell()  # the last offsets may have no records, so no batch would complete the waits
         await super()._wait()
 
     def _is_past(self, ends: Mapping[int, int]) -> bool:

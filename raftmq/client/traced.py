@@ -120,7 +120,7 @@ class TracedProducer(Producer):
             try:
                 receipt = await put(headers=joined(headers, send_span.headers))
             except MessageTooLarge:
-                receipt = await put(headers=headers)  # without ours it may be within the limits
+                receipt = await put(headers=headers)  # it may fit the limits without the trace headers
         return send_span.followed(receipt)
 
     def send_nowait(
@@ -174,7 +174,7 @@ class TracedProducer(Producer):
         send_span, context = self._send_span, tracing.context.get_current()
         if send_span is None or not send_span.is_open or send_span.context is not context:
             send_span = _SendSpan(tracing, self.topic, context)
-            # Without a span around them records have nothing to do with each other: each begins a trace.
+            # Without an enclosing span, records are unrelated, so each starts its own trace.
             is_shared = tracing.trace.get_current_span(context).get_span_context().is_valid
             self._send_span = send_span if is_shared else None
         send_span.begin(count)

@@ -79,7 +79,7 @@ class BlockingTransaction(Facade[Transaction]):
             }
         record = (value, key, partition, headers, timestamp_ms)
         self._posts.append(_PostedRecord(producer, producer._present_context(), record, schedule))
-        if len(self._posts) == 1:  # of two threads that wake it at once, or not at all, `_drain_posted` makes good
+        if len(self._posts) == 1:  # if two threads both wake it, or neither does, `_drain_posted` recovers
             self._thread.soon(self._start_pump)
         elif len(self._posts) > POSTED_MAX:
             self._thread.run(self._drain_posted())
@@ -146,5 +146,5 @@ class BlockingTransaction(Facade[Transaction]):
             self._pump.cancel()
         self._posts.clear()
         for reading in self._reading:
-            reading.forget_unseen()  # it comes again
+            reading.forget_unseen()  # the record is redelivered
         await self._inner.__aexit__(type(error), error, error.__traceback__)

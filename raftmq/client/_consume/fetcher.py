@@ -120,7 +120,7 @@ class PartitionFetcher:
         self.trimmed = 0
         """Number of offsets skipped because their records were removed; only if the consumer chose to skip them."""
         self.passed_to = 0
-        """No record is to be read between the last one that the consumer got and this offset. 0: not known."""
+        """No readable record lies between the last one that the consumer got and this offset. It is 0 if unknown."""
         self.error: RaftmqError | None = None
         self._router = router
         self._settings = settings
@@ -254,7 +254,7 @@ class PartitionFetcher:
         poll that it has fallen behind.
         """
         settings = self._settings
-        was_idle, self._is_idle = self._is_idle, False  # after a failure the partition is to be heard of soon
+        was_idle, self._is_idle = self._is_idle, False  # after a failure, the partition should respond again soon
         if not was_idle or settings.rack:
             yield min(settings.max_wait_ms, BUSY_WAIT_MS)
             return
@@ -279,7 +279,7 @@ class PartitionFetcher:
 
     def _may_retry(self, error: RaftmqError) -> bool:
         if isinstance(error, UnknownPartition) and self._router.metadata.image.topic_id(self.topic) == self._topic_id:
-            return True  # no topic loses partitions: the node has yet to hear of this one
+            return True  # topics never lose partitions, so the node has not learned of this one yet
         if isinstance(error, (UnknownTopic, UnknownPartition)):
             # The node that answered may have stale metadata, unless the refreshed metadata says the same.
             return self._router.metadata.image.has_partition(self.topic, self.partition) and not self._is_replaced()

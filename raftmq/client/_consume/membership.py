@@ -169,7 +169,7 @@ class Membership:
         self._blocked_s = 0.0
         """For how many seconds the event loop was blocked, since the last heartbeat that was answered in time."""
         self._ended = 0.0
-        """When the last heartbeat ended and the next was due; 0: no heartbeat has ended yet."""
+        """When the last heartbeat ended and the next was due, or 0 if none has ended yet."""
         self._has_overslept = False
         """This member lost its last session because the event loop was blocked."""
         self._task: asyncio.Task[None] | None = None
@@ -414,7 +414,7 @@ class Membership:
 
 
 def _surely_failed(call: asyncio.Future[Any]) -> bool:
-    """Whether the call has ended, and was surely not applied."""
+    """Return whether the call has ended and was certainly not applied."""
     error = call.exception() if call.done() and not call.cancelled() else None
     return isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED
 

@@ -60,9 +60,9 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     # A node may restart with another IP address under the same host name, as a pod does. The name is resolved again
     # after this time; by default gRPC would dial the old address for half a minute.
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
-    # A cut cable causes no error: only pings leave packets that are not acknowledged, and the kernel waits for them as
-    # long as the second option says. The third limits the answer to a ping, which waits behind all that the connection
-    # carries; a silent node is found sooner (link.py).
+    # A cut cable causes no error. Only pings leave unacknowledged packets, which the kernel waits for as long as the
+    # second option says. The third limits the wait for a ping's reply, which queues behind all other data on the
+    # connection. link.py detects a silent node sooner.
     ("grpc.keepalive_time_ms", 5_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.ping_timeout_ms", 60_000),
@@ -117,7 +117,7 @@ class Load(NamedTuple):
     received: int = 0
     """The maximum size of the response in bytes."""
     limit_ms: int | None = None
-    """Longest time for the call, even on a slow connection; None: no limit."""
+    """The maximum duration of the call, even on a slow connection, or None for no limit."""
 
 
 class NodeChannel:

@@ -22,8 +22,9 @@ from raftmq.errors import Outcome, Unavailable
 
 class _Process:
     with_channels = 0
-    """The process in which a channel was first opened; 0: none was opened. After fork() the threads of gRPC do not
-    exist in the child, and their locks stay locked: calls hang or end by a signal, also on new channels."""
+    """The pid of the process that first opened a channel, or 0 if none has. After fork(), gRPC's threads do not exist
+    in the child and their locks stay locked, so calls hang or crash, even on new channels.
+    """
     is_child = False
     """Whether this process was made by fork() after this module was imported."""
 
@@ -182,7 +183,7 @@ class LoopThread:
         self._process = os.getpid()
         self._loop = asyncio.new_event_loop()
         self._waits: set[Future[Any]] = set()
-        """One for each thread of the program that waits in `run`."""
+        """One future for each application thread that waits in `run`."""
         self._exit: BaseException | None = None
         self._left: frozenset[Future[Any]] = frozenset()
         """The waits that `_exit` has ended."""
@@ -197,7 +198,7 @@ class LoopThread:
             try:
                 self._loop.run_forever()
             except (SystemExit, KeyboardInterrupt) as error:
-                self.leave(error)  # the loop goes on: the program has yet to close what it has opened
+                self.leave(error)  # the loop keeps running, since the application has yet to close what it opened
 
     @property
     def is_here(self) -> bool:

@@ -122,7 +122,7 @@ class Session:
         try:
             await self.refused(self.metadata, self._channel)
         except Unauthenticated:
-            pass  # the next call tells
+            pass  # the next call reports the error
         except RaftmqError:
             self._renew_in(RENEW_AGAIN_S)
 

@@ -45,7 +45,7 @@ class ClusterClock:
 
     def __init__(self) -> None:
         self._ahead_ms: float | None = None
-        """How far the cluster's time is ahead of ``elapsed_ms``; None: no node has reported the time."""
+        """How far the cluster's time is ahead of ``elapsed_ms``, or None until a node has reported the time."""
 
     def synchronize(self, time_ms: int, asked_ms: float) -> None:
         """Synchronize with a node whose clock showed `time_ms` for a request sent at `asked_ms` (by ``elapsed_ms``).

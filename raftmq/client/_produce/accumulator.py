@@ -93,8 +93,8 @@ class ProducerBatch:
         self.last_rejection: RaftmqError | None = None
         """Why the last attempt was rejected. An attempt that the end of the delivery time cuts short does not count."""
         self.error: RaftmqError | None = None
-        """Why the batch has failed for good."""
-        # As the loop's ``create_future``, without a call of a Python function for each.
+        """The error with which the batch has failed permanently."""
+        # Equivalent to the loop's ``create_future``, but without a Python function call per future.
         self._create_future: Callable[[], asyncio.Future[Any]] = partial(asyncio.Future, loop=loop)
         self.finished: asyncio.Future[None] = self._create_future()
         self.whole = whole
@@ -182,7 +182,7 @@ class ProducerBatch:
 
     @property
     def is_divisible(self) -> bool:
-        """Whether the batch may be split: it surely was not applied, and need not be appended as a whole."""
+        """Whether the batch may be split: it certainly was not applied, and need not be appended as a whole."""
         return self.outcome is Outcome.NOT_APPLIED and self.whole is None and self.count > 1
 
     def halves(self) -> tuple[ProducerBatch, ProducerBatch]:

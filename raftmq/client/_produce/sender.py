@@ -80,7 +80,7 @@ class ProducerIdManager:
         self._newest: Identity | None = None
         self._next = SingleFlight("raftmq-producer-id", self._ask)
         self._failure: RaftmqError | None = None
-        """Error of the last attempt to get an identity; None: it succeeded."""
+        """The error of the last attempt to get an identity, or None if it succeeded."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
         """Return an identity other than `stale`: the newest one, or one with a new epoch if `stale` is the newest.
@@ -284,7 +284,7 @@ class PartitionSender:
     # -- probe
 
     async def _probe(self) -> bool:
-        """Try the first batch, alone, until it is accepted (True) or has failed for good (False)."""
+        """Send the first batch alone until it is accepted or fails permanently, and return whether it was accepted."""
         assert not self._window
         if not self._sealed:
             self.seal()
@@ -310,7 +310,8 @@ class PartitionSender:
             if not (isinstance(error, MessageTooLarge) and self._divide(batch)):
                 if isinstance(error, DeadlineExceeded) and batch.last_rejection is not None:
                     error = too_late(batch.last_rejection, self._settings.delivery_timeout_ms)
-                elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):  # the time is over
+                # The delivery timeout has expired.
+                elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):
                     error = too_late(batch.last_error or error, self._settings.delivery_timeout_ms)
                 self._give_up(batch, error)
             return False
@@ -370,9 +371,9 @@ class PartitionSender:
             b.fail(Unavailable("an earlier batch failed while this one was in flight", outcome=b.outcome))
 
     def _divide(self, batch: ProducerBatch) -> bool:
-        """Split the first batch, which is too large.
+        """Split the first batch, which is too large, and return whether that was possible.
 
-        Returns False if it may have been applied and must keep its sequence.
+        It is not if a batch may have been applied, because such a batch must keep its sequence number.
         """
         if not batch.is_divisible or any(b.outcome is not Outcome.NOT_APPLIED for b in self._sealed):
             return False

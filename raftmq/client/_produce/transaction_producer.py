@@ -42,7 +42,7 @@ class TransactionProducer(Producer):
         self._open = True
 
     def fail(self, error: RaftmqError) -> None:
-        """Fail all records with `error`, and stop sending for good; `stopped` is still to be awaited."""
+        """Fail all records with `error`, and stop sending permanently. The caller must still await `stopped`."""
         self._open = False
         self._budget.close()
         for _, sender in sorted(self._senders.items()):

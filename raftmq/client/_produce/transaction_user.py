@@ -191,7 +191,7 @@ class TransactionUser:
         try:
             await self._end(self._settings.within_ms, commit=True)
         except TransactionAborted as error:
-            raise with_outcome(error, Outcome.NOT_APPLIED) from None  # whatever became of earlier attempts
+            raise with_outcome(error, Outcome.NOT_APPLIED) from None  # regardless of the outcome of earlier attempts
         except RaftmqError as error:
             if error.outcome is Outcome.NOT_APPLIED:
                 raise
@@ -237,7 +237,7 @@ class TransactionUser:
         except PreconditionFailed as error:
             if type(error) is not PreconditionFailed:
                 raise
-            await self._end(within_ms, commit=True)  # the same end once more only tells how to go on
+            await self._end(within_ms, commit=True)  # repeating the commit only returns the next identity
         except UnknownTransaction:
             self._transaction, self._is_doubtful = None, False
 

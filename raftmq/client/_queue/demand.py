@@ -27,16 +27,16 @@ class Demand:
         self.most = PREFETCH_MAX if prefetch is None else prefetch
         """The maximum number of messages that the worker holds."""
         self.asking = 0
-        """Tasks of the program that wait for a message."""
+        """The number of application tasks that wait for a message."""
         self._adapts = prefetch is None
         self._ahead = 0 if prefetch is None else prefetch
         self._may_ask = True
         """The program is expected to ask soon, though no task waits: it has just begun, or has stopped waiting."""
         self._is_idle = False
         self._work_s = 0.0
-        """Mean time from when the program gets a message to when it asks for the next one; 0: not measured yet."""
+        """The mean time from delivering a message until the application asks for the next, or 0 if not measured yet."""
         self._seen = 0.0
-        """When the program last asked for a message, or got one."""
+        """When the application last asked for a message or received one."""
         self._given = 0.0
 
     def widen(self, tasks: int) -> int:
@@ -88,7 +88,7 @@ class Demand:
         return self._seen + (IDLE_S if self._adapts and not self._may_ask else max(IDLE_S, lease_s))
 
     def be_idle(self) -> None:
-        """Fetch nothing until the program asks."""
+        """Fetch nothing until the application asks for a message."""
         self._is_idle, self._may_ask = True, False
         if self._adapts:
             self._ahead = 0

@@ -108,7 +108,7 @@ class KeyRun:
     # -- acknowledgements, in order ----------------------------------------------------------------------------------
 
     async def until_acknowledged(self) -> None:
-        """Return when all messages before the program's are done. Raises LeaseExpired where one of them may not be."""
+        """Wait until all messages before the current one are acknowledged. Raises LeaseExpired if one may not be."""
         await self._is_idle.wait()
         if self.is_broken:
             raise _overtakes()

@@ -25,7 +25,7 @@ ABANDONED_MAX = 10_000
 RETRY_S = 0.1
 """Pause after an extension that failed."""
 BLOCKED_S = 1.0
-"""An event loop that is late by this, and by a third of a lease, was blocked by the program."""
+"""An event loop that is late by this, and by a third of a lease, was blocked by the application."""
 LONG_LEASES = 10
 """Work that takes more leases than this is logged."""
 
@@ -44,7 +44,7 @@ class Lease:
 
     @property
     def left_ms(self) -> int:
-        """For how many milliseconds the lease surely lasts; 0: it may have run out."""
+        """The milliseconds for which the lease is certain to last. At 0, it may have expired."""
         elapsed_ms = (self.loop.time() - self.since) * 1000
         return max(0, self.length_ms - math.ceil(elapsed_ms))
 
@@ -64,9 +64,9 @@ class Delivery:
     token: bytes
     lease: Lease
     taken: float | None = None
-    """When the program got the message; None: the message is prefetched."""
+    """When the application received the message, or None while it is only prefetched."""
     abandoned: float | None = None
-    """When the program dropped the message without settling it."""
+    """When the application dropped the message without settling it."""
     uses_capacity: bool = True
     """Whether the message counts against the prefetch limit, because the application has not finished it."""
     is_logged: bool = False

@@ -29,7 +29,7 @@ IN_FLIGHT_MAX = 2
 TOKENS_MAX = 1_000
 """The maximum number of tokens in a request, not counting those that must go with the last one."""
 ERROR_BYTES_MAX, REASON_BYTES_MAX = 1024, 128
-"""Most bytes of an error text, and of the reason for parking, that the broker accepts."""
+"""The broker's size limits, in bytes, for an error text and for the reason for parking."""
 
 
 class SettleKind(Enum):
@@ -127,7 +127,10 @@ class Settler:
         return callback
 
     def give_back(self, token: bytes) -> asyncio.Future[SettleResult]:
-        """Release a message that the program has not seen. The future raises as that of `settle`."""
+        """Release a message that the application has not seen.
+
+        The future raises the same errors as that of `settle`.
+        """
         callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
         self._pending.append(PendingSettle(_UNDELIVERED, token, b"", callback))
         self._wake()
