@@ -163,7 +163,7 @@ LIMIT_S = 5
 
 
 def explain_unknown_name(error: Exception) -> CommandError | None:
-    """Return the message for an error that an unknown host name causes; None: the error has another cause."""
+    """Return the message for an error that an unknown host name caused, or None if it has another cause."""
     host = error.metadata.get("host", "") if isinstance(error, RaftmqError) else ""
     if not host or not (why := why_unresolved(host)):
         return None
@@ -177,7 +177,7 @@ def explain_unknown_name(error: Exception) -> CommandError | None:
 
 
 def why_unresolved(host: str) -> str:
-    """Return why a host name cannot be resolved; empty: it can be resolved, or is an address."""
+    """Return why a host name cannot be resolved, or "" if it resolves or is an address."""
     reasons = [f"no answer from a name server within {LIMIT_S} s"]
 
     def look_up() -> None:

@@ -14,7 +14,7 @@ _LISTEN = "0A"  # the kernel's number of the TCP state, as /proc/net/tcp prints 
 
 
 def obstacle(address: Address) -> str:
-    """Return why no listener can be opened at an address now, in words that follow the address; empty: it can."""
+    """Return why an address cannot be listened on now, as words that follow the address, or "" if it can."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         # Connections of a node that has just ended do not count; a listener that shares its port (SO_REUSEPORT) does.
@@ -35,8 +35,10 @@ def obstacle(address: Address) -> str:
 
 
 def holder(port: int) -> str | None:
-    """Return ``pid 123 (python -m something)`` for the process that listens on a TCP port; None: another user's, or
-    there is no /proc."""
+    """Describe the process that listens on a TCP port, as in ``pid 123 (python -m something)``.
+
+    Returns None if it belongs to another user, or if there is no /proc.
+    """
     sockets = {f"socket:[{inode}]" for inode in _listening_inodes(port)}
     if not sockets:
         return None

@@ -147,7 +147,7 @@ def _open_what_is_closed() -> None:
 
 
 def main() -> None:
-    """Entry point of the ``raftmq`` script and of ``python -m raftmq``. Does not return."""
+    """Run the ``raftmq`` script or ``python -m raftmq``. This does not return."""
     try:
         _open_what_is_closed()
         # Imports make no garbage, and the collector would look at all that they have made, again and again.

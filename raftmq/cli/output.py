@@ -61,7 +61,7 @@ def size(count: int) -> str:
 
 
 def nodes(numbers: Iterable[int]) -> str:
-    """Name nodes: node 1; nodes 1, 2."""
+    """Format node numbers for a message, as in "node 1" or "nodes 1, 2"."""
     known = sorted(numbers)
     return f"node{'' if len(known) == 1 else 's'} {', '.join(map(str, known))}"
 
@@ -85,7 +85,7 @@ def say(text: str) -> None:
 
 
 def show_result(document: object, readable: RenderableType, *, as_json: bool) -> None:
-    """Print a result as JSON, or as people read it; a text may have any brackets."""
+    """Print a result as JSON or in readable form. Brackets in a plain text are not taken for markup."""
     if as_json:
         show_json(document)
     else:
@@ -101,7 +101,7 @@ def show_list(
     nothing: str,
     document: Callable[[Any], object] = asdict,
 ) -> None:
-    """Print a table of what was found, or all of it as JSON; or `nothing`, as a notice, where that is none."""
+    """Print the items as a table or as JSON. If there are none, the table is replaced by the notice `nothing`."""
     if as_json:
         show_json([document(one) for one in found])
     elif found:
@@ -126,10 +126,9 @@ def printable(text: str) -> str:
 def table(
     title: str, columns: Sequence[str], rows: Iterable[Sequence[object]], *, markup: bool = False
 ) -> RenderableType:
-    """Build a table.
+    """Build a table. Columns whose heading begins with ``#`` are aligned right.
 
-    Columns whose heading begins with ``#`` are aligned right. With `markup`, cells may have colours, and the caller
-    must have escaped all untrusted text in them.
+    With `markup`, cells may have colours, and the caller must have escaped all untrusted text in them.
     """
     cells = [[str(cell) if markup else escape(printable(str(cell))) for cell in row] for row in rows]
     return _FittedTable(title, columns, cells)

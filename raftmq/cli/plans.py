@@ -44,8 +44,7 @@ def tables(plan: OperationPlan) -> RenderableType:
 
 
 def afterwards(operation: OperationDescription) -> str:
-    """Say which commands undo an operation that was planned, or bring replicas to a new node. Empty: there is nothing
-    to say."""
+    """Describe the commands that undo a planned operation or bring replicas to a new node, or return "" if none do."""
     plan, node = operation.plan, operation.node_id
     if operation.kind == "add_node":
         return f"afterwards 'raftmq cluster balance' gives node {node} its share of the replicas"

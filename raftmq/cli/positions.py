@@ -45,7 +45,7 @@ def now_of(client: Client) -> datetime:
 async def check_reached(
     client: Client, topic: str, position: Position | None, partitions: Sequence[int] | None, option: str
 ) -> None:
-    """Raise CommandError for an offset beyond the end of each partition in `partitions` (None: of the whole topic).
+    """Raise CommandError for an offset beyond the end of every partition in `partitions`, or of the topic if None.
 
     Such an offset would skip all records, and is mostly a time in milliseconds, or a date. An offset that a single
     partition has reached is accepted for all partitions.
@@ -95,7 +95,7 @@ class OffsetRanges:
         """First and last offset of each run, in the order of acknowledgement: not always by offset."""
 
     def add(self, topic: str, partition: int, first: int | None, count: int = 1) -> None:
-        """Add `count` records, from offset `first` on; None: unknown, of old duplicates or with acks NONE."""
+        """Add `count` records from offset `first` on. The offset is None for old duplicates and with acks NONE."""
         if first is None:
             return
         runs = self._runs[topic, partition]

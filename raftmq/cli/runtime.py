@@ -70,8 +70,10 @@ GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The queue g
 
 
 def confirm(question: str) -> None:
-    """Ask before something that cannot be undone. Raises typer.Abort where the answer is no, and CommandError where
-    nobody can answer."""
+    """Ask for confirmation of an irreversible action.
+
+    Raises typer.Abort if the answer is no, and CommandError if there is no one to ask.
+    """
     try:
         agreed = typer.confirm(question)
     except typer.Abort:
@@ -140,7 +142,7 @@ class Target:
 
     @property
     def named(self) -> tuple[int, ...]:
-        """The nodes of the configuration file; none where addresses were given."""
+        """The nodes of the configuration file, or none if addresses were given instead."""
         return () if self.bootstrap else tuple(node.id for node in self._cluster().nodes)
 
     def _cluster(self) -> ClusterConfig:
@@ -163,7 +165,7 @@ class Target:
 
     @property
     def tls(self) -> Path | raftmq.Tls | None:
-        """The certificates for connections to the nodes; None: plain text."""
+        """The certificates for connections to the nodes, or None for plain text."""
         if named := os.environ.get(TLS_VARIABLE):
             return Path(named)
         return None if self.bootstrap else certificates(self._cluster())

@@ -27,7 +27,7 @@ from raftmq.common.health.health import numbers, openness
 from raftmq.common.health.health import unready as unready
 
 _NEW_CLUSTER = 1
-"""As in ``metadata.features``, which commands do not import: it needs the server."""
+"""A copy of the value in ``metadata.features``, which commands do not import because it needs the server."""
 _COLOURS = {Level.HEALTHY: "green", Level.DEGRADED: "yellow", Level.UNAVAILABLE: "red"}
 
 

@@ -28,7 +28,7 @@ _WITH_TOPIC_OPTION = ("acl", "exchange", "group")
 
 
 def suggestion_for(arguments: Sequence[str]) -> str:
-    """Return how a command line that was refused is written here, if it has a word of other tools; else ""."""
+    """Return raftmq's spelling of a rejected command line that uses a word of other tools, or "" if there is none."""
     if not arguments:
         return ""
     verb, *others = arguments

@@ -54,7 +54,7 @@ WHY_AFTER_SECONDS = 3.0
 _POLL_SECONDS = 0.1
 _CALL_SECONDS = 1.0
 _LOGIN_SECONDS = 10.0
-"""It waits for the cluster's secret, which a new cluster has yet to make."""
+"""The timeout of a login, which has to wait until a new cluster has created its secret."""
 _ALL = broker_pb2.GetMetadataRequest()
 _WHO = grpc.StatusCode.UNAUTHENTICATED
 
@@ -110,7 +110,7 @@ class LocalCluster:
         return ",".join(str(self.config.node(node).client_address) for node in self.nodes)
 
     def pid(self, node: NodeId) -> int | None:
-        """Process id of a node; None if it does not run."""
+        """Return the process id of a node, or None if it is not running."""
         child = self._children.get(node)
         if child is not None and child.poll() is None:
             return child.pid
@@ -123,8 +123,10 @@ class LocalCluster:
         return None if config_file == str(self.config_file) else config_file
 
     def exit_status(self, node: NodeId) -> int | None:
-        """Exit status of the last process that this object started for a node; negative: the signal that ended it;
-        None: it has not ended."""
+        """Return the exit status of the last process that this object started for a node, or None if it still runs.
+
+        A negative status is the signal that ended it.
+        """
         child = self._children.get(node)
         return self._statuses.get(node) if child is None else child.poll()
 
@@ -273,8 +275,10 @@ class LocalCluster:
             await asyncio.sleep(_POLL_SECONDS)
 
     async def _amiss(self, nodes: Sequence[NodeId], settled: _Settled) -> tuple[NodeId, str, bool] | None:
-        """Return a node that is not ready, why, and whether it gives no answer; None: all are ready. One that does not
-        answer comes before the others, which may be waiting for it."""
+        """Return a node that is not ready, the reason, and whether it is unresponsive, or None if all are ready.
+
+        An unresponsive node is reported first, because the others may be waiting for it.
+        """
         waiting = None
         for node in nodes:
             response = await self._ask(node)
@@ -332,12 +336,12 @@ class LocalCluster:
         return (("authorization", f"Bearer {session.token}"),)
 
     async def _why_it_waits(self, node: NodeId) -> str:
-        """Return what keeps a node from being in the cluster, as its HTTP port reports; empty: no reason is known."""
+        """Return what keeps a node out of the cluster according to its HTTP port, or "" if no reason is known."""
         _, _, reason = (await self._readyz(node)).partition("[-] cluster: ")
         return reason.partition("\n")[0].removeprefix("not in a cluster yet").removeprefix(": ")
 
     async def _readyz(self, node: NodeId) -> str:
-        """Return the answer of a node's HTTP port, with its status; empty: there is none."""
+        """Return the response of a node's HTTP port with its status, or "" if there is none."""
         address = self.config.node(node).http_bind
         try:
             async with asyncio.timeout(_CALL_SECONDS):

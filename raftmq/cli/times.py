@@ -17,7 +17,7 @@ import typer
 _SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _SPAN = re.compile(r"(\d+)([smhd])")
 _SINCE_1970 = {10: 1, 13: 10**3, 16: 10**6, 19: 10**9}
-"""By the number of digits of a time since 1970, within `_YEARS`: how many of its units make a second."""
+"""Maps the number of digits of a Unix timestamp within `_YEARS` to its units per second."""
 _TOGETHER = {8: "%Y%m%d", 12: "%Y%m%d%H%M", 14: "%Y%m%d%H%M%S"}
 _YEARS = range(2001, 2100)
 
@@ -36,7 +36,7 @@ class When(NamedTuple):
 def time_of(text: str, now: datetime, *, ahead: bool) -> datetime:
     """Parse a time; the result has a time zone. Raises ValueError, OverflowError.
 
-    `ahead`: a span such as 15m is counted forwards from `now`; else it is counted back.
+    With `ahead`, a span such as 15m is counted forwards from `now`, and otherwise backwards.
     """
     if match := _SPAN.fullmatch(text):
         span = timedelta(seconds=int(match[1]) * _SECONDS[match[2]])
@@ -49,8 +49,10 @@ def time_of(text: str, now: datetime, *, ahead: bool) -> datetime:
 
 
 def _shown_at(local: datetime) -> datetime:
-    """Return when clocks first show `local` or, if they are put forward past it, when they are put forward: Python
-    takes a time in the hour that they leave out for another time, an hour off."""
+    """Return when clocks first show `local` or, if daylight saving time skips it, when they are put forward.
+
+    Python would read a time in the skipped hour as another time, an hour off.
+    """
     found = local.timestamp()
     if datetime.fromtimestamp(found) - local > timedelta(seconds=1):
         seconds = range(int(local.replace(fold=1).timestamp()), int(found) + 1)
@@ -59,7 +61,7 @@ def _shown_at(local: datetime) -> datetime:
 
 
 def when_option(text: str | None, option: str) -> When | None:
-    """Parse an option with a future time; None: the option is not given. Raises typer.BadParameter."""
+    """Parse an option with a future time, or return None if it is not given. Raises typer.BadParameter."""
     epoch = datetime.fromtimestamp(0, UTC)
     if text is not None and _SPAN.fullmatch(text):
         with contextlib.suppress(OverflowError):
@@ -69,7 +71,7 @@ def when_option(text: str | None, option: str) -> When | None:
 
 
 def time_option(text: str | None, option: str, *, ahead: bool = False, now: datetime | None = None) -> datetime | None:
-    """Parse an option with a time; None: the option is not given. Raises typer.BadParameter."""
+    """Parse an option with a time, or return None if it is not given. Raises typer.BadParameter."""
     if text is None:
         return None
     try:
@@ -82,8 +84,10 @@ def time_option(text: str | None, option: str, *, ahead: bool = False, now: date
 
 
 def meant_by(digits: str) -> str:
-    """Return the time that `digits` seem to mean, as options take it: scripts often have a time since 1970, in seconds
-    to nanoseconds, or a date without hyphens. Empty: they seem to be no time."""
+    """Return the time that `digits` probably mean, in the syntax of options, or "" if they do not look like a time.
+
+    Scripts often pass a Unix timestamp, in seconds to nanoseconds, or a date without hyphens.
+    """
     try:
         if size := _SINCE_1970.get(len(digits)):
             found = datetime.fromtimestamp(int(digits) // size, UTC)

@@ -88,7 +88,7 @@ class Setting:
 
     @property
     def limits(self) -> str:
-        """The allowed values as a text for users. Empty: any value of this kind is allowed."""
+        """The allowed values as a text for users, or "" if any value of this kind is allowed."""
         if self.kind is Kind.CHOICE:
             return ", ".join(self.choices)
         if self.kind is Kind.BOOL:
@@ -145,8 +145,9 @@ class Setting:
             raise ValueError(f"{self.name} is {self.kind.in_code}, not {value!r}{hint}")
 
     def check(self, value: Value, prefix: str = "", *, low: int | None = None) -> None:
-        """Raise InvalidArgument if `value` is beyond the limits. `prefix`: what precedes the field's path in the
-        request. `low`: the lower limit, where another setting raises it.
+        """Raise InvalidArgument if `value` is out of range.
+
+        `prefix` precedes the field's path in the request, and `low` is the lower limit if another setting raises it.
         """
         low = self.low if low is None else low
         if self.kind is Kind.CHOICE and value not in self.choices:
@@ -209,8 +210,9 @@ class Schema(Generic[SettingsT]):
         return [f"{name}={self[name].text(value)}" for name, value in values.items()]
 
     def check(self, settings: SettingsT, prefix: str = "") -> None:
-        """Raise InvalidArgument for the first setting that is beyond its limits. `prefix`: what precedes the field's
-        path in the request.
+        """Raise InvalidArgument for the first setting that is out of range.
+
+        `prefix` precedes its path in the request.
         """
         for option in self:
             option.check(getattr(settings, option.name), prefix)
@@ -261,8 +263,10 @@ class Schema(Generic[SettingsT]):
         return found
 
     def write(self, values: Mapping[str, Value], message: Any, prefix: str = "") -> None:
-        """Write `values`, keyed by the settings' names, into `message`. Raises InvalidArgument, which names the setting
-        that there is not, or that cannot have its value."""
+        """Write `values`, keyed by the settings' names, into `message`.
+
+        Raises InvalidArgument, which names the setting that is unknown or has an invalid value.
+        """
         for name, value in values.items():
             if name not in self._settings:
                 raise InvalidArgument(self._no_setting(name), field=prefix + name)

@@ -155,7 +155,7 @@ def check_folder(
 
 @_usage_errors()
 def _plan(name: str, config: Path | None, duration: float | None, *, tls: bool) -> Experiment:
-    """Return the experiment of a name or file with what the user wants otherwise."""
+    """Load an experiment by name or file, and apply the user's overrides."""
     plan = experiment.load(experiment.find(name))
     if config is not None:
         plan = experiment.changed(plan, {"cluster": plan.cluster.like(load_config(config)).model_dump()})

@@ -92,7 +92,7 @@ async def _query_status(target: Target) -> status.Snapshot:
 
 
 async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status.Snapshot:
-    """Ask every node of the cluster for its state, and join the answers. `named`: nodes that must exist."""
+    """Ask every node for its state, and merge the responses. `named` lists nodes that must exist."""
     survey = await client.cluster.survey(named)
     cluster = survey.cluster
 

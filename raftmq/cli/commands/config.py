@@ -20,7 +20,7 @@ _COLOURS = {Severity.ERROR: "bold red", Severity.WARNING: "yellow"}
 
 @app.callback()
 def _group() -> None:
-    """Keeps 'check' a command of its own while there is no other."""
+    """Keep 'check' a subcommand, although it is the group's only one."""
 
 
 @app.command("check")

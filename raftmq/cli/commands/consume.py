@@ -176,7 +176,7 @@ def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
 
 @asynccontextmanager
 async def _committed_notice(client: Client, member: Membership) -> AsyncIterator[None]:
-    """Print where the group goes on if the output's reader ends early: `head` may have taken more than it shows."""
+    """Print where the group resumes if the output's reader exits early, since `head` may read more than it shows."""
     try:
         yield
     except BrokenPipeError:
@@ -229,7 +229,7 @@ class _Printer:
 
     @property
     def positions(self) -> str:
-        """The next offsets, as 'raftmq group commit' takes them; empty: nothing was printed."""
+        """The next offsets in the syntax of 'raftmq group commit', or "" if nothing was printed."""
         return " ".join(f"{topic}/{partition}={offset}" for (topic, partition), offset in sorted(self.next.items()))
 
 

@@ -88,8 +88,11 @@ async def _up(config: Path, detach: bool) -> None:
 
 
 async def _settle(cluster: LocalCluster, started: tuple[NodeId, ...]) -> CommandError | None:
-    """Wait until all nodes are ready. What keeps one from that is returned if there is a controller: the others go on,
-    since the cluster may need each of them. Without a controller, it is raised."""
+    """Wait until all nodes are ready.
+
+    If one is not, return the error as long as there is a controller, because the cluster may need each of the other
+    nodes. Without a controller, raise it.
+    """
     try:
         with output.notices.status(f"starting {output.nodes(started)}"):
             await cluster.wait_ready(cluster.nodes)

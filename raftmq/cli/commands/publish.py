@@ -143,7 +143,7 @@ class _Sender:
 async def _groups(sources: list[Path], reading: ReadOptions, *, steady: bool) -> AsyncIterator[list[bytes]]:
     """Yield the lines in groups of at most 500 lines and 256 KiB; a longer line is a group alone.
 
-    `steady`: the groups depend on the lines alone, because a second run with the same message id must form the same
+    With `steady`, the groups depend only on the lines, because a second run with the same message id must form the same
     groups. Otherwise a group does not wait for lines that the user has yet to type.
     """
     group: list[bytes] = []

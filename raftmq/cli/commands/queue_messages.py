@@ -100,7 +100,7 @@ async def receive(
 
 
 async def next_message(queue: QueueWorker, wait_ms: int) -> QueueMessage | None:
-    """Return a message that is there now, or the next that arrives within `wait_ms`; None: no message.
+    """Return an available message or the next one that arrives within `wait_ms`, or None if there is none.
 
     The wait begins when all partitions have answered the first poll, for which they have `LOOK_UP_S` seconds.
     """
@@ -332,7 +332,7 @@ async def peek(
 async def _peek(
     client: Client, where: tuple[str, str, int], state: State, offset: int, most: int
 ) -> tuple[list[PeekedMessage], int | None]:
-    """Return up to `most` messages of a partition, and the offset to go on from; None: no more messages."""
+    """Return up to `most` messages of a partition, and the offset to continue from, or None at the end."""
     found: list[PeekedMessage] = []
     next_offset: int | None = offset
     while next_offset is not None and len(found) < most:

@@ -49,7 +49,7 @@ _Tables = Mapping[str, Sequence[_Row]]
 
 
 def layout_of(lines: Sequence[str], key: str | None, delimiter: str | None, *, final: bool) -> Layout | None:
-    """Return the layout of a file with these first lines; None: the next line may decide it. Raises RowError."""
+    """Detect a file's layout from its first lines, or return None if more lines are needed. Raises RowError."""
     above = 0
     if mark := SEP_LINE.fullmatch(lines[0]):
         above, delimiter = 1, delimiter or mark[1]
@@ -81,8 +81,7 @@ def layout_of(lines: Sequence[str], key: str | None, delimiter: str | None, *, f
 
 
 def find(names: Sequence[str], key: str) -> str | None:
-    """Return the column that `key` names, if need be with other blanks around it, or in other case; None: none, or
-    several."""
+    """Return the column that `key` names, ignoring spaces and case if necessary, or None unless exactly one matches."""
     if key in names:
         return key
     for fold in (str.strip, lambda name: name.strip().casefold()):
@@ -97,8 +96,10 @@ def no_column(key: str, names: Sequence[str], line: int | None = None) -> RowErr
 
 
 def _header_line(tables: _Tables, key: str, *, final: bool) -> int | None:
-    """Return the number of lines above the header, which has the column `key`, and may have titles above it; None: the
-    next lines may decide it. Raises RowError if there is no such column."""
+    """Return the number of title lines above the header, which has the column `key`.
+
+    Returns None if more lines are needed, and raises RowError if there is no such column.
+    """
     for rows in tables.values():
         if (at := _header_at(rows, key)) is not None:
             return rows[at].line
@@ -133,8 +134,10 @@ def _refuse_title(rows: Sequence[_Row]) -> None:
 
 
 def _by_columns(tables: _Tables, choose: Callable[[_Tables], str], *, final: bool) -> str | None:
-    """Return the delimiter that cuts the header and the rows below it into the same columns; None: the next lines may
-    decide it. Where several do, `choose` one. Raises RowError."""
+    """Return the delimiter that splits the header and the rows below it into the same columns.
+
+    If several do, `choose` picks one. Returns None if more lines are needed. Raises RowError.
+    """
     plain = next(iter(tables))
     several = [one for one, rows in tables.items() if rows and len(rows[0].fields) > 1]
     if not several:
@@ -242,7 +245,7 @@ class IncompleteRow(Exception):
 
 
 def given(lines: Iterable[str]) -> Iterator[str]:
-    """Yield lines for ``csv``, which asks for more where a quoted field has not ended. Raises GoesOn then."""
+    """Yield lines for ``csv``, and raise IncompleteRow if it asks for more because a quoted field has not ended."""
     yield from lines
     raise IncompleteRow
 

@@ -256,7 +256,7 @@ def _dialect(layout: Layout, quoting: Quoting) -> Dialect:
 
 
 def _fields(lines: Sequence[str], dialect: Dialect) -> list[str]:
-    """Return the fields of the first row; empty: the line is empty. Raises IncompleteRow, csv.Error."""
+    """Return the fields of the first row, or [] for an empty line. Raises IncompleteRow or csv.Error."""
     if len(lines) == 1 and '"' not in lines[0] and not dialect.skipinitialspace:  # most lines, in half the time
         line = lines[0].removesuffix("\n").removesuffix("\r")
         if line and "\r" not in line and "\n" not in line:

@@ -31,7 +31,7 @@ _MARKS = {
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
-"""By byte order mark. Longer marks come first: a mark of UTF-32 begins with one of UTF-16."""
+"""The encodings, keyed by byte order mark. Longer marks come first, since a UTF-32 mark begins with a UTF-16 one."""
 _NO_TEXT = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f\x7f]")
 """Control characters that text does not have: all but those of layout and, for colours, ESC."""
 _CR_OR_LF = re.compile(rb"\n|\r+")
@@ -202,7 +202,7 @@ class Lines:
         return True
 
     def _of_unmarked(self, head: bytes) -> str:
-        """Return the encoding of text without a byte order mark; empty: UTF-8. Raises RowError for an archive.
+        """Detect the encoding of text without a byte order mark, with "" for UTF-8. Raises RowError for an archive.
 
         Only text in UTF-16 has NUL bytes: every other byte of Latin letters.
         """
@@ -278,7 +278,7 @@ class Lines:
 
 
 def _is_text(head: bytes, codec: str, *, final: bool) -> bool | None:
-    """Whether the bytes after a byte order mark are a line of text; None: there is no line end yet."""
+    """Return whether the bytes after a byte order mark are a line of text, or None if no line has ended yet."""
     is_whole = True
     try:
         text = codecs.getincrementaldecoder(codec)().decode(head, final)

@@ -96,11 +96,11 @@ class Extras(NamedTuple):
     priority: int = 0
 
     def record(self, value: bytes | None, key: bytes | None, now_ms: int) -> NewRecord:
-        """Make a record. `now_ms`: the cluster's time (``Client.time_ms``)."""
+        """Build a record. `now_ms` is the cluster's time (``Client.time_ms``)."""
         return NewRecord(value, key, self.headers, None, *self.times(now_ms), self.priority)
 
     def times(self, now_ms: int) -> tuple[int, int]:
-        """Return `deliver_at_ms` and `expires_at_ms`; 0: no such time."""
+        """Return `deliver_at_ms` and `expires_at_ms`, each of which is 0 if it is not set."""
         deliver_at, expires_at = [0 if when is None else when.at(now_ms) for when in (self.deliver_at, self.expires_at)]
         return deliver_at, expires_at
 

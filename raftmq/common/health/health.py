@@ -66,21 +66,21 @@ class Finding:
 class Snapshot:
     """The state that a cluster's nodes reported at one moment.
 
-    ``cluster``: the state that the answers of all nodes give together. ``replicas``: the replicas of each node, as that
-    node describes them; None for a node that did not answer. ``survey``: the answer of each node; None: the nodes were
-    not asked one by one.
+    ``cluster`` is the state that the responses of all nodes give together. ``replicas`` has each node's own description
+    of its replicas, or None for a node that did not respond. ``survey`` has each node's response, and is None if the
+    nodes were not asked individually.
     """
 
     cluster: ClusterDescription
     replicas: Mapping[int, tuple[ReplicaDescription, ...] | None]
     unready: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
-    """By node: the reasons why it is not ready, as the node itself reports them."""
+    """The reasons why each node is not ready, as the node itself reports them."""
     survey: Survey | None = None
     taken: datetime = field(default_factory=lambda: datetime.now(UTC))
 
     @property
     def silent(self) -> Mapping[int, str]:
-        """Expected nodes that did not answer, each with the reason; empty: the reason is not known."""
+        """The expected nodes that did not respond, each with the reason, or "" if that is unknown."""
         if self.survey is not None:
             return self.survey.silent
         return {n.info.node_id: "" for n in self.cluster.nodes if self.replicas.get(n.info.node_id) is None}
@@ -114,7 +114,7 @@ class Snapshot:
         return None
 
     def returning(self, topic: str, partition: PartitionDescription, node: int) -> str:
-        """Return why a node's replica does not count as in sync yet; "": the replica counts, or its state is unknown.
+        """Return why a node's replica does not count as in sync yet, or "" if it does or its state is unknown.
 
         "suspect": the replica may have lost entries that it had acknowledged, and neither votes nor counts for a quorum
         until it has all entries again; "catching up": the replica runs, and is not in sync; "away": its node does not

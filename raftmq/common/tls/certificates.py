@@ -19,7 +19,7 @@ ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
 @frozen
 class Certificate:
     subject: str
-    """Its common name; for a client the name of its user."""
+    """The common name, which for a client is the name of its user."""
     names: tuple[str, ...]
     """DNS names and IP addresses that it stands for."""
     issuer: str

@@ -187,7 +187,10 @@ class NodeTls:
         given = self.version
 
         def newest() -> _Configuration | None:
-            """Called by a thread of gRPC's for each new connection, while all others wait."""
+            """Return the new TLS configuration, if any.
+
+            A gRPC thread calls this for each new connection while others wait.
+            """
             nonlocal given
             if given == self.version:
                 return None
@@ -284,7 +287,7 @@ class NodeTls:
                     self._report(error)
 
     def refresh(self) -> bool:
-        """Read the files again; whether something new is in use. Any thread may call this, one at a time."""
+        """Reread the files, and return whether new certificates are in use. Any thread may call this, one at a time."""
         try:
             pems = _read(self._files)
             if pems == self._pems:

@@ -171,7 +171,7 @@ class Controller:
     async def create_topic(self, spec: CreateTopic, timeout_ms: int, *, validate_only: bool = False) -> TopicRecord:
         """Create a topic, and wait until each partition has a leader. Raises as ``decide``, and if `spec` is invalid.
 
-        ``validate_only``: decide, but create nothing; the returned record is what would be created.
+        With ``validate_only``, nothing is created, and the returned record is what would be created.
         """
         self._leading()
         self._expect_nodes(spec.replication_factor or self._policy.replication_factor)

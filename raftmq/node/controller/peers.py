@@ -147,9 +147,8 @@ class PeerDiscovery:
         has_controller: Callable[[], bool],
         heard: Callable[[], None],
     ) -> None:
-        """Set up discovery.
-
-        `unreached` returns the nodes to which no stream is open, and `heard` is called when an address has changed.
+        """Set up discovery. `unreached` returns the nodes to which no stream is open, and `heard` is called when an
+        address has changed.
         """
         self.addresses: dict[NodeId, tuple[str, int]] = {}
         self.members: frozenset[NodeId] = frozenset()

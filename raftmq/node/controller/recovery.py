@@ -146,8 +146,10 @@ def _lost(replicas: Sequence[SurvivingReplica], nodes: Collection[ReplicaId]) ->
 
 
 def _completeness(one: SurvivingReplica) -> tuple[int, int, bool, int]:
-    """Sort key: last term, then last index, as in ``raft.forcing``. Between equal logs, a replica that votes comes
-    first, because it can lead at once; then the lowest node number."""
+    """Return the sort key of a replica: its last term, then its last index, as in ``raft.forcing``.
+
+    Between equal logs, a voter comes first because it can lead at once, and then the lowest node id.
+    """
     return one.last_term, one.last_index, one.votes, -one.replica.node
 
 
@@ -204,9 +206,8 @@ class Recovery:
         clock: Clock,
         heard_within_ms: int,
     ) -> None:
-        """Set up recovery.
-
-        A node counts as alive if it was heard within `heard_within_ms`, which always holds for a connected node.
+        """Set up recovery. A node counts as alive if it was heard within `heard_within_ms`, which always holds for a
+        connected node.
         """
         self.trouble = ""
         """Not empty if the other nodes have given up this node's disk: its replicas then take no further part."""

@@ -33,7 +33,10 @@ class MetadataTruncation:
         self._is_in_flight = False
 
     def propose_if_due(self, now: Tick) -> None:
-        """Must be called regularly on the leader. Raises NotLeader or Overloaded if the proposal is refused."""
+        """Propose a truncation if the metadata log is too large.
+
+        Call this regularly on the leader. Raises NotLeader or Overloaded if the proposal is rejected.
+        """
         replicas = self._local_partitions.replicas
         replica = replicas.group(CONTROLLER_GROUP)
         if self._is_in_flight or replica is None or replica.extents.size < self.log_bytes_max:

@@ -47,10 +47,10 @@ class Arrivals:
     """Receives requests within a timeout and, optionally, within the node's memory budget."""
 
     def __init__(self, largest: int, within_s: float, budget: Budget | None = None) -> None:
-        """Set the limits.
+        """Set the limits. `largest` is the maximum request size in bytes, and `within_s` is how long a request may take
+        to arrive.
 
-        `largest` is the maximum request size in bytes, and `within_s` is how long a request may take to arrive. Without
-        a limited `budget`, any number of requests may arrive at once.
+        Without a limited `budget`, any number of requests may arrive at once.
         """
         self._largest = largest
         self._within_s = within_s

@@ -372,8 +372,9 @@ _OF_ALL = 32
 
 
 _OF_THE_REST = 4
-"""It also covers at most 1/4 of what follows it. This is the precision of a partition's depth, however small the unread
-part of the log is."""
+"""An extent also covers at most 1/4 of what follows it. This is the precision of a partition's depth, however small the
+unread part of the log is.
+"""
 
 
 @frozen

@@ -386,9 +386,9 @@ class _Part:
     batches: list[BatchRow]
     next_offset: Offset
     began: Offset | None = None
-    """See ``Transactions.began``."""
+    """The first offset that ever belonged to a transaction, if any. See ``Transactions.began``."""
     known: Sequence[Aborted] = ()
-    """See ``Transactions.aborted``."""
+    """The partition's aborted transactions. See ``Transactions.aborted``."""
 
     @classmethod
     def of(cls, batches: list[BatchRow], offset: Offset, began: Offset | None, known: Sequence[Aborted]) -> _Part:

@@ -219,7 +219,7 @@ class Replica:
 
     @property
     def checkpoints_from(self) -> int | None:
-        """See ``LogEnd.checkpoints_from``."""
+        """The log tick at the start of the term, if time before it may be missing. See ``LogEnd.checkpoints_from``."""
         return self._end.checkpoints_from
 
     def voters(self) -> tuple[ReplicaId, ...]:

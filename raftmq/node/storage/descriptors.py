@@ -44,7 +44,7 @@ def limit() -> int:
 
 
 def for_store(limit: int) -> int:
-    """Table and blob files that RocksDB keeps open at most."""
+    """Return the maximum number of table and blob files that RocksDB keeps open."""
     return min(max(limit // 8 // STORE_STEP, 1) * STORE_STEP, STORE_MAX)
 
 

@@ -66,8 +66,10 @@ class Outcomes:
         self._now[replica.id] = term, {queue: tuple(counted) for queue, (_, counted) in queues.items()}
 
     def totals(self, places: Collection[Place]) -> Mapping[Place, Counter[Tally]]:
-        """End a round of readings of all partitions that this node leads, and return the sums. `places`: the queue
-        groups that still exist."""
+        """End a round of readings of all partitions that this node leads, and return the sums.
+
+        `places` has the queue groups that still exist.
+        """
         self._last, self._now = self._now, {}
         self._sums = {name: sums for name, sums in self._sums.items() if name in places}
         return self._sums

@@ -40,7 +40,7 @@ class Observer:
     tls: Path | None = None
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
     led: dict[NodeId, dict[str, tuple[int, int, int]]] = field(default_factory=dict)
-    """By node and partition: term, high watermark and group."""
+    """The term, high watermark and group of each partition that a node leads, keyed by node and partition."""
 
     def __post_init__(self) -> None:
         self.answering = dict.fromkeys(self.ports, False)

@@ -107,7 +107,7 @@ def entry(
     advertised_client_port: int | None = None,
     peer_overrides: Mapping[int, Address] | None = None,
 ) -> NodeEntry:
-    """Configure a node on loopback with its data in `directory`. `ports`: the client port, peer port and http port."""
+    """Configure a node on loopback with its data in `directory`. `ports` are the client, peer and HTTP ports."""
     client, peer, http = ports
     return NodeEntry(
         id=number,
@@ -185,8 +185,10 @@ async def wait_in_sync(client: Client, topic: str, timeout: float = 180.0) -> To
 async def wait_topic(
     client: Client, topic: str, is_ready: Callable[[TopicDescription], bool], complaint: str, timeout: float = 180.0
 ) -> TopicDescription:
-    """Return the first description that `is_ready` accepts. Raises the errors of `wait_in_sync`. `complaint`: the
-    reason in the text of the TimeoutError."""
+    """Return the first description that `is_ready` accepts.
+
+    Raises the errors of `wait_in_sync`, with `complaint` as the reason in a TimeoutError.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     while True:

@@ -170,7 +170,7 @@ class Oracle:
         self.counts: Counter[str] = Counter()
         self._values: dict[bytes, int] = {}
         self._positions: dict[tuple[str, Partition], tuple[int, int]] = {}
-        """By consumer: its session, and the offset that comes next in it."""
+        """Maps each consumer to its session and the next offset in that session."""
         self._polled = blake2b(digest_size=8)
         """A hash over every record that consumers received, in order."""
         self._heard = heard

@@ -82,7 +82,7 @@ class History:
 
     def __init__(self) -> None:
         self.chains: list[bytes] = [CHAIN_START]
-        """By log index; [0] is the hash before the first entry."""
+        """The chain hashes by log index. Index 0 is the hash before the first entry."""
         self.terms: list[Term] = [Term(0)]
         self._entries: list[LogEntry] = []
 

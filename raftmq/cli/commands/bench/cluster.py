@@ -66,8 +66,10 @@ class BenchCluster:
     async def run(
         self, loads: Mapping[str, Load[OutcomeT]], others: Mapping[str, int] | None = None, warm_up: float = 0.0
     ) -> tuple[list[OutcomeT], Sequence[Usage]]:
-        """Run each load in a process of its own. Returns their outcomes, and what these processes, the nodes and
-        `others` (name and pid) have used; its growth of memory leaves out the first `warm_up` seconds.
+        """Run each load in its own process.
+
+        Returns their results, and the resource usage of these processes, the nodes and `others` (name and pid). Memory
+        growth excludes the first `warm_up` seconds.
         """
         async with working([*loads.values()]) as workers:
             pids = {name: worker.pid for name, worker in zip(loads, workers, strict=True)}
@@ -111,7 +113,7 @@ class BenchCluster:
         return {node.node_id: f"{node.host}:{node.port}" for node in await self.client.cluster.nodes()}
 
     async def drop_topic(self, topic: str) -> None:
-        """Delete it where the cluster outlives the benchmark."""
+        """Delete the topic if the cluster outlives the benchmark."""
         if not self.is_own:
             await self.client.admin.delete_topic(topic)
 
@@ -139,7 +141,7 @@ async def _in_time(waiting: Awaitable[TopicDescription]) -> TopicDescription:
 
 
 async def counted(bench: BenchCluster, topic: str, acknowledged: int, unknown: int) -> Check:
-    """Whether the topic, empty before, holds what was acknowledged, and no more than that and what may be there."""
+    """Check that a topic that was empty holds all acknowledged records, plus at most those with an unknown outcome."""
     there = sum((await bench.high_watermarks(topic)).values())
     passed = acknowledged <= there <= acknowledged + unknown
     doubtful = f", {unknown:,} with an unknown outcome" if unknown else ""

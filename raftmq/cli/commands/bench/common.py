@@ -118,8 +118,10 @@ def run_benchmark(setup: Setup, benchmark: Benchmark) -> None:
 def benchmark_command(
     function: Callable[..., Benchmark], *, without: tuple[str, ...] = (), kills_nodes: bool = False
 ) -> Callable[..., None]:
-    """Make a command of a function that returns a benchmark: it has the options of `function` and, but for those
-    `without`, of `Setup`. `kills_nodes`: it runs only on a cluster of its own, and says so before anything is measured.
+    """Turn a function that returns a benchmark into a command.
+
+    The command has the options of `function` and those of `Setup`, except `without`. With `kills_nodes`, it runs only
+    on its own cluster, and checks that before it measures anything.
     """
     own = inspect.signature(function).parameters
 

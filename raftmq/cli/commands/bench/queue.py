@@ -150,7 +150,7 @@ def _given_once(taken: ReceiveResults, what: str) -> tuple[Check, Check]:
 
 
 def _acknowledged(taken: ReceiveResults, counts: Sequence[QueueCounts]) -> Check:
-    """Whether the group counts what was acknowledged, and no more than that and what may have been."""
+    """Check that the group counts all acknowledged messages, plus at most those with an unknown outcome."""
     done = sum(partition.acked for partition in counts)
     passed = taken.acknowledged <= done <= taken.acknowledged + taken.unknown
     return Check("worked on: counted", passed, f"{taken.acknowledged:,} acknowledged; the group counts {done:,}")

@@ -56,7 +56,7 @@ class Figure:
 
     @property
     def against(self) -> str:
-        """The ratio and what it is one to; empty without a floor."""
+        """The ratio to the baseline as text, with the baseline's name and value, or "" without a baseline."""
         if self.floor is None or self.ratio is None:
             return ""
         return f"{self.ratio:.2f} of {self.floor.name} ({number(self.floor.value)} {self.unit})"

@@ -101,8 +101,10 @@ class Watch:
 
 @asynccontextmanager
 async def watching(processes: Mapping[str, int], warm_up: float = 0.0) -> AsyncIterator[Watch]:
-    """Look at processes (name and pid) at the start, every second, and at the end of the block. `warm_up`: seconds that
-    the growth of memory leaves out."""
+    """Sample processes (name and pid) at the start, every second, and at the end of the block.
+
+    Memory growth excludes the first `warm_up` seconds.
+    """
     watch = Watch(processes, warm_up)
 
     async def every_second() -> None:

@@ -151,7 +151,7 @@ class Demo:
             produced.batches.append(Sample(batch.partition, now, batch.latency_us / 1e6, batch.count))
 
     async def _kill_busiest(self, client: Client, produced: ProduceResults) -> None:
-        """SIGKILL the node that leads most partitions of the topic; of equal ones that with the lowest id."""
+        """Kill the node that leads the most partitions of the topic with SIGKILL. Ties go to the lowest id."""
         topic = await client.admin.describe_topic(TOPIC)
         led = Counter(partition.leader for partition in topic.partitions if partition.leader is not None)
         node, count = min(led.items(), key=lambda item: (-item[1], item[0]))

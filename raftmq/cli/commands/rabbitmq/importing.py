@@ -107,10 +107,8 @@ class _Import:
         await self._do(changes)
 
     async def _create(self, topics: list[NewTopic]) -> None:
-        """Create the topics.
-
-        On a busy cluster, one may be created without getting a leader in time, and the next call then continues with
-        the rest.
+        """Create the topics. On a busy cluster, one may be created without getting a leader in time, and the next call
+        then continues with the rest.
         """
         while topics:
             try:

@@ -55,7 +55,7 @@ class Queue:
 
     @property
     def by_policy(self) -> dict[str, Any]:
-        """The settings of its group that policies change."""
+        """The settings of the queue's group that policies change."""
         own = asdict(group_settings(self.declared))
         return {name: value for name, value in asdict(group_settings(self.governed)).items() if value != own[name]}
 
@@ -76,7 +76,7 @@ class Plan:
     queues: dict[str, Queue] = field(default_factory=dict)
     exchanges: dict[str, Exchange] = field(default_factory=dict)
     bindings: dict[tuple[str, Binding], ExportedBinding] = field(default_factory=dict)
-    """By their exchange, and what they are there."""
+    """The exported bindings, keyed by their exchange and their form in raftmq."""
     left_out: Remarks = field(default_factory=Remarks)
     changed: Remarks = field(default_factory=Remarks)
     """What is imported, but may mean something else here."""

@@ -72,7 +72,7 @@ class Delivery(NamedTuple):
     tag: int
     route: bytes
     properties: bytes
-    """The encoded properties. Like the body, they are passed to an `Envelope` unchanged."""
+    """The encoded properties. They and `route` are in the form that an `Envelope` takes."""
     body: bytes
 
 
@@ -161,7 +161,7 @@ class Source:
 
     @property
     def has_stopped(self) -> bool:
-        """Whether all have been taken that come after `stop`."""
+        """Whether the consumer is cancelled and all messages that were in flight have been taken."""
         return self._is_cancelled and not self._arrived
 
     async def close(self) -> None:

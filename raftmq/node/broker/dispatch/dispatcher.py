@@ -330,8 +330,10 @@ class CallDispatcher:
         caller: Caller,
         *client: Any,
     ) -> None:
-        """Serve a stream until it ends. `client`: further arguments of `Stream`. Raises RaftmqError; whatever else it
-        raises is a bug."""
+        """Serve a stream until it ends.
+
+        `client` has further arguments of `Stream`. Raises only RaftmqError, barring bugs.
+        """
         method = self.streams[name]
         if self.authorizer is not None:
             self.authorizer.check_stream(name, caller)

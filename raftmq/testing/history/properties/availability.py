@@ -90,8 +90,11 @@ def outages(history: History, shortest_us: int = SHORTEST_US) -> dict[int, list[
 
 
 def _outages(asked: array[int], answered: array[int], acknowledged: array[int]) -> Iterator[Outage]:
-    """Yield the outages of a partition. `asked`: when each send was invoked, in order. `answered`: when each send
-    returned, successful or not."""
+    """Yield the outages of a partition.
+
+    `asked` has the ordered times at which sends were invoked, and `answered` those at which they returned, successful
+    or not.
+    """
     waits_until = array("q", accumulate(answered, max))
     row = 0
     for before, time in pairwise([asked[0], *sorted(acknowledged), waits_until[-1]]):

@@ -15,7 +15,7 @@ An election takes several steps on several nodes, and each step may wait for a C
 
 @frozen
 class Bounds:
-    """The bounds of an experiment, which ``experiment.BoundsPlan`` explains. None: the experiment sets no bound."""
+    """The bounds of an experiment, which ``experiment.BoundsPlan`` explains. A bound that is None is not set."""
 
     leader_s: float = 5.0
     acknowledged_s: float = 10.0

@@ -13,8 +13,11 @@ GRACE_PERIOD_US = 1_000_000
 
 
 class Election(NamedTuple):
-    """One or more elections between two reports. ``terms``: how many terms are new. ``since``: when the previous term
-    was last reported. Times are microseconds."""
+    """One or more elections between two reports.
+
+    ``terms`` is the number of new terms, and ``since`` is when the previous term was last reported. Times are in
+    microseconds.
+    """
 
     since: int
     time: int

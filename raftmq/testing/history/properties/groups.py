@@ -42,12 +42,11 @@ def _highest_before(times: Iterable[int], facts: Iterable[Fact], rank: Callable[
 
 
 def group_offsets(history: History) -> Findings:
-    """O1.
+    """O1. Reading the committed offset of a partition never gives a stale or invented value.
 
-    Reading the committed offset of a partition never gives a stale or invented value. A read returns the offset of a
-    commit that was not certainly rejected, and at least the highest offset accepted before the read. It returns nothing
-    only if nothing was accepted. Reads are compared with commits by time alone, which is weaker than a linearizability
-    search but sufficient for offsets that only grow.
+    A read returns the offset of a commit that was not certainly rejected, and at least the highest offset accepted
+    before the read. It returns nothing only if nothing was accepted. Reads are compared with commits by time alone,
+    which is weaker than a linearizability search but sufficient for offsets that only grow.
     """
     found = Findings()
     for group, partition in _partitions(history):
@@ -73,11 +72,10 @@ def group_offsets(history: History) -> Findings:
 
 
 def group_progress(history: History) -> Findings:
-    """O2.
+    """O2. Committed offsets never decrease unless they are reset.
 
-    Committed offsets never decrease unless they are reset. Every offset that is read or accepted is at least as high as
-    those read or accepted before the request. Concurrent commits may take effect in any order, and later requests are
-    compared with the highest of them.
+    Every offset that is read or accepted is at least as high as those read or accepted before the request. Concurrent
+    commits may take effect in any order, and later requests are compared with the highest of them.
     """
     found = Findings()
     for group, partition in _partitions(history):
@@ -97,13 +95,12 @@ def group_progress(history: History) -> Findings:
 
 
 def group_fencing(history: History) -> Findings:
-    """O3.
+    """O3. A member cannot commit for a partition that it has lost.
 
-    A member cannot commit for a partition that it has lost. Once another member has owned the partition, or committed
-    for it under a newer epoch, later commits are rejected until the partition is assigned back. Before any member owns
-    it, only the group's starting offset is committed (KIP-447, KIP-848: member epochs). Exceptions: a member that
-    learns of its assignment late, under an older epoch than the commit's, has not taken the partition over; a
-    non-member may commit while the group is empty.
+    Once another member has owned the partition, or committed for it under a newer epoch, later commits are rejected
+    until the partition is assigned back. Before any member owns it, only the group's starting offset is committed
+    (KIP-447, KIP-848: member epochs). Exceptions: a member that learns of its assignment late, under an older epoch
+    than the commit's, has not taken the partition over; a non-member may commit while the group is empty.
     """
     found = Findings()
     for group, partition in _partitions(history):
@@ -142,12 +139,12 @@ def _by_epoch(group: Group, partition: str, found: Findings) -> None:
 
 
 def group_owners(history: History) -> Findings:
-    """O4.
+    """O4. A partition has one owner.
 
-    A partition has one owner. No two members own it in the same epoch, and a member that receives its records is its
-    latest assignee (KIP-848). Commits by other members are checked by group-fencing. Exceptions: with wrong clocks, a
-    member may consider its session valid for longer than its coordinator does; a process that joins with an instance id
-    replaces the previous holder before that one can know.
+    No two members own it in the same epoch, and a member that receives its records is its latest assignee (KIP-848).
+    Commits by other members are checked by group-fencing. Exceptions: with wrong clocks, a member may consider its
+    session valid for longer than its coordinator does; a process that joins with an instance id replaces the previous
+    holder before that one can know.
     """
     found = Findings()
     for group, partition in _partitions(history):
@@ -176,11 +173,10 @@ def group_owners(history: History) -> Findings:
 
 
 def group_delivered(history: History) -> Findings:
-    """O5.
+    """O5. Only processed records are committed.
 
-    Only processed records are committed. Every record from the group's starting offset up to the offset of a commit
-    request was processed by a member before that request. A group that commits before processing has the opposite
-    guarantee: no record is delivered twice.
+    Every record from the group's starting offset up to the offset of a commit request was processed by a member before
+    that request. A group that commits before processing has the opposite guarantee: no record is delivered twice.
     """
     found = Findings()
     starts = {history.name(partition): log.start for partition, log in history.final.items()}

@@ -19,7 +19,7 @@ FEWEST = 20
 
 
 class Latency(NamedTuple):
-    """99th percentiles in milliseconds. None: there are too few acknowledgements."""
+    """The 99th percentiles of latency in milliseconds, each of which is None if there are too few acknowledgements."""
 
     before_ms: float | None
     at_the_end_ms: float | None
@@ -30,8 +30,10 @@ class Latency(NamedTuple):
 
 
 def measure(history: History, noise_ms: float) -> Latency | None:
-    """Measure the latencies. Returns None if no fault was healed. `noise_ms`: a latency up to this always counts as
-    normal."""
+    """Measure the latencies, or return None if no fault was healed.
+
+    A latency up to `noise_ms` always counts as normal.
+    """
     if not history.fault_spans or history.fault_spans[-1][1] == NEVER:
         return None
     first, healed = history.fault_spans[0][0], history.fault_spans[-1][1]

@@ -43,8 +43,10 @@ def liveness(history: History, bounds: Bounds) -> Findings:
 
 
 def _judge_latency(history: History, found: Findings, served: int, bound: float) -> None:
-    """Check the latency after the faults. `served`: since when every partition acknowledges records again. The check
-    needs enough acknowledgements before the faults, and a long enough time after `served`.
+    """Check the latency after the faults.
+
+    `served` is the time since which every partition acknowledges records again. The check needs enough acknowledgements
+    before the faults, and a long enough time after `served`.
     """
     measured = latency.measure(history, NOISE_MS)
     if measured is None or measured.before_ms is None:

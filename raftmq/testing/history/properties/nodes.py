@@ -7,10 +7,9 @@ from raftmq.testing.history.properties.findings import Findings, seconds
 
 
 def metadata_versions(history: History) -> Findings:
-    """C1.
+    """C1. The metadata version that a process serves never decreases.
 
-    The metadata version that a process serves never decreases. Nodes that serve the same version serve the same
-    metadata, and all nodes have the same version in the end.
+    Nodes that serve the same version serve the same metadata, and all nodes have the same version in the end.
     """
     found = Findings()
     newest: dict[tuple[int, int, int], int] = {}

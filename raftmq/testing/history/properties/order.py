@@ -11,10 +11,9 @@ from raftmq.testing.history.properties.findings import Findings, seconds
 
 
 def real_time_order(history: History) -> Findings:
-    """L6.
+    """L6. Offsets follow real time.
 
-    Offsets follow real time. A record that was sent after another one was acknowledged has the higher offset, whichever
-    producers sent them.
+    A record that was sent after another one was acknowledged has the higher offset, whichever producers sent them.
     """
     found, sends = Findings(), history.sends
     rows = [row for row, outcome in enumerate(sends.outcome) if outcome == Outcome.OK and sends.offset[row] >= 0]
@@ -42,10 +41,9 @@ def real_time_order(history: History) -> Findings:
 
 
 def producer_order(history: History) -> Findings:
-    """L7.
+    """L7. A producer's records are stored in a partition in the order in which it sent them.
 
-    A producer's records are stored in a partition in the order in which it sent them. This holds for all acknowledged
-    records and, for an idempotent producer, also for those with an unknown outcome.
+    This holds for all acknowledged records and, for an idempotent producer, also for those with an unknown outcome.
     """
     found, sends = Findings(), history.sends
     last: dict[tuple[int, int], int] = {}
@@ -83,10 +81,10 @@ def producer_order(history: History) -> Findings:
 
 
 def fencing(history: History) -> Findings:
-    """L7, the other half.
+    """L7, the other half. Once a partition has acknowledged a newer epoch of a producer, it stores nothing from an
+    older epoch.
 
-    Once a partition has acknowledged a newer epoch of a producer, it stores nothing from an older epoch. A zombie is
-    rejected, and its records never follow those of its successor.
+    A zombie is rejected, and its records never follow those of its successor.
     """
     found = Findings()
     if history.fences:
@@ -137,10 +135,9 @@ def _fenced_stored(history: History, found: Findings) -> None:
 
 
 def poll_order(history: History) -> Findings:
-    """L8.
+    """L8. A consumer receives a partition's records in order, from the offset that it requested.
 
-    A consumer receives a partition's records in order, from the offset that it requested. Within a session, offsets
-    grow by one, none is repeated, and none that is in the log is skipped.
+    Within a session, offsets grow by one, none is repeated, and none that is in the log is skipped.
     """
     found, polls = Findings(), history.polls
     last = {reader: offset - 1 for reader, offset in history.positions.items()}
@@ -173,10 +170,10 @@ it."""
 
 
 def latest_offset(history: History) -> Findings:
-    """L10.
+    """L10. Reading the end offset of a partition is linearizable.
 
-    Reading the end offset of a partition is linearizable. The response covers every record that was acknowledged or
-    consumed before the request, and is never lower than a response that preceded the request.
+    The response covers every record that was acknowledged or consumed before the request, and is never lower than a
+    response that preceded the request.
     """
     # Sweep over time, and compare each answer with the highest end that clients knew before the request.
     found = Findings()
@@ -222,10 +219,9 @@ def _reported(history: History) -> Iterator[Fact]:
 
 
 def epoch_order(history: History) -> Findings:
-    """L11, C4.
+    """L11, C4. Leader epochs never decrease along a partition's offsets, and a record keeps the epoch of its receipt.
 
-    Leader epochs never decrease along a partition's offsets, and a record keeps the epoch of its receipt. No two nodes
-    claim to lead a partition in the same epoch, and no node goes back to an earlier epoch.
+    No two nodes claim to lead a partition in the same epoch, and no node goes back to an earlier epoch.
     """
     found = Findings()
     _along_offsets(history, found)
@@ -286,10 +282,9 @@ OUT_OF_RANGE = "OFFSET_OUT_OF_RANGE"
 
 
 def log_start(history: History, bounds: Bounds) -> Findings:
-    """L13.
+    """L13. The log start offset never decreases and never passes the end offset.
 
-    The log start offset never decreases and never passes the end offset. It stays 0 in a topic that keeps everything. A
-    read below it returns an error, and never other records.
+    It stays 0 in a topic that keeps everything. A read below it returns an error, and never other records.
     """
     found = Findings()
     by_return = sorted(history.latest, key=lambda operation: operation.returned)

@@ -33,12 +33,12 @@ def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
 
 
 def queue_tokens(history: History) -> Findings:
-    """Q1.
+    """Q1. A delivery token is exclusive.
 
-    A delivery token is exclusive. No token is given to two workers, and at most one kind of settlement (acknowledge,
-    release, retry or park) is accepted for it. A settlement that is sent while a worker holds the message under a newer
-    token is rejected, unless it repeats an earlier one. In groups that accept acknowledgements after a lease has
-    expired, queue-leases checks those instead.
+    No token is given to two workers, and at most one kind of settlement (acknowledge, release, retry or park) is
+    accepted for it. A settlement that is sent while a worker holds the message under a newer token is rejected, unless
+    it repeats an earlier one. In groups that accept acknowledgements after a lease has expired, queue-leases checks
+    those instead.
     """
     found = Findings()
     for queue, deliveries in _messages(history):
@@ -79,10 +79,9 @@ def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], fo
 
 
 def queue_no_redelivery(history: History) -> Findings:
-    """Q2.
+    """Q2. A message is never delivered again once a worker has acknowledged it or parked it (set it aside).
 
-    A message is never delivered again once a worker has acknowledged it or parked it (set it aside). In groups that
-    accept acknowledgements after a lease has expired, queue-leases checks those instead.
+    In groups that accept acknowledgements after a lease has expired, queue-leases checks those instead.
     """
     found = Findings()
     for queue, deliveries in _messages(history):
@@ -108,11 +107,10 @@ def queue_no_redelivery(history: History) -> Findings:
 
 
 def queue_no_vanish(history: History) -> Findings:
-    """Q3.
+    """Q3. No message is lost. In the end, every record that was acknowledged to its producer was acknowledged by a
+    worker, had an acknowledgement with an unknown outcome, or is parked (set aside, but still stored).
 
-    No message is lost. In the end, every record that was acknowledged to its producer was acknowledged by a worker, had
-    an acknowledgement with an unknown outcome, or is parked (set aside, but still stored). Messages that are still in
-    flight when the experiment times out are inconclusive.
+    Messages that are still in flight when the experiment times out are inconclusive.
     """
     found = Findings()
     stored: dict[Message, int] = {}
@@ -156,11 +154,11 @@ AT_LIMIT = frozenset({"LEASE_EXPIRED", "TOO_MANY_FAILURES"})
 
 
 def queue_attempts(history: History) -> Findings:
-    """Q4.
+    """Q4. A message's attempt number grows with every delivery, and its failure count is the number of its accepted
+    retries and expired leases.
 
-    A message's attempt number grows with every delivery, and its failure count is the number of its accepted retries
-    and expired leases. The group stops delivering the message (parks it) exactly when its failures reach the limit or a
-    worker asks for that.
+    The group stops delivering the message (parks it) exactly when its failures reach the limit or a worker asks for
+    that.
     """
     found = Findings()
     for queue in history.queues.values():
@@ -232,11 +230,11 @@ def _parked(queue: Queue, found: Findings) -> None:
 
 
 def queue_leases(history: History) -> Findings:
-    """Q5.
+    """Q5. Leases of one message do not overlap if clocks run at the same rate.
 
-    Leases of one message do not overlap if clocks run at the same rate. No worker receives a message before the
-    previous holder has settled it or its lease has ended by that holder's monotonic clock. An acknowledgement that is
-    sent after its lease has expired is never accepted while another worker holds the message or will receive it.
+    No worker receives a message before the previous holder has settled it or its lease has ended by that holder's
+    monotonic clock. An acknowledgement that is sent after its lease has expired is never accepted while another worker
+    holds the message or will receive it.
     """
     found = Findings()
     for queue, deliveries in _messages(history):
@@ -293,11 +291,10 @@ STATES = ("done", "ready", "waiting", "leased", "delayed", "parked", "unseen")
 
 
 def queue_counts(history: History) -> Findings:
-    """Q6.
+    """Q6. The counts add up. When the cluster is idle, every record of a partition is done, ready, waiting, leased,
+    delayed, parked or not seen yet.
 
-    The counts add up. When the cluster is idle, every record of a partition is done, ready, waiting, leased, delayed,
-    parked or not seen yet. The counts of acknowledgements and retries match the responses that workers received,
-    allowing for unknown outcomes.
+    The counts of acknowledgements and retries match the responses that workers received, allowing for unknown outcomes.
     """
     found = Findings()
     numbers = {history.name(partition): log for partition, log in history.final.items()}
@@ -335,12 +332,12 @@ def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Find
 
 
 def queue_key_order(history: History) -> Findings:
-    """Q7.
+    """Q7. A group that is ordered by key delivers the messages of each key in offset order, and delivers the next one
+    only when it is finished with the previous one.
 
-    A group that is ordered by key delivers the messages of each key in offset order, and delivers the next one only
-    when it is finished with the previous one. It is finished with a message that is acknowledged, set aside (parked),
-    dropped, or has failed for the last time. If workers lease several messages of a key at once, an earlier one may be
-    delivered again, but not once a later one is acknowledged or parked.
+    It is finished with a message that is acknowledged, set aside (parked), dropped, or has failed for the last time. If
+    workers lease several messages of a key at once, an earlier one may be delivered again, but not once a later one is
+    acknowledged or parked.
     """
     found = Findings()
     for queue in history.queues.values():
@@ -406,11 +403,11 @@ def _closed(queue: Queue) -> dict[Message, int]:
 
 
 def queue_effectively_once(history: History) -> Findings:
-    """Q8.
+    """Q8. Acknowledging and publishing is atomic.
 
-    Acknowledging and publishing is atomic. A result is the output that a worker publishes together with an
-    acknowledgement. The log has at most one result per message, and a message with a result is done and is not
-    redelivered. A done message whose acknowledgements all had results has one in the log.
+    A result is the output that a worker publishes together with an acknowledgement. The log has at most one result per
+    message, and a message with a result is done and is not redelivered. A done message whose acknowledgements all had
+    results has one in the log.
     """
     found = Findings()
     wanted = {
@@ -428,7 +425,7 @@ def queue_effectively_once(history: History) -> Findings:
 
 
 def judge_results(queue: Queue, stored: Mapping[Value, int], found: Findings) -> None:
-    """Check that a message is done if its result is in the log. ``stored``: the offset of each result in the log."""
+    """Check that a message is done if its result is in the log. ``stored`` has the offset of each result in the log."""
     for message, settlements in _acknowledgements(queue).items():
         there = {
             settlement.results: settlement
@@ -450,8 +447,10 @@ def judge_results(queue: Queue, stored: Mapping[Value, int], found: Findings) ->
 
 
 def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], found: Findings) -> None:
-    """Check that each done message has a result in the log, if all its acknowledgements had results. ``whole``:
-    partitions from which no records were removed."""
+    """Check that each done message has a result in the log, if all its acknowledgements had results.
+
+    ``whole`` has the partitions from which no records were removed.
+    """
     for message, acknowledgements in _acknowledgements(queue).items():
         settlements = [ack for ack in acknowledgements if ack.outcome != Outcome.FAIL]
         if not settlements or not all(settlement.results for settlement in settlements):
@@ -486,10 +485,9 @@ def _placed(settlement: Settlement, stored: Mapping[Value, int]) -> str:
 
 
 def queue_schedule(history: History) -> Findings:
-    """Q10.
+    """Q10. A scheduled record is not delivered before its `deliver_at_ms`, provided that wall clocks are correct.
 
-    A scheduled record is not delivered before its `deliver_at_ms`, provided that wall clocks are correct. Only records
-    that a later record overtook count as examined, because the others may just have waited for a worker.
+    Only records that a later record overtook count as examined, because the others may just have waited for a worker.
     """
     found = Findings()
     for queue in history.queues.values() if history.due else ():

@@ -17,10 +17,9 @@ _AHEAD_MAX = 1_000_000
 
 
 def offset_agreement(history: History) -> Findings:
-    """L1.
+    """L1. Each offset holds one record.
 
-    Each offset holds one record. The producer's receipt, all consumers and the final read agree on the record at an
-    offset of a partition.
+    The producer's receipt, all consumers and the final read agree on the record at an offset of a partition.
     """
     found = Findings()
     known = [_Known() for _ in history.partitions.names]
@@ -66,11 +65,10 @@ class _Known:
 
 
 def no_duplicate(history: History) -> Findings:
-    """L2.
+    """L2. A record is stored at most once, whichever producer sent it.
 
-    A record is stored at most once, whichever producer sent it. An idempotent producer may retry freely, other
-    producers never resend a record that may be stored, and a record that failed with NOT_APPLIED is not stored.
-    Exception: copies in a dead-letter topic.
+    An idempotent producer may retry freely, other producers never resend a record that may be stored, and a record that
+    failed with NOT_APPLIED is not stored. Exception: copies in a dead-letter topic.
     """
     found = Findings()
     # For each row of the sends: 0, or 1 + the offset at which the row's value was found first.
@@ -95,10 +93,9 @@ def no_duplicate(history: History) -> Findings:
 
 
 def no_lost_write(history: History, bounds: Bounds) -> Findings:
-    """L3.
+    """L3. No acknowledged record is lost.
 
-    No acknowledged record is lost. At the end of the run, it is at the offset of its receipt, or retention has moved
-    the log start past that offset.
+    At the end of the run, it is at the offset of its receipt, or retention has moved the log start past that offset.
     """
     found, sends = Findings(), history.sends
     unplaced: dict[int, int] = {}
@@ -132,10 +129,10 @@ def _told(history: History, row: int) -> str:
 
 
 def delivered(history: History) -> Findings:
-    """L4.
+    """L4. Every record reaches its readers.
 
-    Every record reaches its readers. After the load has ended and all faults are healed, the final read has every
-    offset up to the highest acknowledged one, and every consumer receives every record before the run times out.
+    After the load has ended and all faults are healed, the final read has every offset up to the highest acknowledged
+    one, and every consumer receives every record before the run times out.
     """
     found = read_whole(history)
     _consumed(history, found)
@@ -195,10 +192,8 @@ def _consumer(reader: str) -> str:
 
 
 def no_phantom(history: History) -> Findings:
-    """L5.
-
-    Every record that a client reads was sent to that partition by a producer before it was read, and did not fail with
-    an error that says that it was not stored.
+    """L5. Every record that a client reads was sent to that partition by a producer before it was read, and did not
+    fail with an error that says that it was not stored.
     """
     found = Findings()
     polls = history.polls
@@ -225,10 +220,9 @@ def _judge(history: History, found: Findings, partition: int, value: int, offset
 
 
 def no_dirty_read(history: History, bounds: Bounds) -> Findings:
-    """L9.
+    """L9. There are no dirty reads.
 
-    There are no dirty reads. A record that a consumer received is at the same offset at the end of the run, unless
-    retention has removed it.
+    A record that a consumer received is at the same offset at the end of the run, unless retention has removed it.
     """
     found, polls = Findings(), history.polls
     for partition, offset, value, time in zip(polls.partition, polls.offset, polls.value, polls.time, strict=True):
@@ -282,8 +276,10 @@ TOGETHER = 100
 
 
 def fingerprints(rows: Iterable[tuple[int, int, int]]) -> dict[int, str]:
-    """Compute a digest for every `TOGETHER` offsets, keyed by the first of them. `rows`: offset, value and epoch of
-    each record, in order."""
+    """Compute a digest for every `TOGETHER` offsets, keyed by the first of them.
+
+    `rows` has the offset, value and epoch of each record, in order.
+    """
     return {
         hundred * TOGETHER: blake2b(repr([*records]).encode(), digest_size=8).hexdigest()
         for hundred, records in groupby(rows, key=lambda row: row[0] // TOGETHER)
@@ -291,10 +287,10 @@ def fingerprints(rows: Iterable[tuple[int, int, int]]) -> dict[int, str]:
 
 
 def replicas_equal(history: History) -> Findings:
-    """L14.
+    """L14. When the cluster is idle, the replicas of a partition are equal.
 
-    When the cluster is idle, the replicas of a partition are equal. They have the same chain hash at the same log
-    index, and each serves the same records as the final read, up to the same end offset.
+    They have the same chain hash at the same log index, and each serves the same records as the final read, up to the
+    same end offset.
     """
     found = Findings()
     by_partition: dict[str, list[Replica]] = {}

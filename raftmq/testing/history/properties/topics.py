@@ -30,12 +30,11 @@ class _Known(NamedTuple):
 
 
 def topics(history: History) -> Findings:
-    """C2, C5.
+    """C2, C5. Topics are created and deleted only on request.
 
-    Topics are created and deleted only on request. A created topic is listed until it is deleted, and a deleted topic
-    is not listed until it is created again. Of two creations without a deletion between them only one succeeds, and no
-    topic id is reused. Nodes list topics from their own metadata, so a listing is checked only once all nodes could
-    have the change.
+    A created topic is listed until it is deleted, and a deleted topic is not listed until it is created again. Of two
+    creations without a deletion between them only one succeeds, and no topic id is reused. Nodes list topics from their
+    own metadata, so a listing is checked only once all nodes could have the change.
     """
     found = Findings()
     by_name: dict[str, list[TopicOperation]] = {}

@@ -7,10 +7,10 @@ from raftmq.testing.history.properties.findings import Findings
 
 
 def transaction_atomicity(history: History) -> Findings:
-    """T1.
+    """T1. A transaction is atomic.
 
-    A transaction is atomic. If it was committed, every acknowledged record is readable in the end. If it was aborted,
-    or no commit was requested, none is. If its outcome is unknown, one of the two holds.
+    If it was committed, every acknowledged record is readable in the end. If it was aborted, or no commit was
+    requested, none is. If its outcome is unknown, one of the two holds.
     """
     found = Findings()
     if not history.transactions:

@@ -83,7 +83,7 @@ class LeaderCompleteness(Invariant):
 
     def __init__(self) -> None:
         self._newest: dict[GroupId, dict[Term, tuple[LogIndex, bytes]]] = {}
-        """By term: the highest commit that was seen by then, and the chain up to there."""
+        """Maps each term to the highest commit index seen by then, and the chain hash up to there."""
 
     def saw(self, sight: ReplicaObservation) -> None:
         commits = self._newest.setdefault(sight.group_id, {})

@@ -33,7 +33,7 @@ class _Partition:
     ends: list[Offset] = field(default_factory=lambda: [Offset(0)])
     """The last stable offset after each log index."""
     open: dict[int, Offset] = field(default_factory=dict)
-    """By producer: the first record of the transaction that it has open."""
+    """Maps each producer to the first offset of its open transaction."""
 
 
 class StableEnd(Invariant):
@@ -85,7 +85,7 @@ class Decisions(Invariant):
         self._machines: dict[GroupId, TransactionsMachine] = {}
         """The coordinators' state machines, replayed from their committed logs."""
         self._decided: dict[tuple[int, int, int], bool] = {}
-        """By producer, epoch and number: whether it was committed."""
+        """Whether each transaction was committed, keyed by producer, epoch and number."""
         self._ends: set[tuple[int, int, int, bool]] = set()
         """The markers that partitions may receive: the producer, its next epoch, the number, and whether it commits."""
         self._found: dict[tuple[int, int, int, bool], str] = {}
