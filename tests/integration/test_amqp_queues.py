@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from pamqp.commands import Basic, Channel, Exchange, Queue, Tx
 
+import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from tests.protocols.amqp.client import Client, connected, rejection, until
 
@@ -118,6 +119,36 @@ async def test_a_new_message_of_a_higher_priority_goes_first(place: Place) -> No
     for priority in (5, 9):
         await client.publish(queue, b"%d" % priority, priority=priority)
     assert await client.drain(queue) == [b"5", b"9", b"1", b"0"]
+
+
+async def test_a_limit_on_bytes_counts_bodies_and_priorities_stay_distinct(place: Place) -> None:
+    client, queue = place.client, await place.queue(x_max_length_bytes=9, x_max_priority=255)
+    for priority in (101, 102, 100):
+        await client.publish(queue, b"%d" % priority, priority=priority, headers={"trace": "0" * 55})
+    assert await client.drain(queue) == [b"102", b"101", b"100"]
+
+
+async def test_a_queue_of_length_zero_delivers_only_to_a_waiting_consumer(place: Place) -> None:
+    client, queue = place.client, await place.queue(x_max_length=0)
+    await client.publish(queue, b"lost")
+    assert await client.count(queue) == 0
+    await client.consume(queue)
+    await client.publish(queue, b"taken")
+    assert (await client.delivery()).body == b"taken"
+
+
+async def test_a_quorum_queue_parks_a_poison_message_and_drops_a_rejected_one(cluster: LocalCluster) -> None:
+    async with connected(cluster, 1) as client, raftmq.connect(cluster.bootstrap) as own:
+        await client.declare("poisoned", x_queue_type="quorum")
+        await client.publish("poisoned", b"poison", b"rejected", b"good")
+        await client.consume("poisoned", prefetch=1)
+        seen = []
+        while (message := await client.delivery()).body != b"good":
+            seen.append(message.body)
+            client.send(Basic.Reject(message.tag, requeue=message.body == b"poison"))
+        assert seen == [b"poison"] * 21 + [b"rejected"]
+        _, (counts,) = await own.queues.describe_group("poisoned", "amqp")
+        assert counts.parked == 1
 
 
 @pytest.mark.parametrize("reason", ["rejected", "expired", "maxlen", "delivery_limit"])
@@ -260,3 +291,93 @@ async def test_nodes_that_declare_one_name_at_once_get_one_queue(place: Place) -
             await asyncio.gather(*(client.declare(name, lasts=place.lasts) for client in clients))
             await asyncio.gather(*(client.publish(name, b"x") for client in clients))
             assert [await client.count(name) for client in clients] == [3, 3, 3]
+
+
+async def test_a_message_that_is_published_again_with_its_history_is_not_taken_for_a_cycle(place: Place) -> None:
+    client, (lower, tasks) = place.client, await place.with_graves(x_message_ttl=1)
+    upper = await place.queue(x_message_ttl=1, x_dead_letter_exchange="", x_dead_letter_routing_key=lower)
+    await client.consume(tasks, no_ack=True)
+    headers = {}
+    for _ in range(2):
+        await client.publish(upper, b"task", headers=headers)
+        headers = (await client.delivery()).properties.headers
+        assert [(one["queue"], one["count"]) for one in headers["x-death"]] == [(lower, 1), (upper, 1)]
+        assert not [name for name in headers if "raftmq" in name]
+
+
+async def test_a_full_queue_can_also_dead_letter_what_it_rejects(place: Place) -> None:
+    client, (queue, graves) = place.client, await place.with_graves(x_max_length=1, x_overflow="reject-publish-dlx")
+    await client.consume(graves, no_ack=True)
+    await client.publish(queue, b"kept", b"too much")
+    letter = await client.delivery()
+    assert (client.refused, letter.body, letter.properties.headers["x-death"][0]["reason"]) == (
+        [2],
+        b"too much",
+        "maxlen",
+    )
+    assert await client.drain(queue) == [b"kept"]
+
+
+async def test_a_wildcard_within_a_word_of_a_binding_key_is_an_ordinary_character(place: Place) -> None:
+    client, queue = place.client, await place.queue()
+    await client.bind(queue, "amq.topic", "C#.*")
+    for key in ("C.jobs", "C#.jobs", "Cpp.jobs"):
+        await client.publish(key, key.encode(), exchange="amq.topic")
+    await client.call(Queue.Unbind(queue=queue, exchange="amq.topic", routing_key="C#.*"))
+    await client.publish("C#.jobs", b"unbound", exchange="amq.topic")
+    assert await client.drain(queue) == [b"C#.jobs"]
+
+
+async def test_a_transaction_routes_each_message_when_it_is_published(place: Place) -> None:
+    queue = await place.queue()
+    async with connected(place.cluster, confirms=False) as client:
+        await client.call(Tx.Select())
+        client.begin_publish(queue, b"before", "amq.direct")
+        await client.bind(queue, "amq.direct", queue)
+        client.begin_publish(queue, b"after", "amq.direct")
+        await client.call(Tx.Commit())
+        client.begin_publish(queue, b"", "missing")
+        assert (await rejection(client.count(queue))).code == 404
+    assert await place.client.drain(queue) == [b"after"]
+
+
+async def test_a_commit_reaches_a_queue_that_was_deleted_and_declared_again(place: Place) -> None:
+    queue = await place.queue()
+    async with connected(place.cluster, confirms=False) as client:
+        await client.call(Tx.Select())
+        client.begin_publish(queue, b"order")
+        await client.call(Queue.Delete(queue=queue))
+        await place.maker.declare(queue, lasts=place.lasts)
+        await client.call(Tx.Commit())
+    assert await place.client.drain(queue) == [b"order"]
+
+
+async def test_a_byte_limit_rejects_only_the_messages_that_do_not_fit(place: Place) -> None:
+    client, (queue, graves) = (
+        place.client,
+        await place.with_graves(x_max_length_bytes=1_000, x_overflow="reject-publish-dlx"),
+    )
+    await client.publish(queue, *(bytes(size) for size in (1_001, 900, 200, 1_002, 100, 1)))
+    assert (client.refused, [len(body) for body in await client.drain(queue)]) == ([1, 3, 4, 6], [900, 100])
+    assert [len(body) for body in await client.drain(graves)] == [1_001, 200, 1_002, 1]
+
+
+async def test_a_length_limit_of_zero_is_the_reason_of_its_dead_letters(place: Place) -> None:
+    client, (queue, graves) = place.client, await place.with_graves(x_max_length=0)
+    await client.consume(graves, no_ack=True)
+    await client.publish(queue, b"nobody waits")
+    assert (await client.delivery()).properties.headers["x-first-death-reason"] == "maxlen"
+
+
+async def test_consumers_on_different_nodes_get_equal_shares(place: Place) -> None:
+    client, queue = place.client, await place.queue()
+    async with connected(place.cluster, 3) as other:
+        await client.consume(queue, no_ack=True)
+        for _ in range(4):
+            await other.consume(queue, no_ack=True)
+        for _ in range(20):
+            await place.maker.publish(queue, b"job")
+            for one in (client, other, client, other):  # After these round trips, both nodes wait for messages again.
+                await one.count(queue)
+    assert len(client.unasked) + len(other.unasked) == 20
+    assert len(client.unasked) < 8, "it would get 10 if the nodes took turns"

@@ -79,7 +79,7 @@ class Follower(RoleBehaviour):
         """
         commit = message.commit_index
         if commit <= verified and self.core.log.matches(commit, message.term):
-            self.core.suspect = False
+            self.core.set_suspect(False)
 
     def _reply(
         self,
@@ -116,9 +116,9 @@ class Follower(RoleBehaviour):
         core.heard_leader(message.source)
         core.snapshot_ordered_in = (message.term, message.admission)
         if core.wants_snapshot(meta):
-            core.outbox.snapshot = core.completed(meta)
-            # Entries committed here are in the leader's log too. If that log reaches back this far after all (a
-            # snapshot was installed, but the reply was lost), appends suffice.
+            core.order_snapshot(core.completed(meta))
+            # What is committed here is in the leader's log too. If that reaches back so far after all (a snapshot was
+            # installed, and the message about it was lost), appends will do.
             self._reply(message, core.commit_index)
             return
         if meta.index > core.commit_index:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import binascii
 from collections.abc import Sequence
 from dataclasses import replace
+from enum import Enum, auto
 from operator import attrgetter
 from typing import Protocol
 
@@ -75,10 +76,23 @@ SECONDS_FROM, SECONDS_UNTIL = 1_000_000_000, 100_000_000_000
 later in seconds.
 """
 
-PRIORITY_MAX = 9
+PRIORITY_MAX = 255
+BASIC_PRIORITY_MAX = 9
+"""The highest priority before cluster version 13, and the highest that a topic's depth limit tells apart."""
 FEW = 4
 """With fewer records than this, checking them one by one is faster than checking them by column."""
 _HEADERS_OF = attrgetter("headers")
+
+
+class Sequencing(Enum):
+    """The rules for the sequence numbers of a batch. See ``partition.producers``."""
+
+    STRICT = auto()
+    """Sequences begin at 0, and never wrap around."""
+    WRAPPING = auto()
+    """Sequences begin at 0, and wrap around as Kafka's do."""
+    RESUMING = auto()
+    """Like WRAPPING, but a producer that the partition does not know may begin at any sequence."""
 
 
 @frozen
@@ -103,7 +117,10 @@ class CheckedBatch:
     transaction: ProducerId = ProducerId(0)
     """The producer whose transaction the batch belongs to, or 0."""
     record_ids: tuple[str, ...] = ()
-    """The deduplication id of each record, or empty. The ids are stored at the end of `header_bytes`."""
+    """One for each record, or none; `header_bytes` ends with them."""
+    former_ids: tuple[str, ...] = ()
+    """A second id for each record, or none. The leader looks them up, and they are not stored."""
+    sequencing: Sequencing = Sequencing.STRICT
 
     @property
     def version(self) -> int:
@@ -181,7 +198,7 @@ def open_records(header: types_pb2.BatchHeader, payload: bytes) -> Sequence[type
 def open_record_set(header: types_pb2.BatchHeader, payload: bytes) -> tuple[types_pb2.RecordSet, bytes]:
     """Return a batch's parsed records and the bytes they were parsed from. Raises the errors of ``open_records``."""
     if header.codec == types_pb2.CODEC_KAFKA:
-        found = kafka.record_set(payload, header.count)
+        found = kafka.record_set(payload, header.count, keeps_nulls=header.keeps_nulls)
         return found, found.SerializeToString()
     if header.codec != types_pb2.CODEC_UNSPECIFIED:
         payload = inflate(header.codec, payload, header.raw_size)

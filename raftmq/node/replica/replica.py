@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
@@ -24,7 +25,7 @@ from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
 from raftmq.core.raft.node import RaftNode
-from raftmq.core.raft.types import EntryKind, Role
+from raftmq.core.raft.types import EntryKind, Role, earlier
 from raftmq.core.records.entry import CorruptEntry, LogEntry
 from raftmq.core.records.segment import ROW, SegmentRow
 from raftmq.core.records.state import PoisonEntry
@@ -55,6 +56,7 @@ from raftmq.node.replica.rows import (
 )
 
 if TYPE_CHECKING:
+    from raftmq.node.replica.compaction.segment import Slice
     from raftmq.node.replica.leader.partition_leader import PartitionLeader
     from raftmq.node.replica.manager import ReplicaManager
     from raftmq.node.replica.snapshots.install import IncomingSnapshot
@@ -101,12 +103,12 @@ class Replica:
         self._read_back = ReadBack(row.group, row.generation)
         self._replication = Replication(node, self.tail, self._read_back, owner.takes_records)
         self._seen = (node.role, node.term, node.leader)
+        self._commit_seen = node.commit_index
         self.commands: dict[LogIndex, tuple[Term, Callable[[object | RaftmqError], None]]] = {}
         self._drafted = 0
         self.compaction_state = CompactionState(segment)
         self._snapshot: IncomingSnapshot | None = None
         self._is_switching = False
-        self._wall_ms = 0
         self._now = self._rows_due = Tick(0)
 
     # -- inputs ----------------------------------------------------------------------------------------------------
@@ -227,9 +229,8 @@ class Replica:
 
     def deadline(self) -> Tick | None:
         """Return when the next timer expires, in the Raft core or for a waiting producer."""
-        expiry = None if self.leadership is None else self.leadership.deadline()
-        own = None if self.is_out_of_service else self.node.deadline()
-        return min([at for at in (own, expiry) if at is not None], default=None)
+        own = None if self.halted is not None or self._is_switching else self.node.deadline()
+        return own if self.leadership is None else earlier(own, self.leadership.deadline())
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         """Return ``RaftNode.idle_while_alive``, or [] while out of service or a producer waits with a deadline."""
@@ -238,16 +239,18 @@ class Replica:
 
     @property
     def needs_round(self) -> bool:
-        """Whether a round has work here: output of the Raft core, a trim (``_trim``) or compaction step that waited for
-        the disk, or damage.
+        """Whether a round has work here: output of the Raft core, a commit, an append, a trim (``_trim``) or compaction
+        step that waited for the disk, or damage.
 
         If not, a completed sync has changed nothing else on a follower. On a leader a sync, like a follower's response,
         has then affected only the waiting producers and the in-sync set: its possible effects in the core are a commit,
-        a message or a read, and each of those makes the core ready. Its deadlines have only moved later.
+        a message or a read, and each of those needs a round. Its deadlines have only moved later.
         """
         return (
             self.halted is not None
             or self.node.has_ready()
+            or self.node.commit_index != self._commit_seen
+            or self.node.has_appends()
             or self.machine.raft_start > self.row.raft_start
             or self.compaction_state.is_due(self)
         )
@@ -264,13 +267,13 @@ class Replica:
 
     # -- the pump --------------------------------------------------------------------------------------------------
 
-    def advance(self, now: Tick, wall_ms: int, outbox: RoundOutput) -> None:
+    def advance(self, now: Tick, outbox: RoundOutput) -> None:
         """Turn all pending work into writes, messages and reads in `outbox`."""
-        if self.leadership is not None:
-            self.leadership.flush_due(now, wall_ms)
+        if self.leadership is not None and self.leadership.accumulator:
+            self.leadership.flush_due(now, self._owner.wall_ms(now))
         if self._is_switching:
             return
-        self._now, self._wall_ms = now, wall_ms
+        self._now = now
         self.node.set_clock(now)
         self._end.set_clock(now)
         try:
@@ -278,9 +281,12 @@ class Replica:
             if self._snapshot is not None:
                 self._switch(outbox)
             if not self.is_out_of_service:
-                while self._apply(outbox):  # what is applied may let the core send or commit more
-                    self._take_all(outbox)
-                self._trim(outbox)
+                while self._apply(outbox) and self._take_all(outbox):
+                    pass  # what is applied may let the core send or commit more
+                if (made := self.compaction_state.take()) is not None:
+                    self._compact(made, outbox)
+                if self.machine.raft_start > self.row.raft_start:
+                    self._trim(outbox)
                 self._replication.fill(self.id, outbox)
                 self._take_all(outbox)  # a follower may have to be told to fetch a snapshot
         except (PoisonEntry, CorruptEntry, StorageError) as error:
@@ -299,35 +305,41 @@ class Replica:
         halted."""
         self.is_damaged = False
 
-    def _take_all(self, outbox: RoundOutput) -> None:
+    def _take_all(self, outbox: RoundOutput) -> bool:
+        """Take every Ready, and return whether there was one."""
+        was_ready = False
         while self.halted is None and self.node.has_ready():
             self._take(self.node.ready(), outbox)
+            was_ready = True
+        return was_ready
 
     def _take(self, ready: Ready, outbox: RoundOutput) -> None:
-        self._notice_leadership(ready)
-        ops = outbox.round.ops
+        if (ready.role, ready.term, ready.leader) != self._seen:
+            self._notice_leadership(ready)
+        made = outbox.round
         cut = None if ready.truncate_from is None else self._truncate(ready.truncate_from)
-        sealed = tuple(self._end.seal(entry) for entry in ready.entries)
+        sealed = tuple(map(self._end.seal, ready.entries))
         # Truncate only now that nothing in this Ready can be rejected: entries are never removed without their
         # replacements.
         if cut is not None:
-            ops.append(cut)
+            made.ops.append(cut)
         self._drafted = 0  # every proposal has come out in this Ready, or was overtaken by another leader's entries
-        self._note_row(ready, outbox)
+        if _may_change(self.row, ready):
+            self._note_row(ready, outbox)
         if sealed:
             self.tail.append(sealed)
-            ops.append(PutEntries(self.generation, sealed))
+            made.ops.append(PutEntries(self.generation, sealed))
             if self._now >= self._rows_due:
                 self._rows_due = Tick(self._now + ROWS_EVERY_MS)
                 self._put_rows(outbox)
         for message in ready.send_now:
             outbox.send(message.target.node, GroupMessage(self.id, message))
-        wrote = bool(sealed) or ready.hard_state is not None or ready.truncate_from is not None
+        wrote = bool(sealed) or ready.hard_state is not None or cut is not None
         if wrote or ready.send_after_persist:
-            outbox.round.must_sync = outbox.round.must_sync or wrote
-            outbox.round.marks.append(PersistMark(self.id, self.generation, ready.term, ready.persist_mark))
+            made.must_sync |= wrote
+            made.marks.append(PersistMark(self.id, self.generation, ready.term, ready.persist_mark))
             for message in ready.send_after_persist:
-                outbox.round.after.append((message.target.node, GroupMessage(self.id, message)))
+                made.after.append((message.target.node, GroupMessage(self.id, message)))
         else:
             self.node.nothing_to_persist()
         if ready.snapshot is not None:
@@ -338,15 +350,12 @@ class Replica:
             self._owner.barriers.granted(self, request_id, None)
 
     def _notice_leadership(self, ready: Ready) -> None:
-        seen = (ready.role, ready.term, ready.leader)
-        if seen == self._seen:
-            return
         was_leader = self._seen[0] is Role.LEADER
         changed_term = self._seen[1] != ready.term
-        self._seen = seen
+        self._seen = (ready.role, ready.term, ready.leader)
         self._fail_commands("leadership was lost", but_of=ready.term if ready.role is Role.LEADER else None)
         if ready.role is Role.LEADER and (changed_term or not was_leader):
-            self._end.start_term(self._now, self._wall_ms, self.node.led_until)
+            self._end.start_term(self._now, self._owner.wall_ms(self._now), self.node.led_until)
             self._replication.start_term()
         self._owner.leadership_changed(self)
 
@@ -400,8 +409,7 @@ class Replica:
             outbox.round.ops.append(PutReplica(self.row))
 
     def _trim(self, outbox: RoundOutput) -> None:
-        """Remove from this disk the entries that an applied command has trimmed, or that have been compacted."""
-        self._compact(outbox)
+        """Remove from this disk the entries that an applied command has trimmed."""
         start = LogIndex(min(self.machine.raft_start, self.node.persisted_index + 1))
         if start <= self.row.raft_start or not self.compaction_state.lets_trim:
             return
@@ -413,15 +421,12 @@ class Replica:
             outbox.round.ops.append(PutHeld(self.generation, ((ROW, segment.encode()),)))
         self._remove(last, outbox)
 
-    def _compact(self, outbox: RoundOutput) -> None:
-        """Write the log cleaner's finished slice, if there is one (``compaction.cleaner``)."""
-        made = self.compaction_state.take()
-        if made is None:
-            return
+    def _compact(self, made: Slice, outbox: RoundOutput) -> None:
+        """Write a slice that the log cleaner has finished (``compaction.cleaner``)."""
         outbox.round.ops.append(PutHeld(self.generation, made.rows))
         if made.last is not None:
             self._remove(made.last, outbox)
-        outbox.round.written.append(partial(self._compacted, self.compaction_state, self.row.anchor.offset))
+        outbox.round.written += (partial(self._compacted, self.compaction_state, self.row.anchor.offset),)
 
     def _compacted(self, compaction_state: CompactionState, log_begins: Offset) -> None:
         """Finish a written slice. Only now that readers find the records in the segment may the state machine forget
@@ -486,7 +491,7 @@ class Replica:
             self.row, ops = installed_row(self.row, snapshot)
             outbox.round.ops.extend(ops)
             outbox.round.must_sync = True
-            outbox.round.installed.append((self.id, self.row.generation))
+            outbox.round.installed += ((self.id, self.row.generation),)
 
     def switched(self) -> None:
         """Continue from the snapshot, now that the new generation is durable and the old one is gone."""
@@ -513,7 +518,7 @@ class Replica:
     def _apply(self, outbox: RoundOutput) -> bool:
         """Apply the committed entries that are in memory, and return whether there were any."""
         machine = self.machine
-        commit = self.node.commit_index
+        commit = self._commit_seen = self.node.commit_index
         while machine.applied_index < commit:
             index = LogIndex(machine.applied_index + 1)
             entry = self.tail.get(index) or self._read_back.get(None, index)
@@ -531,3 +536,20 @@ class Replica:
         self.node.applied(machine.applied_index)
         self._read_back.spent(None, machine.applied_index)
         return True
+
+
+_membership_of = attrgetter("membership")
+
+
+def _may_change(row: ReplicaRow, ready: Ready) -> bool:
+    """Return whether `ready` may change `row`. It cannot if it only appends to a healthy replica's log, in the same
+    term and with a single configuration."""
+    return (
+        ready.hard_state is not None
+        or ready.truncate_from is not None
+        or ready.suspect
+        or row.suspect
+        or row.damaged is not None
+        or len(row.memberships) > 1
+        or any(map(_membership_of, ready.entries))
+    )

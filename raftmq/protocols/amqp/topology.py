@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from raftmq.common.auth.rules import Resource
 from raftmq.core.metadata import shared_queues
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
+from raftmq.core.metadata.features import supported
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import (
     AlreadyExists,
@@ -37,7 +38,6 @@ from raftmq.protocols.amqp.declarations import (
     BUILT_IN,
     DEFAULT_EXCHANGE,
     GROUP,
-    MESSAGE_BYTES_MAX,
     Declaration,
     exchange_of,
     from_label,
@@ -140,10 +140,12 @@ class Topology:
                 await asyncio.sleep(random.uniform(0.005, 0.05))  # a competing node may withdraw too
 
     async def _create_topic(self, session: Session, key: str, wanted: Declaration) -> None:
+        batch_bytes = declarations.batch_bytes(self._cluster.image.cluster_version)
         request = admin_pb2.CreateTopicRequest(
-            name=key, partitions=1, max_batch_bytes=MESSAGE_BYTES_MAX, amqp_settings=wanted.label
+            name=key, partitions=1, max_batch_bytes=batch_bytes, amqp_settings=wanted.label
         )
-        request.queue_groups.add(name=GROUP, settings=settings_to_proto(declarations.group_settings(wanted)))
+        settings = supported(declarations.group_settings(wanted), self._cluster.image.cluster_version)
+        request.queue_groups.add(name=GROUP, settings=settings_to_proto(settings))
         if life_ms := wanted.arguments.get("x-expires"):
             request.unused.FromMilliseconds(life_ms)
         with suppress(AlreadyExists):  # then it is compared with what was declared
@@ -173,7 +175,8 @@ class Topology:
     async def _set_group(self, session: Session, topic: TopicRecord, declared: Declaration) -> None:
         is_own = shared_queues.was_created_by(topic, GROUP)
         wanted = declarations.group_settings(declared) if is_own else QueueSettings()
-        settings = shared_queues.joining_settings(self._cluster.image, topic, GROUP, wanted)
+        image = self._cluster.image
+        settings = shared_queues.joining_settings(image, topic, GROUP, supported(wanted, image.cluster_version))
         request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
         await session.elevated(grants.AMQP_DECLARE_QUEUE).change(rpc.SET_GROUP, request)
 

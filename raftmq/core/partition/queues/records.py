@@ -77,9 +77,11 @@ class Records:
         self.deliveries = Column("I")
         """The number of deliveries that ended without an acknowledgement."""
         self.first_delivered = Column("Q")
-        """The wall-clock milliseconds of the first delivery, or 0 if unknown. Until that delivery ends, its lease has
-        the time.
-        """
+        """The wall milliseconds of the first delivery, or 0 if unknown. Until it ends, its lease has that time."""
+        self.first_due = Column("Q")
+        """The wall milliseconds for which the record was scheduled, once a retry has overwritten `due`."""
+        self.sizes = Column("I")
+        """The size of the value, if the group limited the total when the record was enqueued."""
         self.failures = Column("I")
         self.redrives = Column("B")
         self.changed: set[int] = set()
@@ -94,6 +96,8 @@ class Records:
             "failures": self.failures,
             "redrives": self.redrives,
             "first_delivered": self.first_delivered,
+            "first_due": self.first_due,
+            "sizes": self.sizes,
         }
         """The columns, keyed by their fields in ``QueueRecordsRow``."""
 

@@ -249,8 +249,10 @@ class NodeHeartbeats:
         """Return whether frames from `sender` must be ignored: it is an earlier process of its node, is not a member,
         or has just died and its last frames are still being read. The last case expires, because a process that keeps
         sending is alive whatever the proof."""
-        boot, since = self._dead.get(sender.node, (0, NEVER))
-        return self.peer(sender.node).boot != sender.boot or (boot == sender.boot and now - since < LAST_WORDS)
+        if self.peer(sender.node).boot != sender.boot:
+            return True
+        dead = self._dead.get(sender.node)
+        return dead is not None and dead[0] == sender.boot and now - dead[1] < LAST_WORDS
 
     def reached(self, node: NodeId) -> None:
         """Record that a stream to `node` was established, so its process is alive."""
@@ -258,11 +260,12 @@ class NodeHeartbeats:
 
     def is_dead(self, member: ReplicaId) -> bool:
         """Return whether the process that held this replica is known to be dead, or its node now has another store."""
-        return member.node in self._dead or self.peer(member.node).store not in (0, member.store)
+        node, store = member
+        return node in self._dead or self._peers.get(node, _UNKNOWN_PEER).store not in (0, store)
 
     def is_short(self, member: ReplicaId) -> bool:
         """Return whether this replica's disk is nearly or completely full, or its node is about to stop."""
-        peer = self.peer(member.node)
+        peer = self._peers.get(member.node, _UNKNOWN_PEER)
         return peer.disk is not DiskLevel.AMPLE or peer.is_leaving
 
     def on_heartbeat(
@@ -415,11 +418,13 @@ class ReplicaTimers:
     def nearest(self, otherwise: Tick) -> Tick:
         """Return the earliest deadline, or `otherwise` if that is earlier. A busy group moves its deadline with every
         entry, so superseded deadlines are dropped to avoid needless wake-ups."""
-        while self._heap and not self._counts(*self._heap[0]):
-            heappop(self._heap)
-        if self._listens_until is not None or not self._heap:
-            return otherwise
-        return min(otherwise, self._heap[0][0])
+        heap = self._heap
+        while heap:
+            at, group_id = heap[0]
+            if self._scheduled.get(group_id) == at and group_id in self._hosted:
+                return at if at < otherwise and self._listens_until is None else otherwise
+            heappop(heap)
+        return otherwise
 
     def tick(self, now: Tick) -> None:
         """Tick every group whose deadline has passed. Call this at least once per heartbeat interval."""
@@ -478,10 +483,7 @@ class ReplicaTimers:
         found: list[Replica] = []
         while self._heap and self._heap[0][0] <= now:
             at, group_id = heappop(self._heap)
-            if self._counts(at, group_id):
+            if self._scheduled.get(group_id) == at and group_id in self._hosted:
                 del self._scheduled[group_id]
                 found.append(self._hosted[group_id])
         return found
-
-    def _counts(self, at: Tick, group_id: GroupId) -> bool:
-        return self._scheduled.get(group_id) == at and group_id in self._hosted
