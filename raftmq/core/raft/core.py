@@ -254,7 +254,10 @@ class Core:
 
     @property
     def election_timeout(self) -> int:
-        """The configured one, or what the host finds that the leader, or a majority, needs now: see ``RaftConfig``."""
+        """The configured election timeout, or the host's adaptive timeout for the leader or a majority.
+
+        See ``RaftConfig``.
+        """
         return self.stretched(self.config.election_timeout)
 
     def stretched(self, ticks: int) -> int:
@@ -294,7 +297,7 @@ class Core:
         return self._timer_length >= self.config.election_timeout
 
     def heard_leader(self, leader: ReplicaId) -> None:
-        """A message of the present term's leader arrived: the election timer starts over."""
+        """Record a message from the current term's leader, and restart the election timer."""
         if leader != self.leader:
             self.leader, self.has_output = leader, True
         self._quick_elections = 0
@@ -311,7 +314,7 @@ class Core:
             self.draw_timer()
 
     def elected(self) -> None:
-        """This replica leads."""
+        """Record that this replica has become the leader."""
         self.leader, self.has_output = self.me, True
         self._quick_elections = 0
 

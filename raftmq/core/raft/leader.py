@@ -70,7 +70,7 @@ class ReadRounds:
         return granted
 
     def abandon(self) -> list[int]:
-        """Leadership is lost: every request that was not answered."""
+        """Remove and return all unanswered read requests, because leadership is lost."""
         waiting = [request for done in self._rounds for request in done.requests] + self.requests
         self._rounds.clear()
         self.requests = []

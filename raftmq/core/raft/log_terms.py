@@ -47,7 +47,7 @@ class LogTerms:
         """The term of the entry at ``last``."""
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """The term of the entry at `index`, from ``start - 1`` to ``last``; None outside."""
+        """Return the term of the entry at `index`, or None unless `index` is between ``start - 1`` and ``last``."""
         if index >= self.last:
             return self.last_term if index == self.last else None
         if index < self.start:

@@ -34,7 +34,7 @@ class VoteResult(Enum):
 
 
 def halves(membership: Membership) -> tuple[frozenset[ReplicaId], ...]:
-    """The sets of voters each of which must agree."""
+    """Return the voter sets that each need a majority: two in a joint configuration, and otherwise one."""
     return (membership.voters, membership.outgoing) if membership.outgoing else (membership.voters,)
 
 

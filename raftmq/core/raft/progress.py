@@ -129,7 +129,7 @@ class Progress:
         return Tick(self._moved_at + (timeout if self._unanswered else timeout // 2))
 
     def retry_at(self, commit: LogIndex) -> Tick | None:
-        """When ``retry`` has something to do. None: nothing waits for an answer."""
+        """Return the tick at which ``retry`` is due, or None if nothing awaits a response."""
         if self.state is not ProgressState.REPLICATE:
             return self._repeat_at()
         due = None

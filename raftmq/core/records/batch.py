@@ -117,7 +117,7 @@ class CheckedBatch:
     transaction: ProducerId = ProducerId(0)
     """The producer whose transaction the batch belongs to, or 0."""
     record_ids: tuple[str, ...] = ()
-    """One for each record, or none; `header_bytes` ends with them."""
+    """The deduplication id of each record, or empty. The ids are stored at the end of `header_bytes`."""
     former_ids: tuple[str, ...] = ()
     """A second id for each record, or none. The leader looks them up, and they are not stored."""
     sequencing: Sequencing = Sequencing.STRICT

@@ -34,7 +34,7 @@ def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") 
 def named_batch(
     records: Sequence[types_pb2.Record], ids: Sequence[str], max_batch_bytes: int, former_ids: Sequence[str] = ()
 ) -> CheckedBatch:
-    """A batch of `records` under `ids`, which are checked. Raises InvalidArgument, MessageTooLarge."""
+    """Build a batch of `records` with their validated `ids`. Raises InvalidArgument or MessageTooLarge."""
     batch = merge_records([plain_records(records)])
     header_bytes = batch.header_bytes + storage_pb2.BatchRecordIds(ids=ids).SerializeToString()
     batch = replace(batch, header_bytes=header_bytes, record_ids=tuple(ids), former_ids=tuple(former_ids))

@@ -263,7 +263,7 @@ class LeaderTable:
         self._events.leader_known(notice)
 
     def take_notices(self) -> Frame:
-        """The notices that every other node is to get now."""
+        """Return and clear the notices that are due to be sent to every other node."""
         untold, self.untold = self.untold, {}
         return Frame(notices=tuple(untold[group_id] for group_id in sorted(untold)))
 

@@ -424,7 +424,7 @@ class QueueGroupLeader:
         return self._line is None or self._line.serves(call.request.worker)
 
     def _served(self) -> PendingReceives:
-        """The pending calls that may get messages."""
+        """Return the pending calls that may get messages."""
         return self._pending if self._line is None else PendingReceives(filter(self._is_served, self._pending))
 
     def _grant_ready(self, state: QueueGroup, calls: PendingReceives, wanted: int, urgent: int) -> None:
