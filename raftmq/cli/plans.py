@@ -21,7 +21,7 @@ def summary(plan: OperationPlan) -> str:
 
 
 def tables(plan: OperationPlan) -> RenderableType:
-    """The moves, and what nodes have before and after them."""
+    """Render the planned moves, and what each node holds before and after them."""
     moves = [
         (f"{move.topic}/{move.partition}", move.from_node_id, move.to_node_id, output.size(move.bytes))
         for move in plan.moves[:MOVES_SHOWN]
@@ -44,8 +44,7 @@ def tables(plan: OperationPlan) -> RenderableType:
 
 
 def afterwards(operation: OperationDescription) -> str:
-    """Say which commands undo an operation that was planned, or bring replicas to a new node. Empty: there is nothing
-    to say."""
+    """Describe the commands that undo a planned operation or bring replicas to a new node, or return "" if none do."""
     plan, node = operation.plan, operation.node_id
     if operation.kind == "add_node":
         return f"afterwards 'raftmq cluster balance' gives node {node} its share of the replicas"

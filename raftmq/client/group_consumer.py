@@ -113,7 +113,7 @@ class GroupConsumer:
         self._hand: Owned | None = None
         self._after_hand = 0
         self._transaction_reads: TransactionReads | None = None
-        """What an open transaction has of this consumer; None: there is none."""
+        """The records that an open transaction has consumed, or None if there is no transaction."""
         self._hand_free = asyncio.Event()
         self._hand_free.set()
         self._turn: list[Owned] = []
@@ -252,8 +252,10 @@ class GroupConsumer:
         return not owned.is_leaving and owned.key not in self._pauses
 
     def _give(self, owned: Owned, after: int) -> None:
-        """Note that the program now works on the records of `owned` below the offset `after`. Once a batch is used up,
-        the other partitions come first."""
+        """Record that the application now processes the records of `owned` below the offset `after`.
+
+        Once a batch is used up, the other partitions come first.
+        """
         self._hand, self._after_hand = owned, after
         self._hand_free.clear()
         if self._transaction_reads is not None:
@@ -273,8 +275,11 @@ class GroupConsumer:
                 self._hand_free.set()
 
     async def _ready(self, after: Callable[[Owned], int]) -> Owned:
-        """The first partition in turn that has a record which may be returned to the program. `after`: the offset after
-        the records that will be returned. Raises StopAsyncIteration once this consumer is closed."""
+        """Wait for the next partition with a record that may be returned to the application, and return it.
+
+        `after` gives the offset after the records that will be returned. Raises StopAsyncIteration once the consumer is
+        closed.
+        """
         self._affinity.check()
         while True:
             self._changed.clear()
@@ -312,7 +317,10 @@ class GroupConsumer:
             return False
 
     async def _may_begin(self, owned: Owned, after: int) -> bool:
-        """With commit "before": commit the offset `after` first. False: records below it must wait."""
+        """Return whether the records below `after` may be returned.
+
+        In commit mode "before", commit that offset first.
+        """
         if self._settings.commit == "before" and after > owned.begun:
             try:
                 if await self._commits.commit({owned.key: after}):
@@ -388,7 +396,7 @@ class GroupConsumer:
     # -- for the membership: none of these waits -------------------------------------------------------------------
 
     def _take_assignment(self, partitions: Assignment) -> None:
-        """`partitions` are all that this consumer may read from now on."""
+        """Set the new assignment. From now on this consumer may read only `partitions`."""
         self._wanted = partitions
         self._due.set()
 
@@ -401,15 +409,15 @@ class GroupConsumer:
         self._due.set()
 
     def _fail(self, error: BaseException) -> None:
-        """This consumer cannot be a member of the group, because of `error`."""
+        """Record the fatal `error` that keeps this consumer out of the group, and wake the iteration."""
         self._error = error
         self._changed.set()
 
     def _read_now(self) -> Assignment:
-        """The partitions that this consumer reads, or is about to read."""
+        """Return the partitions that this consumer reads or is about to read."""
         return {key: owned.topic_id for key, owned in self._owned.items() if not owned.is_lost} | dict(self._taking)
 
-    if not TYPE_CHECKING:  # names of former versions, which no editor is to suggest
+    if not TYPE_CHECKING:  # deprecated names, hidden from editors
         assigned, lost, failed, reading = _take_assignment, _lose, _fail, _read_now
 
     def __dir__(self) -> list[str]:
@@ -443,7 +451,7 @@ class GroupConsumer:
                 failure.__cause__ = error
                 self._fail(failure)
                 return
-            except (SystemExit, KeyboardInterrupt) as error:  # of a callback: it ends the program, not this task alone
+            except (SystemExit, KeyboardInterrupt) as error:  # raised by a callback to exit the application
                 self._fail(error)
                 return
             await self._due.wait()

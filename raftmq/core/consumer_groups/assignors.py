@@ -57,7 +57,7 @@ class _Assignment:
         self._most = _quotas(self._readers.values())
 
     def is_near(self, key: TopicPartition, member_id: str) -> bool:
-        """The member is in a rack that holds a replica."""
+        """Return whether the member is in a rack that holds a replica of the partition."""
         member = self._members.get(member_id)
         return member is not None and bool(member.rack) and member.rack in self._racks.get(key, frozenset())
 
@@ -160,7 +160,7 @@ class _Assignment:
                 heaps[readers] = [(self._load[reader], reader) for reader in readers]
                 heapify(heaps[readers])
             heap = heaps[readers]
-            while heap[0][0] != self._load[heap[0][1]]:  # another heap has given it something meanwhile
+            while heap[0][0] != self._load[heap[0][1]]:  # the member got a partition through another heap meanwhile
                 _, stale = heappop(heap)
                 heappush(heap, (self._load[stale], stale))
             _, member_id = heappop(heap)

@@ -90,7 +90,7 @@ SMALL_BATCH_BYTES = 8 * 1024 * 1024
 
 
 def needed_for(event: Event) -> int:
-    """The lowest cluster version in which leaders may propose `event`."""
+    """Return the lowest cluster version in which leaders may propose `event`."""
     if isinstance(event, QueueGroupSet):
         return max(2, QUEUE_GROUP_SETTINGS.since(event.settings))
     if isinstance(event, ExchangeDeclared | BindingAdded) and (
@@ -141,7 +141,7 @@ class VersionStatus:
 
 
 def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatus:
-    """Report how far the cluster version can rise, and which nodes prevent more. `members`: as in ``allowed``."""
+    """Report how far the cluster version can rise, and which nodes prevent more. See ``allowed`` for `members`."""
     newest = max([image.cluster_version, *(node.max_cluster_version for node in image.nodes.values())])
     unheard = _unheard(image, members)
     behind = [
@@ -155,7 +155,7 @@ def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatu
 def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequence[Event]) -> list[Event]:
     """Return the events `decided`, preceded by an event that raises the cluster version if they need a newer version.
 
-    `members`: the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
+    `members` are the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
     NotReady while a member has not reported yet which version it understands.
     """
     needed = max((needed_for(event) for event in decided), default=1)
@@ -172,8 +172,10 @@ def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequenc
 
 
 def common(image: MetadataImage, members: Iterable[ReplicaId]) -> int:
-    """The newest version that all members and this code understand. 0 if the cluster uses that version already, or a
-    member has not reported yet which version it understands."""
+    """Return the newest version that all members and this code understand.
+
+    Returns 0 if the cluster already uses it, or if a member has not reported its version yet.
+    """
     if not image.nodes or _unheard(image, members):
         return 0
     newest = min(CLUSTER_VERSION, *(node.max_cluster_version for node in image.nodes.values()))
@@ -206,9 +208,7 @@ class Hold:
     version: int
     """The newer version."""
     rises_in_ms: int | None
-    """When the cluster version rises. None: it does not rise automatically, because of the nodes in `held_by` and
-    `away`.
-    """
+    """The milliseconds until the cluster version rises, or None if the nodes in `held_by` and `away` prevent that."""
     held_by: tuple[NodeId, ...] = ()
     """Nodes whose cluster.yml leaves the raise to an operator, ascending."""
     away: tuple[NodeId, ...] = ()
@@ -220,9 +220,9 @@ def hold(
 ) -> Hold | None:
     """Return why the cluster version does not rise yet, or None if it may rise, or has no reason to.
 
-    `windows`: for each node the time in milliseconds, by its configuration, that the version stays after all nodes
-    understand the next one; 0: until an operator raises the version. `elapsed_ms`: how long all nodes have understood
-    it.
+    `windows` has each node's configured downgrade window: the milliseconds for which the version is kept after all
+    nodes support the next one. 0 keeps it until an operator raises it. `elapsed_ms` is how long all nodes have
+    supported it.
     """
     version = common(image, members)
     if not version or image.cluster_version == NEW_CLUSTER:
@@ -236,8 +236,10 @@ def hold(
 
 
 def _unheard(image: MetadataImage, members: Iterable[ReplicaId]) -> list[NodeId]:
-    """Nodes that have not reported yet which cluster version they understand. These are initial members that have not
-    registered yet, and nodes whose disk was replaced, as the new process may run another release than the old one.
+    """Return the nodes that have not reported yet which cluster version they understand.
+
+    These are initial members that have not registered yet, and nodes whose disk was replaced, as the new process may
+    run another release than the old one.
 
     A fenced node counts with the version that it reported. A removed node does not count, though it may stay a member
     until another node has taken over its vote.

@@ -112,7 +112,7 @@ class Users:
     ended: Mapping[str, tuple[int, ...]] = field(default_factory=lambda: MappingProxyType({}))
     """The expiry times of each user's ended sessions, ascending."""
     keys: Mapping[str, AccessKeyMade] = field(default_factory=lambda: MappingProxyType({}))
-    """By id."""
+    """The access keys, keyed by id."""
     seals_since_ms: int = 0
     """The time from which records need seals, or 0 if they do not."""
 
@@ -125,7 +125,7 @@ class Users:
         return sorted({*self.by_name, *(key.user for key in self.keys.values())})
 
     def keys_of(self, name: str) -> list[str]:
-        """The ids of a user's access keys, sorted."""
+        """Return the sorted ids of a user's access keys."""
         return sorted(key.key_id for key in self.keys.values() if key.user == name)
 
     def version(self, name: str) -> int:
@@ -143,7 +143,7 @@ class Users:
         return expires_s in ended or (len(ended) == ENDED_MAX and expires_s < ended[0])
 
     def content(self) -> tuple[object, ...]:
-        """Everything, for the digest of the image."""
+        """Return all user state, for the digest of the image."""
         keys = [
             (verifier.salt, verifier.stored_key, verifier.server_key)
             for _, user in sorted(self.by_name.items())
@@ -182,7 +182,7 @@ def replay_user(users: Users, event: UserEvent) -> Users:
 def set_user(
     image: MetadataImage, name: str, verifiers: tuple[Verifier, ...], secret: bytes, *, is_known: bool = False
 ) -> Sequence[UserEvent]:
-    """Add a user or, with `is_known`, give a user another password. `secret`: random, for a cluster that has none yet.
+    """Add a user or, with `is_known`, change a password. The random `secret` is used if the cluster has none yet.
 
     Raises InvalidArgument, which names the field of ``raftmq.v1.SetUserRequest``, AlreadyExists, NotFound, and
     PreconditionFailed if there are `USERS_MAX` users.
@@ -191,7 +191,7 @@ def set_user(
     _check(verifiers)
     known = image.users.by_name.get(name)
     if known is not None and known.verifiers == verifiers:
-        return []  # salts are random: this is the same request once more
+        return []  # salts are random, so this is a retry of the same request
     if is_known and known is None:
         raise NotFound(f"there is no user {name} with a password", field="name")
     if not is_known and known is not None:
@@ -214,7 +214,7 @@ def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
     """
     check_name(key.user, "user")
     if key.key_id in image.users.keys:
-        return []  # ids are random: this is the same request once more
+        return []  # ids are random, so this is a retry of the same request
     if len(image.users.keys_of(key.user)) >= KEYS_OF_USER_MAX:
         raise PreconditionFailed(f"{key.user} has {KEYS_OF_USER_MAX} access keys: withdraw one first", field="user")
     if len(image.users.keys) >= KEYS_MAX:

@@ -47,47 +47,50 @@ class Progress:
 
     Invariants: ``match_index < next_index``; ``match_index`` never falls; the window is empty unless REPLICATE.
 
-    What a member acknowledged in this term stays true in this term: it was durable when it said so, and a follower
-    never truncates what it holds in common with its leader. A disk that lost it is another replica, or is suspect and
-    comes back with a higher term, which ends this leader's. A replica that is removed and comes back to the same disk,
-    empty, within the term is named like the one before: it is admitted again, with a progress of its own, and only
-    answers to messages of this ``admission`` count for it. That must be the leader's number, and not one that the
-    replica gives itself: an answer of the one before may be all that has been heard when it is looked at, and whatever
-    lowered the match index later, an entry could have been committed by then.
+    What a member acknowledged in this term stays true in this term: it was durable then, and a follower never truncates
+    what it shares with its leader. A disk that lost it is a different replica, or is suspect and returns with a higher
+    term, which ends this leader's term.
+
+    A replica that is removed and then re-added, empty, on the same disk within the term has the same id as before. It
+    gets a new Progress, and only replies to messages of the new ``admission`` count for it. The leader must choose that
+    number, not the replica. Otherwise a reply from the earlier incarnation could be the only one heard so far, and
+    could commit an entry before anything lowered the match index again.
     """
 
     config: RaftConfig
     next_index: LogIndex
     contact: Tick
-    """When it last answered in this term (as seen by the core alone)."""
+    """The tick of the member's last response in this term, not counting the host's heartbeats."""
     stretched: Callable[[int], int] = int
-    """How long a wait has to be now, given its length where no node is late: see ``Core.stretched``."""
+    """Scales a timeout by the adaptive election timeout. See ``Core.stretched``."""
     admission: int = 0
-    """Counts the newcomers of this term; 0: a member since the leader was elected."""
+    """The number of the membership change that added the member in this term, or 0 if it was a member at the
+    election.
+    """
     match_index: LogIndex = LogIndex(0)
     state: ProgressState = ProgressState.PROBE
     suspect: bool = False
-    """Not to be counted as in sync: it called itself suspect, or its process is new and has not said a word yet."""
+    """Whether the member must not count as in sync: it reported itself suspect, or restarted and has not responded."""
     _cleared: bool = False
     pending_snapshot: LogIndex = LogIndex(0)
     commit_known: LogIndex = LogIndex(0)
     """The commit index that the member has confirmed."""
     round_acked: int = 0
-    """The newest read round that it answered."""
+    """The latest read round that the member has acknowledged."""
     _commit_sent: LogIndex = LogIndex(0)
     _window: deque[tuple[LogIndex, int]] = field(default_factory=deque)
     _window_bytes: int = 0
     _waiting_since: Tick | None = None
-    """PROBE, SNAPSHOT: when the message that waits for an answer was sent. None: free to send, or to be repeated."""
+    """In PROBE and SNAPSHOT, when the unanswered message was sent. None means that a message may be sent."""
     _ordered_at: Tick = Tick(0)
-    """SNAPSHOT: when the order was sent last."""
+    """In SNAPSHOT, when InstallSnapshot was last sent."""
     _unanswered: int = 0
     """The number of consecutive unanswered probes (PROBE) or loss checks (REPLICATE)."""
     _is_loss_check_due: bool = False
     """REPLICATE: the window has stalled, and one more append must follow it even if it is full."""
     _notified_at: Tick = Tick(0)
     _notify_due: Tick | None = None
-    """REPLICATE: until then a new commit index waits for entries to travel with. None: it does not wait."""
+    """In REPLICATE, the tick until which a new commit index waits for entries to carry it, or None if it does not."""
     _entries_sent_at: Tick = Tick(0)
     _moved_at: Tick = Tick(0)
     """REPLICATE: when the window was last empty, last got shorter, or was last checked for a loss."""
@@ -116,7 +119,7 @@ class Progress:
 
     @property
     def wants_entries(self) -> bool:
-        """False for the repetition of an unanswered probe, and for a loss check."""
+        """Whether the next append carries entries. A repeated probe and a loss check do not."""
         return not (self._unanswered if self.state is ProgressState.PROBE else self._is_loss_check_due)
 
     @property
@@ -126,7 +129,7 @@ class Progress:
         return Tick(self._moved_at + (timeout if self._unanswered else timeout // 2))
 
     def retry_at(self, commit: LogIndex) -> Tick | None:
-        """When ``retry`` has something to do. None: nothing waits for an answer."""
+        """Return the tick at which ``retry`` is due, or None if nothing awaits a response."""
         if self.state is not ProgressState.REPLICATE:
             return self._repeat_at()
         due = None
@@ -162,7 +165,7 @@ class Progress:
     # -- what was sent -------------------------------------------------------------------------------------------
 
     def sent(self, last: LogIndex, size: int, commit: LogIndex, now: Tick) -> None:
-        """A message left whose last entry is `last` (``next_index - 1`` if it is empty), of `size` bytes."""
+        """Record a sent append of `size` bytes. `last` is its last index, or ``next_index - 1`` if it is empty."""
         assert last >= self.next_index - 1, "entries are sent in order"
         assert self.state is not ProgressState.SNAPSHOT, "nothing is appended under a snapshot"
         self._is_loss_check_due = False
@@ -180,7 +183,7 @@ class Progress:
             self.next_index = LogIndex(last + 1)
 
     def snapshot_ordered(self, index: LogIndex, now: Tick) -> None:
-        """The member needs a snapshot, and was told to fetch the one at `index`."""
+        """Record that the member was told to fetch the snapshot at `index`."""
         self._enter(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self._waiting_since = self._ordered_at = now
@@ -191,7 +194,10 @@ class Progress:
         self.contact = max(self.contact, now)
 
     def accepted(self, match: LogIndex, log_start: LogIndex, now: Tick) -> bool:
-        """It holds the log up to `match`. Returns whether ``match_index`` rose; an older claim changes nothing."""
+        """Record that the member holds the log up to `match`, and return whether ``match_index`` rose.
+
+        A stale acknowledgement changes nothing.
+        """
         if match < self.match_index:
             return False
         rose = match > self.match_index
@@ -208,7 +214,10 @@ class Progress:
         return rose
 
     def rejected(self, prev: LogIndex, agreed: LogIndex) -> bool:
-        """It refused entries after `prev`; the logs may agree at `agreed`. Returns whether that changed anything."""
+        """Record that the member rejected the entries after `prev`, and return whether that changed anything.
+
+        `agreed` is the highest index at which the logs may match.
+        """
         if self.state is ProgressState.SNAPSHOT or prev <= self.match_index:
             return False
         if self.state is ProgressState.PROBE and prev != self.next_index - 1:
@@ -220,17 +229,21 @@ class Progress:
         return True
 
     def reported(self, suspect: bool) -> None:
-        """It called itself suspect or not. Once cleared it stays so in this term, whatever comes in late."""
+        """Record whether the member reports itself suspect.
+
+        Once cleared, it stays so in this term despite late replies.
+        """
         self._cleared = self._cleared or not suspect
         self.suspect = not self._cleared
 
     def committed(self, now: Tick) -> None:
-        """The commit index rose. With the next entries it costs nothing to send; alone it costs a message and its
-        answer.
+        """Schedule the notification of a new commit index.
 
-        A producer that waits for each acknowledgement sends its next record in about the time that the last one took to
-        its commit, so the new index waits for twice that: longer where the cluster is slow, which extra messages would
-        make slower still. It waits a heartbeat interval at most.
+        It costs nothing with the next entries, but a round trip on its own.
+
+        A producer that waits for each acknowledgement sends its next record after about the commit latency of the last
+        one, so the new index waits for twice that. It thus waits longer in a slow cluster, which extra messages would
+        slow down further, but never longer than a heartbeat interval.
         """
         if self._notify_due is None and self.state is ProgressState.REPLICATE:
             delay = self.config.commit_notify_delay
@@ -247,8 +260,10 @@ class Progress:
     # -- starting over -------------------------------------------------------------------------------------------
 
     def new_process(self) -> None:
-        """Another process speaks for it. What the one before acknowledged still counts towards the commit index, but
-        whether it is all there this one must say first: its disk may have lost something while it was down.
+        """Record that the member has restarted.
+
+        Its earlier acknowledgements still count towards the commit index, but it is suspect until it responds, because
+        its disk may have lost entries while it was down.
         """
         self.restart()
         self.suspect, self._cleared = True, False
@@ -269,7 +284,7 @@ class Progress:
             self.restart()
 
     def retry(self, commit: LogIndex, now: Tick) -> bool:
-        """At ``retry_at``: give up waiting. Returns whether something became available."""
+        """Stop waiting for a response if ``retry_at`` has passed, and return whether there may be something to send."""
         at = self.retry_at(commit)
         if at is None or now < at:
             return False
@@ -287,7 +302,7 @@ class Progress:
 
     @property
     def snapshot_due(self) -> bool:
-        """SNAPSHOT: the order stayed unanswered and is to be repeated."""
+        """Whether an unanswered InstallSnapshot must be repeated."""
         return self.state is ProgressState.SNAPSHOT and self._waiting_since is None
 
     def _free(self, now: Tick) -> None:
@@ -322,9 +337,9 @@ class ProgressTracker:
         self._admissions = -1
 
     def membership_changed(self) -> None:
-        """Newcomers are probed at the end of the log; they say themselves how far back it must go."""
+        """Track the current members. New ones are probed at the end of the log, and reply with where to continue."""
         core, known = self._core, self._progress
-        self._admissions += 1  # the first time these are no newcomers: all of them have number 0
+        self._admissions += 1  # on the first call, all members get admission number 0
         self._progress = {
             member: known.get(member)
             or Progress(core.config, LogIndex(core.log.last + 1), core.now, core.stretched, admission=self._admissions)
@@ -347,8 +362,9 @@ class ProgressTracker:
         return targets
 
     def next_append(self, member: ReplicaId, bare: bool) -> AppendOrder | None:
-        """The next message for `member`. A member that needs trimmed entries gets a snapshot order instead. ``bare``:
-        as if the log ended where the member is.
+        """Return the next append for `member`, or order a snapshot if it needs trimmed entries.
+
+        With `bare`, act as if there were no further entries to send.
         """
         core, progress = self._core, self._progress.get(member)
         if progress is None:
@@ -368,12 +384,12 @@ class ProgressTracker:
         )
 
     def committed(self) -> None:
-        """The commit index rose."""
+        """Tell each member's progress that the commit index has advanced."""
         for progress in self._progress.values():
             progress.committed(self._core.now)
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
-        """The host has filled `order` with `entries` (all of the range or its beginning)."""
+        """Build the message for `order` and record it as sent. `entries` is the order's range or a prefix of it."""
         core, progress = self._core, self._progress[order.target]
         assert (order.term, order.first) == (core.term, progress.next_index), "the order is out of date"
         assert entries or order.first > order.last, "an order is filled with one entry at least"
@@ -398,12 +414,12 @@ class ProgressTracker:
     # -- snapshots -----------------------------------------------------------------------------------------------
 
     def _order_snapshot(self, member: ReplicaId, progress: Progress) -> None:
-        """Name what this replica can vouch for: its applied state. The bytes may come from any member."""
+        """Order a snapshot at this replica's applied index. The member may fetch the data from any replica."""
         core = self._core
         index = core.applied_index
         term, membership = core.log.term_at(index), core.memberships.at(index)
         if term is None or membership is None:
-            return  # right after a restart the applied state is older than what is known of it: it catches up
+            return  # just after a restart, the applied index is below the known log; it will catch up
         progress.snapshot_ordered(index, core.now)
         meta = SnapshotMeta(index, term, membership)
         core.send_now(InstallSnapshot(core.me, member, core.term, meta, progress.admission))
@@ -433,8 +449,11 @@ class ProgressTracker:
         return found
 
     def heartbeat(self, round_number: int, unanswered_only: bool = False) -> None:
-        """Tell every member that its leader lives. The commit index is capped by what the member acknowledged:
-        beyond that, what it holds may not be the leader's log."""
+        """Send a heartbeat to every member.
+
+        The commit index is capped at what the member acknowledged, since its later entries may differ from the
+        leader's.
+        """
         core = self._core
         for member, progress in self.items():
             if unanswered_only and progress.round_acked >= round_number:

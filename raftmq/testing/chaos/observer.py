@@ -41,7 +41,7 @@ class Observer:
     tls: Path | None = None
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
     led: dict[NodeId, dict[str, tuple[int, int, int]]] = field(default_factory=dict)
-    """By node and partition: term, high watermark and group."""
+    """The term, high watermark and group of each partition that a node leads, keyed by node and partition."""
     groups: dict[str, int] = field(default_factory=dict)
     """The Raft group of each partition that a node has reported."""
     _replicas: dict[NodeId, tuple[int | None, set[str]]] = field(default_factory=dict)

@@ -82,7 +82,7 @@ class History:
 
     def __init__(self) -> None:
         self.chains: list[bytes] = [CHAIN_START]
-        """By log index; [0] is the hash before the first entry."""
+        """The chain hashes by log index. Index 0 is the hash before the first entry."""
         self.terms: list[Term] = [Term(0)]
         self._entries: list[LogEntry] = []
 
@@ -117,7 +117,7 @@ class History:
         return self._entries[index - 1]
 
     def holding(self, offset: Offset) -> LogEntry:
-        """The entry with the record at `offset`, which must be committed."""
+        """Return the entry that holds the record at `offset`, which must be committed."""
         return self._entries[bisect_right(self._entries, offset, key=lambda entry: entry.next_offset)]
 
 

@@ -39,7 +39,7 @@ class QueueRetention(IntEnum):
 
 
 def _mixed(salt: int) -> int:
-    """16 bits that look random (the multiplier of SplitMix64)."""
+    """Hash the input to 16 pseudo-random bits, with the multiplier of SplitMix64."""
     salt = (salt ^ (salt >> 30)) * 0xBF58476D1CE4E5B9 & 0xFFFF_FFFF_FFFF_FFFF
     return ((salt ^ (salt >> 27)) * 0x94D049BB133111EB & 0xFFFF_FFFF_FFFF_FFFF) >> 48
 
@@ -49,12 +49,12 @@ class QueueSettings:
     """The settings of a queue group, as the controller decided them. See ``raftmq.core.metadata.queue_groups``."""
 
     version: int = 1
-    """It grows with every change, and settings with an older version are rejected."""
+    """The version rises with every change, and settings with an older version are rejected."""
     ordering: Ordering = Ordering.NONE
     lease_ms: int = 30_000
     """The duration of a lease whose grant specifies none. It is at least 1."""
     attempts_max: int = 10
-    """Failures after which a record is parked or dropped. 0: without limit."""
+    """The number of failures after which a record is parked or dropped. 0 means no limit."""
     at_end: AtEnd = AtEnd.PARK
     backoff_first_ms: int = 1000
     """How long a record that failed is kept back after its first failure, at most `backoff_max_ms`."""
@@ -66,12 +66,12 @@ class QueueSettings:
     expiry_is_failure: bool = True
     """A lease that runs out counts as a failure of its records, not only as a delivery."""
     drain_per_s: int = 0
-    """Records leased a second. 0: no limit."""
+    """The maximum number of records leased per second. 0 means no limit."""
     is_fair: bool = False
     """Records have lanes (``Enqueue.lanes``), which are served in turn."""
     retention: QueueRetention = QueueRetention.KEEP
     processed_keys_max: int = 10_000
-    """Keys remembered as processed, the newest."""
+    """The number of most recent processed keys that are remembered."""
     breaker_failures: int = 0
     """This many consecutive failures pause the group. 0 disables the circuit breaker."""
     breaker_pause_ms: int = 10_000
@@ -82,20 +82,23 @@ class QueueSettings:
     version.
     """
     rules: int = 0
-    """0: as before cluster version 6. RULES: one entry applies at most ``DUE_MAX`` changes by time alone, and a waiting
-    record counts as scheduled only until its time has come. TIMED_RULES: also, the time of each record's first delivery
-    is kept, and a late acknowledgement does not count before earlier records of its key. DUE_RULES: also, the age of a
-    scheduled record counts from its due time. Grows within a version."""
+    """The version of the rules by which partitions decide. It can rise without a change of `version`.
+
+    0 selects the rules before cluster version 6. With RULES, one entry applies at most ``DUE_MAX`` time-driven changes,
+    and a waiting record counts as scheduled only until it is due. With TIMED_RULES, the time of each record's first
+    delivery is also kept, and a late acknowledgement does not count before earlier records of its key. With DUE_RULES,
+    the age of a scheduled record also counts from its due time.
+    """
     parks_expired: bool = False
     """Records that expire are parked instead of closed."""
     parks_overflowed: bool = False
     """Records that exceed the depth limit are parked instead of closed."""
     deliveries_max: int = 0
-    """A record that comes back after this many deliveries is parked or dropped; each redrive allows as many more. 0:
-    without limit.
+    """A record that comes back after this many deliveries is parked or dropped; each redrive allows as many more. 0
+    means no limit.
     """
     priority_turns: int = 0
-    """One in this many deliveries takes the oldest ready record, whatever its priority and lane. 0: none."""
+    """One in this many deliveries takes the oldest ready record, whatever its priority and lane. 0 disables this."""
     late_acks: bool = False
     """An acknowledgement counts after its lease has ended, unless the record is leased again."""
     early_key_retries: bool = False

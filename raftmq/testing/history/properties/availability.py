@@ -56,7 +56,7 @@ def availability(history: History, bounds: Bounds) -> Findings:
 
 
 def longest_in_faults(history: History) -> dict[int, Outage]:
-    """The longest outage within faults, for each partition that had records to acknowledge."""
+    """Return the longest outage during faults, for each partition that had records to acknowledge."""
     spans, found = history.fault_spans, {}
     if not spans:
         return {}
@@ -72,7 +72,7 @@ def longest_in_faults(history: History) -> dict[int, Outage]:
 
 
 def outages(history: History, shortest_us: int = SHORTEST_US) -> dict[int, list[Outage]]:
-    """The outages of each partition, in the order of time."""
+    """Return the outages of each partition, in chronological order."""
     sends = history.sends
     rows: dict[int, tuple[array[int], array[int], array[int]]] = {}
     for partition, invoked, returned, outcome in zip(
@@ -90,8 +90,11 @@ def outages(history: History, shortest_us: int = SHORTEST_US) -> dict[int, list[
 
 
 def _outages(asked: array[int], answered: array[int], acknowledged: array[int]) -> Iterator[Outage]:
-    """Yield the outages of a partition. `asked`: when each send was invoked, in order. `answered`: when each send
-    returned, successful or not."""
+    """Yield the outages of a partition.
+
+    `asked` has the ordered times at which sends were invoked, and `answered` those at which they returned, successful
+    or not.
+    """
     waits_until = array("q", accumulate(answered, max))
     row = 0
     for before, time in pairwise([asked[0], *sorted(acknowledged), waits_until[-1]]):
