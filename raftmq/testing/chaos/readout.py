@@ -73,7 +73,6 @@ async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
         amiss.append((f"replicas were not equal, or not led, {QUIET_SECONDS:.0f} s after the load", True))
     if not await _write_metadata(arena):
         amiss.append((f"nodes had different metadata {METADATA_SECONDS:.0f} s after the load", True))
-    recorder = load.recorder
     try:
         bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
         async with arena.admin.consumer(
@@ -85,23 +84,26 @@ async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
         ) as consumer:
             async for batch in consumer.batches():
                 record(load, "final", batch)
-        # Retention may have removed records during the read, which is allowed.
-        ends = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
+        ends = await _write_bounds(arena, load)
         for end in ends:
-            recorder.write(
-                "end",
-                partition=load.partition_name(end.partition),
-                start=end.log_start_offset,
-                high_watermark=end.high_watermark,
-            )
             if end.log_start_offset:
                 await _read_below(arena, load, end.partition, end.log_start_offset)
         for read in load.last_readings:
             await read(arena.admin)
         amiss += [(answer, True) for answer in await _write_replicas(arena, load, ends)]
+        await _write_bounds(arena, load)
     except RaftmqError as error:
         amiss.append((f"the log cannot be read after the run: {error.reason}: {error.message}", False))
     return amiss
+
+
+async def _write_bounds(arena: RunContext, load: Load) -> Sequence[PartitionOffsets]:
+    """Record the bounds of each partition after a read, during which retention may have removed records."""
+    ends = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
+    for end in ends:
+        name = load.partition_name(end.partition)
+        load.recorder.write("end", partition=name, start=end.log_start_offset, high_watermark=end.high_watermark)
+    return ends
 
 
 async def _read_below(arena: RunContext, load: Load, partition: int, start: int) -> None:
@@ -223,7 +225,7 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
     The read is never forwarded to another node.
     """
     rows: list[tuple[int, int, int]] = []
-    first = offset = -(-bound.log_start_offset // TOGETHER) * TOGETHER
+    first = offset = _first_full_block(bound)
     end, gives_up = bound.high_watermark, asyncio.get_running_loop().time() + COPY_SECONDS
     port = arena.topology.config.node(node).entry.client_port
     async with open_channel(f"{HOST}:{port}", arena.topology.tls, _OPTIONS) as channel:
@@ -253,4 +255,11 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
                 return None
             else:
                 await asyncio.sleep(AGAIN_S)
+                now = (await arena.admin.list_offsets(topic, timeout_ms=READ_TIMEOUT_MS))[bound.partition]
+                if now.log_start_offset > offset:  # retention has removed the next records
+                    first = offset = _first_full_block(now)
     return fingerprints(row for row in rows if first <= row[0] < end)
+
+
+def _first_full_block(bound: PartitionOffsets) -> int:
+    return -(-bound.log_start_offset // TOGETHER) * TOGETHER
