@@ -215,6 +215,7 @@ async def arena(
                 rng=random.Random(1),
                 python="/bin/false",
                 worker_processes=worker_processes,
+                application=cast(Any, SimpleNamespace(instances={"worker": [worker_processes.workers[WORKER]]})),
             ),
             done,
         )

@@ -61,6 +61,9 @@ PROXIED: list[dict[str, Any]] = [
     {"fault": "workers", "manner": "kill"},
     {"fault": "workers", "manner": "pause"},
     {"fault": "workers", "manner": "cut"},
+    {"fault": "application", "manner": "kill"},
+    {"fault": "application", "manner": "pause"},
+    {"fault": "application", "manner": "cut"},
 ]
 BARE: list[dict[str, Any]] = [
     {"fault": "cut"},

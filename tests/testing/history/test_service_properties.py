@@ -128,8 +128,14 @@ def shown(plan: Experiment, *, held: bool, stall: int = 0) -> Verdict:
     observed = [observe(1, t * SECOND, term=1) for t in range(end // SECOND + 10)]
     stalls = [machine(t * SECOND, lag=stall) for t in range(end // SECOND + 10)]
     events = of(history(client("a"), *parts, *observed, *stalls, fault(begin, end)))
-    asked = plan.model_copy(update={"checks": ("availability",), "also": (), "minimum": experiment.Minimum(
-        acknowledged=0, polled=0, in_faults=0, faults=0)})  # fmt: skip
+    asked = plan.model_copy(
+        update={
+            "checks": ("availability",),
+            "also": (),
+            "workloads": (),
+            "minimum": experiment.Minimum(acknowledged=0, polled=0, in_faults=0, faults=0),
+        }
+    )
     return judge(asked, events, [FIRED])
 
 
