@@ -23,7 +23,7 @@ SECTIONS = {
         "down": "Stop the nodes that 'raftmq up' started, one at a time.",
         "serve": "Run one node in the foreground. On SIGTERM, it transfers its leaderships before it exits.",
         "logs": "Print the logs of the nodes that 'raftmq up' started, merged by time.",
-        "config": "Validate a configuration file.",
+        "config": "Validate or print the configuration.",
     },
     "Send and receive": {
         "produce": "Send each input line as a record, and wait until all are acknowledged.",

@@ -36,6 +36,7 @@ from raftmq.common.ids import NodeId
 from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security, read_files
 from raftmq.common.tls.pem import CertificateError
 from raftmq.config import ClusterConfig, NodeConfig, dump
+from raftmq.config.source import environment_without_overrides
 from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.v1 import access_pb2_grpc, broker_pb2, broker_pb2_grpc
 
@@ -89,6 +90,7 @@ class LocalCluster:
         if config_file is None:
             self.config_file.parent.mkdir(parents=True, exist_ok=True)
             self.config_file.write_text(dump(config))
+        self._is_generated = config_file is None
         self.python = python
         self._children: dict[NodeId, subprocess.Popen[bytes]] = {}
         self._statuses: dict[NodeId, int] = {}
@@ -157,6 +159,7 @@ class LocalCluster:
                     stdout=log,
                     stderr=log,
                     start_new_session=True,
+                    env=environment_without_overrides() if self._is_generated else None,
                 )
             self._children[node] = child
             self._statuses.pop(node, None)

@@ -12,7 +12,7 @@ import yaml
 from raftmq.common.frozen import frozen
 from raftmq.config.models import ClusterConfig
 from raftmq.config.pitfalls import pitfalls
-from raftmq.config.reading import MERGE, compose, parse, read
+from raftmq.config.reading import MERGE, compose, load, read
 from raftmq.config.source import ConfigError
 
 
@@ -33,14 +33,17 @@ class Finding:
 
 
 def check(file: Path) -> tuple[ClusterConfig | None, list[Finding]]:
-    """Check a file. Returns the configuration and warnings or, if a node could not use the file, None and errors.
+    """Check a file together with the overrides in the environment.
 
-    Raises ConfigError if the file cannot be read.
+    Returns the configuration and warnings or, if a node could not use it, None and errors. Raises ConfigError if the
+    file cannot be read.
     """
-    text = read(file)
+    text = read(file) if file.exists() else ""
     try:
-        config = parse(text, source=str(file), base=file.resolve().parent)
+        config = load(file)
     except ConfigError as error:
+        if isinstance(error.__cause__, OSError):
+            raise
         return None, [_of_problem(problem, text) for problem in error.problems]
     root = compose(text)
     found = [_finding(Severity.WARNING, warning, root) for warning in pitfalls(config)]

@@ -3,9 +3,7 @@
 The docstrings of the fields are the manual's reference of all keys. Times are milliseconds and sizes are bytes; each
 name ends with its unit. After loading, paths are absolute. All classes are frozen.
 
-There are two environment variables, which only the command line reads: ``RAFTMQ_CONFIG`` (the path of the file) and
-``RAFTMQ_BOOTSTRAP`` (addresses to connect to instead of those in the file). No variable overrides a key of the file, so
-that the file alone defines how a cluster behaves.
+Environment variables and ``--set`` options can override every key: see ``raftmq.config.overrides``.
 """
 
 from __future__ import annotations

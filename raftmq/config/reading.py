@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import difflib
+import os
 import reprlib
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,15 +12,48 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from raftmq.config import models
+from raftmq.config.keys import keys_of, section_at, suggestion
 from raftmq.config.models import ClusterConfig
-from raftmq.config.source import ConfigError
+from raftmq.config.overrides import NODES, Override, apply_overrides, read_overrides, source_of
+from raftmq.config.source import DEFAULT_CONFIG, ConfigError
+
+NODE_DEFAULTS = {"client_port": 9401, "peer_port": 9501, "http_port": 9601, "data": "data"}
+"""The values of a node's required keys if there is no file."""
+DEVELOPMENT = {
+    "cluster": "dev",
+    "console": True,
+    NODES: [{**NODE_DEFAULTS, "id": 1, "kafka_port": 9092, "amqp_port": 5672, "sqs_port": 9324, "data": "data/dev"}],
+}
+"""The configuration of ``raftmq serve --dev``."""
 
 
-def load(path: Path | str) -> ClusterConfig:
-    """Read and check a file. Raises ConfigError, whose text names the file, the key and what to do."""
-    file = Path(path)
-    return parse(read(file), source=str(path), base=file.resolve().parent)
+def load(path: Path | str, options: Sequence[str] = ()) -> ClusterConfig:
+    """Read a file, apply the ``RAFTMQ_CFG_*`` variables and the ``KEY=VALUE`` `options`, and check the result.
+
+    The default file may be missing if the overrides list the nodes. Raises ConfigError, whose text names the file, the
+    key and what to do.
+    """
+    file, overrides = Path(path), read_overrides(os.environ, options, parse_yaml)
+    lists_nodes = any(override.key == (NODES,) or override.node_id is not None for override in overrides)
+    if lists_nodes and file == DEFAULT_CONFIG and not file.exists():
+        document = apply_overrides({}, overrides, adds_nodes=True)
+        return _validate(_with_node_defaults(document), overrides, "the configuration", Path.cwd())
+    document = apply_overrides(_document(read(file), str(path)), overrides, adds_nodes=False)
+    return _validate(document, overrides, str(path), file.resolve().parent)
+
+
+def load_development(options: Sequence[str] = ()) -> ClusterConfig:
+    """Return the configuration of a single development node, with the same overrides as ``load``."""
+    overrides = read_overrides(os.environ, options, parse_yaml)
+    document = apply_overrides(DEVELOPMENT, overrides, adds_nodes=False)
+    return _validate(document, overrides, "the configuration", Path.cwd())
+
+
+def _with_node_defaults(document: dict[str, Any]) -> dict[str, Any]:
+    nodes = document[NODES]
+    if not isinstance(nodes, list):
+        return document
+    return document | {NODES: [NODE_DEFAULTS | node if isinstance(node, dict) else node for node in nodes]}
 
 
 def read(file: Path) -> str:
@@ -36,21 +69,40 @@ def read(file: Path) -> str:
 
 def parse(text: str, *, source: str = "cluster.yml", base: Path | None = None) -> ClusterConfig:
     """Parse and check the text of a file. Relative paths in it are relative to `base`. Raises ConfigError."""
+    return _validate(_document(text, source), (), source, base or Path.cwd())
+
+
+def parse_yaml(text: str) -> object:
+    """Parse YAML strictly. Raises ValueError, whose text begins with the line and column if they are known."""
     try:
         # A SafeLoader: the rule against yaml.load is about loaders that build any object.
-        document = yaml.load(text, Loader=_StrictLoader)  # noqa: S506
+        return yaml.load(text, Loader=_StrictLoader)  # noqa: S506
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         where = f"line {mark.line + 1}, column {mark.column + 1}: " if mark else ""
-        raise ConfigError(source, [f"{where}{error.problem or error.context}"]) from error
-    except (yaml.YAMLError, ValueError, TypeError) as error:  # the last two: invalid dates, lists as keys
+        raise ValueError(f"{where}{error.problem or error.context}") from error
+    except (yaml.YAMLError, TypeError) as error:  # TypeError: a list as a key
+        raise ValueError(str(error)) from error
+
+
+def _document(text: str, source: str) -> dict[str, Any]:
+    try:
+        document = parse_yaml(text)
+    except ValueError as error:
         raise ConfigError(source, [str(error)]) from error
     if not isinstance(document, dict):
         raise ConfigError(source, ["the file must be a mapping with the keys 'cluster' and 'nodes'"])
+    return document
+
+
+def _validate(document: Mapping[str, Any], overrides: Sequence[Override], source: str, base: Path) -> ClusterConfig:
     try:
-        return ClusterConfig.model_validate(document, context={"base": base or Path.cwd()})
+        return ClusterConfig.model_validate(document, context={"base": base})
     except ValidationError as error:
-        lines = [line for detail in error.errors() for line in _explain(detail)]
+        lines = []
+        for detail in error.errors():
+            set_by = source_of(detail["loc"], document, overrides)
+            lines += [f"{line} (set by {set_by})" if set_by else line for line in explain(detail, ClusterConfig)]
         raise ConfigError(source, lines) from error
 
 
@@ -135,7 +187,8 @@ for _kind in ("int", "float"):
     _StrictLoader.add_constructor(f"tag:yaml.org,2002:{_kind}", _as_people_read_it)
 
 
-def _explain(detail: ErrorDetails) -> list[str]:
+def explain(detail: ErrorDetails, root: type[BaseModel]) -> list[str]:
+    """Describe a validation error of the model `root`, in lines that begin with the key's path."""
     location = detail["loc"]
     if not location:  # from _check_relations: its lines begin with the path already
         return str(detail["ctx"]["error"]).splitlines()
@@ -146,7 +199,7 @@ def _explain(detail: ErrorDetails) -> list[str]:
         path += f"[{step}]" if isinstance(step, int) and not path.endswith("peer_overrides") else f".{step}"
     path = path.removeprefix(".")
     if detail["type"] == "extra_forbidden":
-        return [f"{path}: unknown key{_suggest(location)}"]
+        return [f"{path}: unknown key; {suggestion(str(location[-1]), keys_of(section_at(root, location[:-1])))}"]
     if detail["type"] == "missing":
         return [f"{path}: this key is required"]
     if detail["type"] == "value_error":
@@ -162,24 +215,3 @@ def _shown(value: object) -> str:
     short = reprlib.Repr()
     short.maxstring = short.maxlong = short.maxother = 100
     return short.repr(value)
-
-
-_SECTIONS: dict[str, type[BaseModel]] = {
-    "nodes": models.NodeEntry,
-    "defaults": models.Defaults,
-    "timeouts": models.Timeouts,
-    "limits": models.Limits,
-    "tls": models.Tls,
-    "permissions": models.Permissions,
-    "tokens": models.TokenIssuer,
-}
-
-
-def _suggest(location: tuple[int | str, ...]) -> str:
-    *parents, key = location
-    sections = [step for step in parents if isinstance(step, str)]
-    model = _SECTIONS[sections[-1]] if sections else ClusterConfig
-    close = difflib.get_close_matches(str(key), list(model.model_fields), n=1)
-    if close:
-        return f"; did you mean '{close[0]}'?"
-    return f"; there are: {', '.join(model.model_fields)}"

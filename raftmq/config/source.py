@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
 DEFAULT_CONFIG = Path("cluster.yml")
 CONFIG_VARIABLE = "RAFTMQ_CONFIG"
 BOOTSTRAP_VARIABLE = "RAFTMQ_BOOTSTRAP"
+NODE_VARIABLE = "RAFTMQ_NODE"
+OVERRIDE_PREFIX = "RAFTMQ_CFG_"
+"""Environment variables with this prefix override keys of the configuration."""
+
+
+def environment_without_overrides() -> dict[str, str]:
+    """Return the environment for a node whose generated configuration must apply unchanged."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(OVERRIDE_PREFIX)}
 
 
 class ConfigError(Exception):

@@ -80,8 +80,9 @@ def test_only_a_plain_command_line_of_a_node_is_read_without_typer(
     monkeypatch.setenv("RAFTMQ_CONFIG", "b.yml")
     assert parse_simple_arguments(["--node", "2"]) == (2, Path("b.yml"))
     assert parse_simple_arguments(["--config", "a.yml", "--node", "3"]) == (3, Path("a.yml"))
+    assert parse_simple_arguments([]) == (None, Path("b.yml"))
     others = (
-        "", "--node", "--node 0", "--node -1", "--node x", "--node=1", "--node 1 --help", "--node 1 --node 2",
-        "--node 1 --nodes 2", "--config a.yml", "--node 1 --config none.yml", "--node " + "9" * 5000,
+        "--dev", "--node", "--node 0", "--node -1", "--node x", "--node=1", "--node 1 --help", "--node 1 --node 2",
+        "--node 1 --nodes 2", "--set a=b", "--node 1 --config none.yml", "--node " + "9" * 5000,
     )  # fmt: skip
     assert [line for line in others if parse_simple_arguments(line.split()) is not None] == []

@@ -1,4 +1,4 @@
-"""``raftmq config`` validates a cluster.yml."""
+"""``raftmq config`` validates and prints the configuration."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from rich.markup import escape
 from raftmq.cli import output
 from raftmq.cli.exits import ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, JsonOption, edge
-from raftmq.config import CONFIG_VARIABLE
+from raftmq.config import CONFIG_VARIABLE, dump, load
 from raftmq.config.checking import Finding, Severity, check
 
-app = typer.Typer(help="Validate a configuration file.", no_args_is_help=True)
+app = typer.Typer(help="Validate or print the configuration.", no_args_is_help=True)
 _COLOURS = {Severity.ERROR: "bold red", Severity.WARNING: "yellow"}
+FileArgument = Annotated[
+    Path, typer.Argument(metavar="FILE", envvar=CONFIG_VARIABLE, help="The cluster's configuration file.")
+]
 
 
-@app.callback()
-def _group() -> None:
-    """Keeps 'check' a command of its own while there is no other."""
+@app.command()
+@edge()
+def show(file: FileArgument = DEFAULT_CONFIG) -> None:
+    """Print the effective configuration, with defaults and RAFTMQ_CFG_* variables applied."""
+    print(dump(load(file)), end="")
 
 
 @app.command("check")
 @edge()
-def check_file(
-    file: Annotated[
-        Path, typer.Argument(metavar="FILE", envvar=CONFIG_VARIABLE, help="The cluster's configuration file.")
-    ] = DEFAULT_CONFIG,
-    as_json: JsonOption = False,
-) -> None:
+def check_file(file: FileArgument = DEFAULT_CONFIG, as_json: JsonOption = False) -> None:
     """Validate a cluster.yml as a node would, and print errors and warnings with their line numbers.
 
     No node is contacted. The exit code is 0 if nodes can use the file, even with warnings, and 2 if they cannot.

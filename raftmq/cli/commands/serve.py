@@ -8,14 +8,37 @@ import typer
 
 from raftmq.cli import serving
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, fail
+from raftmq.config.source import NODE_VARIABLE
 
 
 def serve(
     node: Annotated[
-        int,
-        typer.Option("--node", min=1, metavar="ID", help="The id of the node to run, as in the configuration file."),
-    ],
+        int | None,
+        typer.Option(
+            "--node",
+            min=1,
+            metavar="ID",
+            envvar=NODE_VARIABLE,
+            help="The id of the node to run. Default: the only node, or the one with this machine's host name.",
+        ),
+    ] = None,
     config: ConfigOption = DEFAULT_CONFIG,
+    overrides: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="KEY=VALUE",
+            help="Override a configuration key, such as nodes.kafka_port=9092. Can be repeated. Variables such as "
+            "RAFTMQ_CFG_NODES_KAFKA_PORT do the same.",
+        ),
+    ] = None,
+    dev: Annotated[
+        bool,
+        typer.Option(
+            "--dev",
+            help="Run a single development node without a configuration file, with all protocols on their usual ports.",
+        ),
+    ] = False,
 ) -> None:
     """Run one node in the foreground. On SIGTERM, it transfers its leaderships before it exits.
 
@@ -25,8 +48,10 @@ def serve(
     75  the network is not available yet; restart the node
     78  the node must not start in this state; investigate before restarting
     """
+    if dev and config != DEFAULT_CONFIG:
+        raise typer.BadParameter("a development node reads no file; change its keys with --set", param_hint="--config")
     try:
-        exit_status = serving.run(node, config)
+        exit_status = serving.run(node, None if dev else config, overrides or ())
     except Exception as error:  # noqa: BLE001  every error gets a message and an exit code
         fail(error)
     raise typer.Exit(exit_status)

@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from raftmq.client.types import OperationDescription
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
+from raftmq.config.source import environment_without_overrides
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.arena import TOPIC, RunContext
 from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, until
@@ -58,6 +59,7 @@ class TwinFault(Fault[Twin]):
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
+                env=environment_without_overrides(),
             )
         twin = self._process
         await until(lambda: "disk opened" in self._log() or twin.poll() is not None, STARTS_SECONDS, every_s=0.1)
