@@ -57,7 +57,8 @@ class CertificateDirectory:
         for node in map(self.config.node, (entry.id for entry in self.config.nodes)):
             files = self.tls.files(node.node_id)
             if replace or not files.certificate.exists():
-                reached = (node.entry.host, node.client_address.host, "localhost", "127.0.0.1", "::1")
+                named = filter(None, (listener.advertised_host for listener in node.entry.named_listeners.values()))
+                reached = (node.entry.host, node.client_address.host, *named, "localhost", "127.0.0.1", "::1")
                 names = (node_name(node.node_id, cluster), any_node_name(cluster), *reached)
                 pems = authority.issue(f"node {node.node_id}", names, Use.NODE, days)
                 # A node that reads the files between the two writes sees that they do not match, and waits.

@@ -17,8 +17,6 @@ from typing import Annotated, Self
 
 from pydantic import (
     AfterValidator,
-    BaseModel,
-    ConfigDict,
     Field,
     PlainSerializer,
     ValidationInfo,
@@ -26,13 +24,15 @@ from pydantic import (
     model_validator,
 )
 
-from raftmq.common.auth.callers import user_name_problem
+from raftmq.common.auth.callers import AlternativeNameKind, user_name_problem
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId
 from raftmq.common.tls import NodeFiles
 from raftmq.common.tls import Tls as ClientFiles
-from raftmq.config.address import Address, is_loopback, is_wildcard
-from raftmq.config.fields import AddressText, Host, Port
+from raftmq.config.address import Address, is_loopback
+from raftmq.config.fields import AddressText, Host, OptionalPath, PathText, Port, ReachableHost, beside_the_file
+from raftmq.config.fields import Model as Model
+from raftmq.config.listeners import ListenerEntry, ListenerName
 from raftmq.config.source import ConfigError
 from raftmq.core.raft.membership import majority
 
@@ -60,24 +60,14 @@ def _check_name(name: str) -> str:
     return name
 
 
-def _beside_the_file(value: Path, info: ValidationInfo) -> Path:
-    """Relative paths are relative to the file."""
-    base: Path = (info.context or {}).get("base", Path.cwd())
-    return base / value.expanduser()
-
-
 Milliseconds = Annotated[int, Field(ge=1, le=24 * 3600 * 1000)]
 Name = Annotated[str, AfterValidator(_check_name)]
-
-
-class Model(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, defer_build=True)
 
 
 class NodeEntry(Model):
     id: Annotated[int, Field(ge=1, le=2**31 - 1)]
     """The node's permanent id."""
-    host: Host = "127.0.0.1"
+    host: ReachableHost = "127.0.0.1"
     """The address for clients and peers, which is also used for listening. A name is resolved for each new
     connection."""
     bind: Host | None = None
@@ -99,7 +89,7 @@ class NodeEntry(Model):
     writable directory of another user, such as a volume's root, the node creates `data/`."""
     rack: str = ""
     """The failure domain. Replicas are spread over racks first."""
-    advertised_client_host: Host | None = None
+    advertised_client_host: ReachableHost | None = None
     """The address that is advertised to clients, by default `host`."""
     advertised_client_port: Port | None = None
     """The port that is advertised to gRPC clients, by default `client_port`."""
@@ -107,12 +97,30 @@ class NodeEntry(Model):
     """The port that is advertised to Kafka clients, by default `kafka_port`."""
     peer_overrides: dict[int, AddressText] = Field(default_factory=dict)
     """Other addresses at which this node dials its peers, such as those of a proxy, as `{ID: "HOST:PORT"}`."""
+    listeners: dict[ListenerName, ListenerEntry] | None = None
+    """Further listeners by name, each with its own ports, advertised address and security."""
+
+    @property
+    def named_listeners(self) -> dict[str, ListenerEntry]:
+        return self.listeners or {}
+
+    @property
+    def own_ports(self) -> dict[str, int]:
+        """The ports on which the node listens by key, without those of named listeners."""
+        return self._ports()
 
     @property
     def ports(self) -> dict[str, int]:
-        """The ports on which the node listens, by key. Advertised ports are not included."""
-        keys = [key for key in type(self).model_fields if key.endswith("_port") and not key.startswith("advertised_")]
-        return {key: port for key in keys if (port := getattr(self, key)) is not None}
+        """All ports on which the node listens, by the path of their key."""
+        return self.own_ports | {
+            f"listeners.{name}.{key}": port
+            for name, listener in self.named_listeners.items()
+            for key, port in listener.ports.items()
+        }
+
+    def has_port(self, key: str) -> bool:
+        """Return whether the node, or one of its named listeners, has a port such as ``kafka_port``."""
+        return any(getattr(part, key) for part in (self, *self.named_listeners.values()))
 
     @field_validator("data")
     @classmethod
@@ -120,20 +128,16 @@ class NodeEntry(Model):
         if value == Path():
             raise ValueError("must name a directory")
         try:
-            return _beside_the_file(value, info).resolve()
+            return beside_the_file(value, info).resolve()
         except RuntimeError as error:  # no home directory, no such user, or a cycle of symbolic links
             raise ValueError(f"'{value}' cannot be expanded ({str(error).rstrip('.')}): write the full path") from None
-
-    @field_validator("host", "advertised_client_host")
-    @classmethod
-    def _refuse_wildcard(cls, value: str | None) -> str | None:
-        if value is not None and is_wildcard(value):
-            raise ValueError(f"{value} is not an address that others can connect to; put it under 'bind'")
-        return value
 
     @property
     def bind_host(self) -> str:
         return "::" if self.bind == "*" else self.bind or self.host
+
+    def bind_host_of(self, listener: ListenerEntry) -> str:
+        return "::" if listener.bind == "*" else listener.bind or self.bind_host
 
 
 class Defaults(Model):
@@ -200,11 +204,6 @@ class Limits(Model):
     """The most partitions in the cluster. A large topic is rejected earlier if it would overload a node."""
 
 
-PathText = Annotated[
-    Path, Field(strict=False, validate_default=True), AfterValidator(_beside_the_file), PlainSerializer(str)
-]
-
-
 class Tls(Model):
     """Certificates for the connections on all ports. Paths are relative to the file; ``{id}`` stands for the id of each
     node. Nodes load changed files without a restart."""
@@ -219,10 +218,11 @@ class Tls(Model):
     """If false, clients need no certificate. Without `permissions`, anyone may then do everything."""
     allow_plain_text: bool = False
     """Also accepts plain text on all ports, while you secure a running cluster."""
-    access_seed: Annotated[Path, Field(strict=False), AfterValidator(_beside_the_file), PlainSerializer(str)] | None = (
-        None
-    )
+    access_seed: OptionalPath = None
     """The seed for access keys, which must be equal on all nodes. The default is `access.seed` beside `ca`."""
+    user_name_from: AlternativeNameKind | None = None
+    """The subject alternative name that identifies a client whose certificate has no common name: `dns`, `uri` or
+    `email`. The user name has this word as a prefix, as in `dns:billing.example.com`."""
 
     @property
     def seed_file(self) -> Path:
@@ -261,7 +261,7 @@ class TokenIssuer(Model):
             raise ValueError(
                 "must be a file or start with https://, because the keys could otherwise be replaced in transit"
             )
-        return str(_beside_the_file(Path(value), info))
+        return str(beside_the_file(Path(value), info))
 
 
 class Permissions(Model):
@@ -438,7 +438,10 @@ class NodeConfig:
     @property
     def binds(self) -> tuple[Address, ...]:
         """Every address where the node listens."""
-        return tuple(Address(self.entry.bind_host, port) for port in self.entry.ports.values())
+        entry = self.entry
+        named = ((entry.bind_host_of(listener), listener.ports) for listener in entry.named_listeners.values())
+        groups = ((entry.bind_host, entry.own_ports), *named)
+        return tuple(Address(host, port) for host, ports in groups for port in ports.values())
 
     @property
     def client_address(self) -> Address:
@@ -464,6 +467,16 @@ class NodeConfig:
             return None
         return entry.advertised_client_host or entry.host, entry.advertised_kafka_port or entry.kafka_port
 
+    def advertised(self, listener: str, key: str, node_id: NodeId) -> Address | None:
+        """Return the address that a node advertises for a port of a named listener, or None if it has no such port.
+
+        `key` is one of `ADVERTISED_PORTS`.
+        """
+        entry = next((node for node in self.cluster.nodes if node.id == node_id), None)
+        if entry is None or (found := entry.named_listeners.get(listener)) is None or key not in found.ports:
+            return None
+        return Address(found.advertised_host or entry.host, getattr(found, f"advertised_{key}") or found.ports[key])
+
     @property
     def peers(self) -> tuple[NodeId, ...]:
         return tuple(NodeId(i) for i in sorted(node.id for node in self.cluster.nodes) if i != self.entry.id)
@@ -478,10 +491,11 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
         return
     yield from _duplicates(config.nodes)
     yield from _unreachable(config)
+    yield from _listener_problems(config)
     if config.permissions is not None and config.tls is None:
         yield (
             "permissions: this section requires 'tls', because without certificates any client could claim to be any "
-            "user"
+            "user. A listener with 'tls: false' then lets clients log in without TLS"
         )
     yield from _impossible_defaults(config)
     yield from _unsafe_times(config.timeouts)
@@ -518,13 +532,26 @@ def _unreachable(config: ClusterConfig) -> Iterator[str]:
         for target in sorted(node.peer_overrides):
             if target not in ids or target == node.id:
                 yield f"nodes[{position}].peer_overrides.{target}: there is no other node {target}"
-        if not config.is_closed and not config.insecure and not is_loopback(node.bind_host):
-            key = "bind" if node.bind else "host"
-            yield (
-                f"nodes[{position}].{key}: {node.bind_host} is open to the network, and anyone who reaches it has "
-                "full access. Enable 'tls' with certificates from 'raftmq certs create' or, if the network is "
-                "trusted, set 'insecure: true'"
-            )
+        binds = {"bind" if node.bind else "host": node.bind_host}
+        binds |= {f"listeners.{name}.bind": one.bind for name, one in node.named_listeners.items() if one.bind}
+        for key, host in binds.items():
+            if not config.is_closed and not config.insecure and not is_loopback(host):
+                yield (
+                    f"nodes[{position}].{key}: {host} is open to the network, and anyone who reaches it has "
+                    "full access. Enable 'tls' with certificates from 'raftmq certs create' or, if the network is "
+                    "trusted, set 'insecure: true'"
+                )
+
+
+def _listener_problems(config: ClusterConfig) -> Iterator[str]:
+    for position, node in enumerate(config.nodes):
+        for name, listener in node.named_listeners.items():
+            for key, text in listener.problems(
+                has_tls=config.tls is not None,
+                has_permissions=config.permissions is not None,
+                is_closed=config.is_closed,
+            ):
+                yield f"nodes[{position}].listeners.{name}{key and '.'}{key}: {text}"
 
 
 def _impossible_defaults(config: ClusterConfig) -> Iterator[str]:

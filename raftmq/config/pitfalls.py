@@ -11,7 +11,9 @@ from collections.abc import Iterator
 from itertools import permutations
 from pathlib import Path
 
+from raftmq.common.ids import NodeId
 from raftmq.config.address import ip_of, is_loopback
+from raftmq.config.listeners import ADVERTISED_PORTS
 from raftmq.config.models import CONTROLLER_VOTERS_MAX, ClusterConfig, Limits, NodeEntry, Timeouts
 from raftmq.core.raft.membership import majority
 
@@ -34,6 +36,7 @@ def pitfalls(config: ClusterConfig) -> Iterator[str]:
         yield from _addresses(config)
         yield from _hosts(config)
         yield from _racks(config)
+    yield from _listeners(config)
     yield from _defaults(config)
     yield from _times(config.timeouts)
     yield from _limits(config.limits)
@@ -92,6 +95,27 @@ def _addresses(config: ClusterConfig) -> Iterator[str]:
                 f"{key}: clients would connect to {address} for node {other}, too. Each node needs its own address, "
                 "not that of a load balancer"
             )
+
+
+def _listeners(config: ClusterConfig) -> Iterator[str]:
+    """Check each named listener once, at the first node that has it."""
+    checked = set()
+    for position, node in enumerate(config.nodes):
+        for name, listener in node.named_listeners.items():
+            if name in checked:
+                continue
+            checked.add(name)
+            path = f"nodes[{position}].listeners.{name}"
+            if listener.tls is False and config.tls is not None:
+                secrets = "passwords, sessions" if listener.allow_plain_text_passwords else "sessions"
+                yield f"{path}.tls: anyone on this network can read the {secrets} and messages of its clients"
+            for key in (key for key in ADVERTISED_PORTS if key in listener.ports):
+                view = config.node(node.id)
+                addresses = {other.id: view.advertised(name, key, NodeId(other.id)) for other in config.nodes}
+                if missing := [node_id for node_id, address in addresses.items() if address is None]:
+                    yield f"{path}.{key}: node {missing[0]} lacks this port, so clients cannot reach its partitions"
+                elif len(set(addresses.values())) < len(addresses):
+                    yield f"{path}.{key}: several nodes advertise the same address, but each needs its own"
 
 
 def _hosts(config: ClusterConfig) -> Iterator[str]:

@@ -14,6 +14,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.node.assembly import NodeCore
 from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.net.profile import current_listener
 
 if TYPE_CHECKING:
     from raftmq.protocols.amqp.front_end import AmqpFrontEnd
@@ -46,16 +47,21 @@ class FrontEnds:
         self._connections_max = connections_max
         self._background_tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
         nodes = config.cluster.nodes
-        self.kafka = self._kafka() if config.entry.kafka_port else None
-        self.amqp = self._amqp(is_connected) if any(node.amqp_port for node in nodes) else None
-        self.sqs = self._sqs() if any(node.sqs_port for node in nodes) else None
+        self.kafka = self._kafka() if config.entry.has_port("kafka_port") else None
+        self.amqp = self._amqp(is_connected) if any(node.has_port("amqp_port") for node in nodes) else None
+        self.sqs = self._sqs() if any(node.has_port("sqs_port") for node in nodes) else None
+
+    @property
+    def by_key(self) -> dict[str, FrontEnd]:
+        """The front ends that accept clients on this node, by the configuration key of their ports."""
+        pairs = (("kafka_port", self.kafka), ("amqp_port", self.amqp), ("sqs_port", self.sqs))
+        return {key: front_end for key, front_end in pairs if front_end and self._config.entry.has_port(key)}
 
     @property
     def by_port(self) -> dict[int, FrontEnd]:
-        """The front ends that accept clients on this node."""
-        entry = self._config.entry
-        pairs = ((entry.kafka_port, self.kafka), (entry.amqp_port, self.amqp), (entry.sqs_port, self.sqs))
-        return {port: front_end for port, front_end in pairs if port is not None and front_end is not None}
+        """The front ends behind the node's own ports, without those of named listeners."""
+        ports = self._config.entry.own_ports
+        return {ports[key]: front_end for key, front_end in self.by_key.items() if key in ports}
 
     async def run(self) -> None:
         """Run the background tasks of all front ends until cancelled, or until one of them fails."""
@@ -76,9 +82,16 @@ class FrontEnds:
             node_core.dispatcher,
             self._counts,
             coordinator=node_core.coordinator,
-            address_of=node_core.kafka_address,
+            address_of=self._kafka_address,
             connections_max=self._connections_max,
         )
+
+    def _kafka_address(self, node: NodeId) -> tuple[str, int] | None:
+        """Return the Kafka address of `node` on the listener through which the current client connected."""
+        if not (listener := current_listener.get().name):
+            return self._node_core.kafka_address(node)
+        address = self._config.advertised(listener, "kafka_port", node)
+        return None if address is None else (address.host, address.port)
 
     def _amqp(self, is_connected: Callable[[NodeId], bool]) -> AmqpFrontEnd:
         from raftmq.protocols.amqp.context import AmqpContext

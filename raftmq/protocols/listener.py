@@ -10,16 +10,18 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 import structlog
 
 from raftmq.common.auth.callers import Caller, by_certificate
 from raftmq.common.frozen import frozen
-from raftmq.common.tls.node import Security
+from raftmq.common.tls.node import ListenerSecurity
 from raftmq.node.broker.security.identity import address_of
 from raftmq.node.net.lazy_listener import LazyPort
 from raftmq.node.net.listener import MakeContext
+from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tcp import PortListener
 from raftmq.node.net.tls_sniffing import PlainTextClients, origin
 from raftmq.protocols.log_limiter import LogLimiter
@@ -40,13 +42,21 @@ class Peer:
     caller: Caller
     """The principal of its certificate. It is anonymous if there is none."""
     is_encrypted: bool
+    accepts_passwords: bool
+    """Whether the client may send a password: over TLS, or to a listener that allows it without."""
 
 
 def peer_of(transport: asyncio.BaseTransport) -> Peer:
     """Identify the client, also if a port that accepts both TLS and plain text has relayed the connection."""
     host, port, *_ = transport.get_extra_info("peername") or ("?", 0)
     tls = transport.get_extra_info("ssl_object")
-    return Peer(address_of(origin(f"ipv4:{host}:{port}")), by_certificate(tls and tls.getpeercert()), tls is not None)
+    profile = current_listener.get()
+    return Peer(
+        address_of(origin(f"ipv4:{host}:{port}")),
+        by_certificate(tls and tls.getpeercert(), profile.user_name_from),
+        tls is not None,
+        profile.accepts_passwords(is_encrypted=tls is not None),
+    )
 
 
 class Abortable(Protocol):
@@ -139,32 +149,67 @@ class FrontEnd(ABC):
 
 
 class Listener:
-    """Serves a front end on a TCP port. While the cluster accepts both TLS and plain text, so does the port."""
+    """Serves a front end on TCP ports. While the cluster accepts both TLS and plain text, so do they."""
 
-    def __init__(self, front_end: FrontEnd, security: Security, plain_text: PlainTextClients | None = None) -> None:
+    def __init__(
+        self, front_end: FrontEnd, security: ListenerSecurity, plain_text: PlainTextClients | None = None
+    ) -> None:
         self._front_end = front_end
-        connections = front_end.connections
-        self._port = LazyPort(
-            self._load, security, connections.limit, plain_text, on_rejected=connections.log_rejection
-        )
+        self._security = security
+        self._plain_text = plain_text
+        self._ports: list[LazyPort[_Site]] = []
+        self._loading = asyncio.Lock()
+        self._is_loaded = False
 
-    async def start(self, host: str, port: int) -> int:
-        """Start listening, and return the port. Raise OSError if the address cannot be bound."""
-        self._front_end.start()
-        return await self._port.open(host, port)
+    async def start(
+        self,
+        host: str,
+        port: int,
+        profile: ListenerProfile = DEFAULT_PROFILE,
+        security: ListenerSecurity | None = None,
+    ) -> int:
+        """Listen on one more port, and return it. Raise OSError if the address cannot be bound.
+
+        A named listener passes its own `profile` and `security`.
+        """
+        if not self._ports:
+            self._front_end.start()
+        connections = self._front_end.connections
+        lazy_port = LazyPort(
+            partial(self._load, profile),
+            security or self._security,
+            connections.limit,
+            self._plain_text,
+            on_rejected=connections.log_rejection,
+        )
+        self._ports.append(lazy_port)
+        return await lazy_port.open(host, port)
 
     async def renew(self) -> None:
         """Use the current certificates for new connections."""
-        await self._port.renew()
+        for port in self._ports:
+            await port.renew()
 
     async def close(self, grace_s: float) -> None:
         """Stop accepting connections, and close the front end."""
-        await self._port.close()
+        for port in self._ports:
+            await port.close()
         await self._front_end.close(grace_s)
 
-    def server(self, tls: MakeContext | None) -> PortListener:
-        return PortListener(self._front_end.accept, tls, HANDSHAKE_S)
+    async def _load(self, profile: ListenerProfile) -> _Site:
+        async with self._loading:
+            if not self._is_loaded:
+                await self._front_end.load()
+                self._is_loaded = True
+        return _Site(self._front_end, profile)
 
-    async def _load(self) -> Listener:
-        await self._front_end.load()
-        return self
+
+@frozen
+class _Site:
+    """A front end behind the port of one listener."""
+
+    front_end: FrontEnd
+    profile: ListenerProfile
+
+    def server(self, tls: MakeContext | None) -> PortListener:
+        return PortListener(self.front_end.accept, tls, HANDSHAKE_S, self.profile)

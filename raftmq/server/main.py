@@ -31,7 +31,8 @@ from raftmq.common.auth.audit import AuditLog
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ReplicaId
 from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security
 from raftmq.common.tls.pem import CertificateError
-from raftmq.config import ClusterConfig, NodeConfig
+from raftmq.common.tls.server import ServerTls
+from raftmq.config import Address, ClusterConfig, NodeConfig
 from raftmq.core.metadata import features
 from raftmq.errors import NotReady
 from raftmq.internal.v1 import peer_pb2
@@ -67,6 +68,7 @@ from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
 from raftmq.protocols.assembly import FrontEnds
 from raftmq.protocols.listener import Listener
+from raftmq.server.listeners import ClientListener, client_listeners
 from raftmq.server.observe.logs import LogSink, logging_to
 from raftmq.server.observe.observed import NodeParts
 from raftmq.server.observe.port import HttpPort
@@ -107,8 +109,10 @@ class Node:
         self._closers = AsyncExitStack()
         self._security: Security = PLAIN_TEXT
         self._plain_text = PlainTextClients()
-        self._listeners: list[Listener] = []
-        """The ports for Kafka, AMQP and SQS clients."""
+        self._client_listeners: list[ClientListener] = []
+        self._renewable: list[HttpPort | Listener] = []
+        """The ports that asyncio serves. Unlike gRPC's, they do not load renewed certificates by themselves."""
+        self._renewing = asyncio.Lock()
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     # -- start and stop ----------------------------------------------------------------------------------------------
@@ -126,12 +130,12 @@ class Node:
                 accepts_both=cluster.accepts_both,
                 knows_by_certificate=cluster.knows_by_certificate,
             )
-        security = observed.security = self._security
-        pages = HttpPort(observed, self._console if config.serves_console else None, self._plain_text)
-        await pages.start()
-        closers.push_async_callback(pages.close)
-        if isinstance(security, NodeTls):
-            self._run_in_background(security.watch(partial(self._renew_listeners, pages)), "certificates")
+        observed.security = self._security
+        self._client_listeners = client_listeners(config, self._security)
+        await self._serve_pages()
+        for listener in self._client_listeners:
+            if isinstance(listener.security, ServerTls):
+                self._run_in_background(listener.security.watch(self._renew_ports), "certificates")
         store = await asyncio.to_thread(RocksStore, config.data_directory, node=config.node_id)
         closers.push_async_callback(asyncio.to_thread, store.close)
         identity = observed.identity = store.identity
@@ -151,42 +155,62 @@ class Node:
         observed.formation = self._formation
         peers.cluster_id = self._formation.cluster_id
         node_core = await self._assemble(store, info, self._formation)
-        client_server = await self._serve_clients(node_core)
+        client_servers = await self._serve_clients(node_core)
         closers.push_async_callback(node_core.hand_over)
-        closers.callback(client_server.leave)
+        for server in client_servers:
+            closers.callback(server.leave)
         self._run_in_background(node_core.upkeep(), "upkeep")
         observed.is_serving = True
         _log.info("serving clients", address=str(config.client_bind), cluster=self._formation.cluster_id)
 
-    async def _serve_clients(self, node_core: NodeCore) -> ClientServer:
-        """Open the ports for clients. Raises OSError."""
-        config, security, closers = self._config, self._security, self._closers
+    def _listeners_with(self, key: str) -> list[ClientListener]:
+        return [listener for listener in self._client_listeners if key in listener.ports]
+
+    async def _serve_pages(self) -> None:
+        """Open the HTTP ports. Raises OSError."""
+        for listener in self._listeners_with("http_port"):
+            console = self._console if listener.serves_console else None
+            pages = HttpPort(self._observed, console, self._plain_text, listener)
+            await pages.start()
+            self._renewable.append(pages)
+            self._closers.push_async_callback(pages.close)
+
+    async def _serve_clients(self, node_core: NodeCore) -> list[ClientServer]:
+        """Open the ports for clients, and return the gRPC servers. Raises OSError."""
+        config = self._config
         # At a port that accepts TLS and plain text each connection takes three descriptors.
         available = descriptors.for_clients(descriptors.limit(), len(config.peers))
-        available //= 3 if security.accepts_both else 1
-        ports = (config.entry.kafka_port, config.entry.amqp_port, config.entry.sqs_port)
-        share = available // (4 if None in ports else 6)  # gRPC's clients keep at least half
+        available //= 3 if self._security.accepts_both else 1
+        front_ends = sum(map(config.entry.has_port, ("kafka_port", "amqp_port", "sqs_port")))
+        share = available // (4 if front_ends < 3 else 6)  # gRPC's clients keep at least half
+        listeners = self._listeners_with("client_port")
+        connections_max = (available - share * front_ends) // len(listeners)
+        servers = [await self._serve_grpc(node_core, listener, connections_max) for listener in listeners]
+        await self._serve_front_ends(node_core, share)
+        return servers
+
+    async def _serve_grpc(self, node_core: NodeCore, listener: ClientListener, connections_max: int) -> ClientServer:
+        config, security, name = self._config, listener.security, listener.profile.name
         server = ClientServer(
-            str(config.client_bind),
+            str(Address(listener.host, listener.ports["client_port"])),
             node_core.dispatcher,
             max_message_bytes=config.cluster.limits.max_message_bytes,
-            max_connections=available - share * sum(port is not None for port in ports),
+            max_connections=connections_max,
             counts=self._counts,
             budget=node_core.local_partitions.budget,
-            reflection=config.serves_reflection,
-            credentials=security.listening(
-                client_certificates=config.cluster.tls is not None and config.cluster.tls.client_certificates
-            ),
+            reflection=listener.serves_reflection,
+            credentials=security.listening(client_certificates=listener.grpc_needs_certificate),
             plain_text=self._plain_text if security.accepts_both else None,
             identification=Identification(
                 node_core.dispatcher.authenticator,
-                has_tls=config.cluster.tls is not None,
+                has_tls=isinstance(security, ServerTls),
                 enforced=config.cluster.permissions is not None,
+                profile=listener.profile,
             ),
+            address_of=partial(config.advertised, name, "client_port") if name else None,
         )
         await server.start()
-        closers.push_async_callback(server.stop, CLIENT_GRACE_S)
-        await self._serve_front_ends(node_core, share)
+        self._closers.push_async_callback(server.stop, CLIENT_GRACE_S)
         return server
 
     async def _serve_front_ends(self, node_core: NodeCore, connections_max: int) -> None:
@@ -199,11 +223,12 @@ class Node:
         self._observed.amqp, self._observed.sqs = front_ends.amqp, front_ends.sqs
         self._closers.push_async_callback(front_ends.cancel)
         self._run_in_background(front_ends.run(), "front-ends")
-        for port, front_end in front_ends.by_port.items():
-            listener = Listener(front_end, self._security, self._plain_text)
-            self._listeners.append(listener)
-            await listener.start(self._config.entry.bind_host, port)
-            self._closers.push_async_callback(listener.close, CLIENT_GRACE_S)
+        for key, front_end in front_ends.by_key.items():
+            ports = Listener(front_end, self._security, self._plain_text)
+            self._renewable.append(ports)
+            self._closers.push_async_callback(ports.close, CLIENT_GRACE_S)
+            for listener in self._listeners_with(key):
+                await ports.start(listener.host, listener.ports[key], listener.profile, listener.security)
 
     def _run_in_background(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Run `work` until the node stops. If it ends earlier, the node fails."""
@@ -211,11 +236,11 @@ class Node:
         task.add_done_callback(self._upkeep_ended)
         self._closers.callback(task.cancel)
 
-    async def _renew_listeners(self, pages: HttpPort) -> None:
+    async def _renew_ports(self) -> None:
         """Load renewed certificates in the places where gRPC does not reload them automatically."""
-        await pages.renew()
-        for listener in self._listeners:
-            await listener.renew()
+        async with self._renewing:  # Several listeners may notice new files at the same moment.
+            for port in self._renewable:
+                await port.renew()
 
     def _console(self) -> AddRoutes:
         from raftmq.server.console.pages import Console

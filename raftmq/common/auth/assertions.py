@@ -15,9 +15,11 @@ import jwt
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509 import verification
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from raftmq.common.auth.callers import AlternativeNameKind, certified_name
 from raftmq.common.auth.tokens import TOKEN_BYTES_MAX, USABLE, algorithms_of, claims_of
+from raftmq.common.tls.certificates import subject_names
 from raftmq.common.tls.pem import Pems, blocks
 from raftmq.errors import Unauthenticated
 
@@ -42,8 +44,10 @@ def make_assertion(pems: Pems, challenge: str) -> bytes:
     return jwt.encode(content, key, algorithm=algorithms[0], headers={"x5c": ders}).encode()  # type: ignore[arg-type]
 
 
-def check_assertion(data: bytes, roots: bytes, challenge: str) -> tuple[str, int]:
-    """Verify an assertion, and return the certificate's common name and its expiry in Unix seconds.
+def check_assertion(
+    data: bytes, roots: bytes, challenge: str, user_name_from: AlternativeNameKind | None = None
+) -> tuple[str, int]:
+    """Verify an assertion, and return the certificate's user name and its expiry in Unix seconds.
 
     `roots` holds the trusted certificate authorities as PEM. Raises Unauthenticated.
     """
@@ -63,8 +67,7 @@ def check_assertion(data: bytes, roots: bytes, challenge: str) -> tuple[str, int
         raise Unauthenticated(f"the assertion cannot be used: {error}") from None
     if content["nonce"] != challenge:
         raise Unauthenticated("the assertion is for a different challenge")
-    names = chain[0].subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    return (str(names[0].value) if names else ""), int(chain[0].not_valid_after_utc.timestamp())
+    return certified_name(*subject_names(chain[0]), user_name_from), int(chain[0].not_valid_after_utc.timestamp())
 
 
 def _verify(chain: list[x509.Certificate], roots: bytes) -> None:

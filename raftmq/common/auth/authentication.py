@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn, Protocol
 
-from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.callers import NO_USER_IN_CERTIFICATE, Caller
 from raftmq.common.auth.keys import AccessKey, Seeds, UnknownKey
 from raftmq.common.auth.login_throttle import GuessLimits, network_of
 from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, matches
@@ -112,7 +112,9 @@ class Authenticator:
         Raises Unauthenticated with the reason, Overloaded after too many wrong passwords, or NotReady if this node
         cannot decide yet.
         """
-        return self.recall(authorization) or await self._check(authorization, address, is_encrypted=is_encrypted)
+        if not is_encrypted and authorization.partition(" ")[0].lower() == "basic":  # even if the password is cached
+            raise Unauthenticated("a password is accepted over TLS only")
+        return self.recall(authorization) or await self._check(authorization, address)
 
     def recall(self, authorization: str) -> Caller | None:
         """Return the caller if this credential is cached and still valid."""
@@ -132,7 +134,7 @@ class Authenticator:
             return authorization
         return hmac.digest(self._key, authorization.encode("utf-8", "replace"), "sha256").hex()
 
-    async def _check(self, authorization: str, address: str, *, is_encrypted: bool) -> Caller:
+    async def _check(self, authorization: str, address: str) -> Caller:
         scheme, _, credential = authorization.partition(" ")
         credential, session = credential.strip(), None
         users, expires_s = self._users(), self._clock() + TRUSTED_S
@@ -147,8 +149,6 @@ class Authenticator:
                 raise Unauthenticated(
                     "the token is not a session token of this cluster, and no other token issuers are configured"
                 )
-            case "basic" if not is_encrypted:
-                raise Unauthenticated("a password is accepted over TLS only")
             case "basic":
                 caller = await self._by_password(credential, address)
             case _:
@@ -257,7 +257,7 @@ class Authenticator:
     ) -> SignedIn:
         """Issue a session to an authenticated caller. It ends at `until_s` at the latest."""
         if not Caller.user(name).name:
-            raise Unauthenticated("the certificate does not contain a valid user name")
+            raise Unauthenticated(NO_USER_IN_CERTIFICATE)
         users, expires_s = self._users(), min(int(self._clock()) + lifetime_s, until_s)
         while users.has_ended(name, expires_s):  # a login in the same second as a logout gets another session
             expires_s += 1

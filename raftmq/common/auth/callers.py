@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import field
 from enum import Enum
-from typing import Any
+from typing import Any, Literal
 
 from raftmq.common.frozen import frozen
+from raftmq.common.tls import DOMAIN
 
 USER_BYTES_MAX = 255
 """The longest name of a user: as long as the subject of an OpenID token may be."""
+AlternativeNameKind = Literal["dns", "uri", "email"]
+NO_USER_IN_CERTIFICATE = (
+    "the client certificate has no common name that is a valid user name; to identify clients by a subject alternative "
+    "name, set 'tls.user_name_from'"
+)
 
 
 class CallerKind(Enum):
@@ -54,12 +60,30 @@ UNNAMED = Caller(CallerKind.UNNAMED)
 ANONYMOUS = Caller(CallerKind.ANONYMOUS)
 
 
-def by_certificate(certificate: Mapping[str, Any] | None) -> Caller:
+def by_certificate(certificate: Mapping[str, Any] | None, user_name_from: AlternativeNameKind | None = None) -> Caller:
     """Return the caller for a peer `certificate` from Python's ``ssl``. Without one, the caller is anonymous."""
     if not certificate:
         return ANONYMOUS
     names = (value for part in certificate.get("subject", ()) for name, value in part if name == "commonName")
-    return Caller.let_in(next(names, ""))
+    alternatives = ((kind.lower(), name) for kind, name in certificate.get("subjectAltName", ()))
+    return Caller.let_in(certified_name(next(names, None), alternatives, user_name_from))
+
+
+def certified_name(
+    common_name: str | None, alternatives: Iterable[tuple[str, str]], user_name_from: AlternativeNameKind | None
+) -> str:
+    """Return the user name in a trusted certificate, or "" if it has none. `alternatives` are pairs of kind and name.
+
+    An alternative name cannot give a certificate the rights of someone else. It counts only if the operator asks for
+    its kind and there is no common name. Its prefix keeps it apart from ordinary names, so ``dns:admin`` is not
+    ``admin``. A node's certificate never becomes a user this way.
+    """
+    if common_name is not None or user_name_from is None:
+        return common_name or ""
+    names = list(alternatives)
+    if any(kind == "dns" and name.lower().endswith(f".{DOMAIN}") for kind, name in names):
+        return ""
+    return next((f"{kind}:{name}" for kind, name in names if kind == user_name_from), "")
 
 
 def user_name_problem(name: str) -> str:

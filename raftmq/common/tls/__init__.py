@@ -3,7 +3,8 @@
 authority     a private certificate authority (CA) for one cluster, and the certificates that it issues
 pem           reads PEM files without parsing them
 certificates  parses certificates and keys, and explains what is wrong with them
-node          a node's TLS for listeners and outbound connections, reloaded without a restart
+server        a listener's TLS, reloaded without a restart
+node          a node's TLS: that of its own ports, and of its connections to other nodes
 client        a client's TLS credentials
 diagnosis     probes what a port accepts and why a connection fails, which gRPC often does not report
 

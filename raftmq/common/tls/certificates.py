@@ -86,6 +86,25 @@ def _describe(found: x509.Certificate) -> Certificate:
     )
 
 
+def subject_names(found: x509.Certificate) -> tuple[str | None, list[tuple[str, str]]]:
+    """Return the common name, if there is one, and the alternative names as pairs of kind and name."""
+    kinds = {x509.DNSName: "dns", x509.UniformResourceIdentifier: "uri", x509.RFC822Name: "email"}
+    alternatives = _extension(found, x509.SubjectAlternativeName) or ()
+    common_names = found.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return (
+        str(common_names[0].value) if common_names else None,
+        [(kinds[type(name)], name.value) for name in alternatives if type(name) in kinds],
+    )
+
+
+def pem_subject_names(pem: bytes) -> tuple[str | None, list[tuple[str, str]]]:
+    """Like ``subject_names``, for a certificate in PEM form. One that cannot be parsed has no names."""
+    try:
+        return subject_names(x509.load_pem_x509_certificate(pem))
+    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        return None, []
+
+
 def _common_name(name: x509.Name) -> str:
     found = name.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(found[0].value) if found else ""

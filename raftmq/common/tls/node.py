@@ -1,27 +1,22 @@
-"""A node's TLS for its listeners and outbound connections, with certificates that reload without a restart.
-
-The files are reread every few seconds. If they are complete and consistent, they are used from the next connection on.
-Otherwise the problem is logged and the previous certificate stays in use. Open connections stay open.
-"""
+"""A node's TLS for its listeners and outbound connections, with certificates that reload without a restart."""
 
 from __future__ import annotations
 
 import asyncio
 import re
 import ssl
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 import grpc
-import structlog
 from grpc import aio
 
 from raftmq.common.frozen import frozen
 from raftmq.common.tls import NodeFiles, any_node_name, node_name
 from raftmq.common.tls.diagnosis import needs_plain_text
-from raftmq.common.tls.pem import CertificateError, Pems, blocks, is_exposed, read
+from raftmq.common.tls.pem import CertificateError, Pems
+from raftmq.common.tls.server import ServerTls, authorities_text, read_pems
 
-LOOK_EVERY_S = 5.0
 _LABEL_MAX = 63
 
 Options = Sequence[tuple[str, int]]
@@ -29,14 +24,6 @@ Names = tuple[str, ...] | None
 """The lowercase names in the peer's certificate, or None for a plain-text connection."""
 if TYPE_CHECKING:
     from raftmq.common.tls.certificates import Certificate
-
-_Configuration = grpc.ServerCertificateConfiguration
-
-_log = structlog.get_logger(__name__)
-
-
-def _read(files: NodeFiles) -> Pems:
-    return Pems(read(files.roots), read(files.certificate), read(files.key))
 
 
 def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
@@ -52,11 +39,6 @@ def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
             "extended key usages serverAuth and clientAuth"
         )
     return own, _between_nodes(pems, files)
-
-
-def _authorities(pems: Pems) -> str:
-    """As ``ssl`` takes them: without the comments between them, which may be in any language."""
-    return b"".join(block for label, block in blocks(pems.roots) if label == "CERTIFICATE").decode("ascii", "ignore")
 
 
 @frozen
@@ -80,7 +62,7 @@ def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
         context.set_alpn_protocols(["h2"])
         try:
             context.load_cert_chain(files.certificate, files.key)
-            context.load_verify_locations(cadata=_authorities(pems))
+            context.load_verify_locations(cadata=authorities_text(pems))
         except OSError as error:  # a key that is too short, for example: gRPC's library takes it, and ``ssl`` does not
             reason = getattr(error, "reason", None) or error
             raise CertificateError(f"TLS cannot use the certificate in {files.certificate}: {reason}") from None
@@ -89,7 +71,7 @@ def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
 
 def read_files(files: NodeFiles) -> tuple[Pems, Certificate]:
     """What is there, and the node's own certificate. Raises CertificateError where a node could not use it."""
-    pems = _read(files)
+    pems = read_pems(files)
     own, _ = _check(pems, files)
     return pems, own
 
@@ -133,8 +115,8 @@ class PlainText:
         return await asyncio.open_connection(host, port)
 
 
-class NodeTls:
-    """The certificates of a running node. It runs on one event loop; gRPC's threads only read what is in memory."""
+class NodeTls(ServerTls):
+    """The certificates of a running node, for its own ports and for its connections to other nodes."""
 
     def __init__(
         self,
@@ -145,75 +127,26 @@ class NodeTls:
         accepts_both: bool = False,
         knows_by_certificate: bool = True,
     ) -> None:
-        """Load the node's certificates. Raises CertificateError.
-
-        `accepts_both` allows plain text next to TLS, while the cluster migrates from one to the other.
-        `knows_by_certificate` means that clients must present a certificate, because they have no other way to
-        authenticate.
-        """
-        self.accepts_both = accepts_both
-        self._knows_by_certificate = knows_by_certificate
-        self._files = files
+        """Load the node's certificates. Raises CertificateError."""
+        super().__init__(files, accepts_both=accepts_both, knows_by_certificate=knows_by_certificate)
         self.name = node_name(node, cluster)
         self._cluster = cluster
         self._any_node = re.compile(re.escape(any_node_name(cluster)).replace("node", r"node(-\d+)?", 1))
-        self._pems = _read(files)
-        self.certificate, self._between_nodes = _check(self._pems, files)
         if self.name not in [name.lower() for name in self.certificate.names]:
             raise CertificateError(
                 f"the certificate in {files.certificate} is not for node {node}: it must be issued for {self.name}, "
                 f"but is issued for {', '.join(self.certificate.names) or 'no name'}"
             )
-        self.version = 1
-        """Grows with each certificate that is taken into use."""
-        self._last_problem = ""
-        if is_exposed(files.key):
-            _log.warning("every user of this machine can read the key of this node", file=str(files.key))
 
-    def expires_s(self) -> int:
-        """When the certificate in use ends, in seconds since 1970."""
-        return int(self.certificate.not_after.timestamp())
-
-    def authorities(self) -> bytes:
-        """Those whose certificates are accepted, as PEM."""
-        return self._pems.roots
+    def _load(self, pems: Pems) -> Certificate:
+        certificate, self._between_nodes = _check(pems, self._files)
+        return certificate
 
     # -- listening ---------------------------------------------------------------------------------------------------
 
-    def listening(self, *, client_certificates: bool) -> grpc.ServerCredentials:
-        """Return the credentials of a gRPC listener. `client_certificates` requires a certificate signed by `roots`."""
-        given = self.version
-
-        def newest() -> _Configuration | None:
-            """Called by a thread of gRPC's for each new connection, while all others wait."""
-            nonlocal given
-            if given == self.version:
-                return None
-            given = self.version
-            return self._configuration()
-
-        fetcher = cast("Callable[[], _Configuration]", newest)  # the stubs do not know that None means: as before
-        return grpc.dynamic_ssl_server_credentials(
-            self._configuration(), fetcher, require_client_authentication=client_certificates
-        )
-
-    def context(self, *, allow_anonymous: bool = False) -> ssl.SSLContext:
-        """Return a context with the current certificates for a listener that asyncio serves.
-
-        `allow_anonymous` also admits clients without a certificate, for example for health checks. The listener must
-        then check the caller's identity before it does anything else.
-        """
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
-        is_asked = self._knows_by_certificate and not allow_anonymous
-        context.verify_mode = ssl.CERT_REQUIRED if is_asked else ssl.CERT_OPTIONAL
-        context.load_cert_chain(self._files.certificate, self._files.key)
-        context.load_verify_locations(cadata=_authorities(self._pems))
-        return context
-
     async def open_http(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """A connection to this node's own http port, from another process of its machine."""
-        context = ssl.create_default_context(cadata=_authorities(self._pems))
+        context = ssl.create_default_context(cadata=authorities_text(self._pems))
         context.load_cert_chain(self._files.certificate, self._files.key)
         return await asyncio.open_connection(host, port, ssl=context, server_hostname=self.name)
 
@@ -269,46 +202,11 @@ class NodeTls:
         credentials = grpc.ssl_channel_credentials(pems.roots, pems.key, pems.certificate)
         return aio.secure_channel(address, credentials, [*options, ("grpc.ssl_target_name_override", expected)])
 
-    # -- new files ---------------------------------------------------------------------------------------------------
-
-    async def watch(self, changed: Callable[[], Awaitable[None]]) -> None:
-        """Take new files into use, until cancelled."""
-        while True:
-            await asyncio.sleep(LOOK_EVERY_S)
-            if await asyncio.to_thread(self.refresh):  # reading takes as long as the disk takes
-                try:
-                    await changed()
-                except OSError as error:  # the files changed again, and the next poll will pick them up
-                    self._report(error)
-
-    def refresh(self) -> bool:
-        """Read the files again; whether something new is in use. Any thread may call this, one at a time."""
-        try:
-            pems = _read(self._files)
-            if pems == self._pems:
-                return False
-            certificate, self._between_nodes = _check(pems, self._files)
-        except CertificateError as error:
-            self._report(error)
-            return False
-        self._pems, self.certificate, self._last_problem = pems, certificate, ""
-        self.version += 1  # last, so that a thread that sees it finds the new files in memory
-        _log.info("new certificates in use", until=certificate.not_after.isoformat(timespec="seconds"))
-        return True
-
-    def _report(self, error: Exception) -> None:
-        if str(error) != self._last_problem:  # half-written files are whole the next time
-            self._last_problem = str(error)
-            _log.warning("new certificates cannot be used", reason=str(error))
-
-    def _configuration(self) -> _Configuration:
-        pems = self._pems  # once: another thread may replace them, and a key fits its own certificate alone
-        return grpc.ssl_server_certificate_configuration([(pems.key, pems.certificate)], pems.roots)
-
 
 def _listed(names: Names) -> str:
     return ", ".join(names or ()) or "no name"
 
 
 Security = NodeTls | PlainText
+ListenerSecurity = ServerTls | PlainText
 PLAIN_TEXT = PlainText()

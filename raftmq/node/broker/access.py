@@ -37,6 +37,7 @@ from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler
 from raftmq.node.broker.dispatch.streams import Stream
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.broker.view import MetadataView
+from raftmq.node.net.profile import current_listener
 from raftmq.v1 import access_pb2, rules_pb2
 
 CATCH_UP_MS = 500
@@ -115,7 +116,7 @@ class AccessService:
         challenge = secrets.token_urlsafe(24)
         await stream.send(access_pb2.LoginResponse(data=challenge.encode()))
         shown = (await _next(requests)).data
-        name, until_s = check_assertion(shown, authorities, challenge)
+        name, until_s = check_assertion(shown, authorities, challenge, current_listener.get().user_name_from)
         if not self._view.controller.image.users.secret:  # no user was ever added
             await self._view.controller.ensure_secret(DECISION_LIMIT_MS)
         return b"", self._authenticator.sign_in(SessionKind.CERTIFICATE, name, until_s=until_s)

@@ -15,7 +15,7 @@ from typing import Generic, Protocol, TypeVar
 
 import structlog
 
-from raftmq.common.tls.node import Security
+from raftmq.common.tls.node import ListenerSecurity
 from raftmq.node.net.listener import ClientPort, MakeContext
 from raftmq.node.net.tcp import listening_sockets, readable
 from raftmq.node.net.tls_sniffing import PlainTextClients
@@ -54,7 +54,7 @@ class LazyPort(Generic[SiteT]):
     def __init__(
         self,
         load: Callable[[], Awaitable[SiteT]],
-        security: Security,
+        security: ListenerSecurity,
         connections_max: int,
         plain_text: PlainTextClients | None = None,
         *,

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Generic, Protocol, TypeVar
 
-from raftmq.common.tls.node import NodeTls, Security
+from raftmq.common.tls.node import ListenerSecurity
+from raftmq.common.tls.server import ServerTls
 from raftmq.node.net.tls_sniffing import PlainTextClients, SharedPort
 
 _LOOPBACK = "127.0.0.1"
@@ -35,21 +36,21 @@ class ClientPort(Generic[ServedT]):
     """One port with a server for TLS, a server for plain text, or both.
 
     `serve` creates a server from a factory of TLS contexts, or from None for plain text. For `allow_anonymous`, see
-    ``NodeTls.context``. The other arguments apply only while both are accepted: `plain_text` records the clients
+    ``ServerTls.context``. The other arguments apply only while both are accepted: `plain_text` records the clients
     without TLS, and `on_rejected` gets the address of each client beyond `connections_max`.
     """
 
     def __init__(
         self,
         serve: Callable[[MakeContext | None], ServedT],
-        security: Security,
+        security: ListenerSecurity,
         connections_max: int,
         plain_text: PlainTextClients | None = None,
         *,
         allow_anonymous: bool = False,
         on_rejected: Callable[[str], None] | None = None,
     ) -> None:
-        tls = partial(security.context, allow_anonymous=allow_anonymous) if isinstance(security, NodeTls) else None
+        tls = partial(security.context, allow_anonymous=allow_anonymous) if isinstance(security, ServerTls) else None
         self.servers = [serve(context) for context in ((tls, None) if security.accepts_both else (tls,))]
         self._connections_max = connections_max
         self._plain_text = plain_text

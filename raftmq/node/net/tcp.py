@@ -11,12 +11,14 @@ from contextlib import ExitStack
 from typing import Any
 
 from raftmq.config import is_wildcard
+from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile, current_listener
 
 
 class PortListener:
     """Accepts TCP connections, and gives each the protocol that `accept` returns.
 
-    `tls` returns the current TLS context. Without it, the listener speaks plain text.
+    `tls` returns the current TLS context. Without it, the listener speaks plain text. The connections see
+    `profile` as their ``current_listener``.
     """
 
     def __init__(
@@ -24,8 +26,10 @@ class PortListener:
         accept: Callable[[], asyncio.BaseProtocol],
         tls: Callable[[], ssl.SSLContext] | None,
         handshake_timeout_s: float,
+        profile: ListenerProfile = DEFAULT_PROFILE,
     ) -> None:
-        self._accept = accept
+        self._make_protocol = accept
+        self._profile = profile
         self._tls = tls
         self._handshake_timeout_s = handshake_timeout_s
         self._servers: list[asyncio.Server] = []
@@ -40,6 +44,10 @@ class PortListener:
         """Accept connections on duplicates of sockets that are already listening. This can raise OSError."""
         for listener in sockets:
             self._servers.append(await self._listen(sock=_copy(listener)))
+
+    def _accept(self) -> asyncio.BaseProtocol:
+        current_listener.set(self._profile)
+        return self._make_protocol()
 
     async def _listen(self, **where: Any) -> asyncio.Server:
         if self._tls is not None:

@@ -93,7 +93,7 @@ class Connection(BaseConnection):
         self._transport = cast(asyncio.Transport, transport)
         peer = peer_of(transport)
         self._variables.run(client_address.set, peer.host)  # for the audit log
-        self.session = Session(self.context, peer.host, peer.caller, is_encrypted=peer.is_encrypted)
+        self.session = Session(self.context, peer.host, peer.caller, is_encrypted=peer.accepts_passwords)
         self._transport.set_write_buffer_limits(WRITE_BYTES)
         if self._registry.admit(self, peer.host):
             self._after(HANDSHAKE_S, self.abort)

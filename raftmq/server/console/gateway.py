@@ -56,6 +56,7 @@ class Gateway:
         config = observed.config
         self._names = {"localhost", socket.gethostname().lower(), config.client_address.host.lower()}
         self._names |= {node.host.lower() for node in config.cluster.nodes}
+        self._names |= {(one.advertised_host or "localhost").lower() for one in config.entry.named_listeners.values()}
 
     def calls(self) -> CallDispatcher:
         """Return the node's dispatcher, or raise NotReady while the node is starting."""

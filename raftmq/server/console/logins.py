@@ -11,7 +11,7 @@ from raftmq.common.auth.sessions import COOKIE_LIFETIME_S
 from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated
 from raftmq.node.broker import rpc
 from raftmq.server.console.gateway import CALL_MS, Gateway, error_response
-from raftmq.server.observe.authentication import by_connection, caller_of, session_cookie
+from raftmq.server.observe.authentication import accepts_passwords, by_connection, caller_of, session_cookie
 from raftmq.server.observe.http import read_body
 from raftmq.server.observe.observed import NodeParts
 from raftmq.server.observe.pages import NO_STORE
@@ -67,7 +67,7 @@ class Logins:
         signed_in = await authenticator.sign_in_by_password(
             f"{user}:{password}".encode(),
             request.remote or "",
-            is_encrypted=request.secure,
+            is_encrypted=accepts_passwords(request),
             lifetime_s=COOKIE_LIFETIME_S,
         )
         response = web.json_response({"user": signed_in.caller.name}, headers=NO_STORE)

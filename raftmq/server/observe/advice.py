@@ -12,6 +12,10 @@ ADVICE = {
         "The node keeps using its current certificates until they expire, and rereads the files every few seconds. "
         "'raftmq certs list' shows what the files contain."
     ),
+    "listener without TLS": (
+        "Anyone on this listener's network can read the messages and sessions of its clients, and with "
+        "'allow_plain_text_passwords' their passwords. Keep it on a private network, or remove its 'tls: false'."
+    ),
     "every user of this machine can read the key of this node": (
         "Anyone with the key can impersonate this node. Run 'chmod o= FILE', and 'raftmq certs renew' if others may "
         "have read it."

@@ -8,6 +8,7 @@ from raftmq.common.auth.audit import client_address
 from raftmq.common.auth.callers import Caller, by_certificate
 from raftmq.common.tls import node_name
 from raftmq.errors import NotReady, Unauthenticated
+from raftmq.node.net.profile import current_listener
 from raftmq.server.observe.observed import NodeParts
 
 
@@ -22,7 +23,13 @@ def session_cookie(request: web.Request, cluster_id: str) -> str:
 
 def by_connection(request: web.Request) -> Caller:
     """Return the caller that the client's certificate identifies."""
-    return by_certificate(None if request.transport is None else request.transport.get_extra_info("peercert"))
+    certificate = None if request.transport is None else request.transport.get_extra_info("peercert")
+    return by_certificate(certificate, current_listener.get().user_name_from)
+
+
+def accepts_passwords(request: web.Request) -> bool:
+    """Return whether the client may send a password: over TLS, or to a listener that allows it without."""
+    return current_listener.get().accepts_passwords(is_encrypted=request.secure)
 
 
 def shows_own_certificate(request: web.Request, observed: NodeParts) -> bool:
@@ -49,7 +56,7 @@ async def caller_of(request: web.Request, observed: NodeParts) -> Caller:
     problem: Unauthenticated | None = None
     for authorization in filter(None, shown):
         try:
-            return await authenticator.identify(authorization, address, is_encrypted=request.secure)
+            return await authenticator.identify(authorization, address, is_encrypted=accepts_passwords(request))
         except Unauthenticated as error:
             problem = error
     if problem is not None:

@@ -14,6 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from raftmq.errors import MessageTooLarge
+from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile
 from raftmq.node.net.tcp import PortListener
 from raftmq.server.observe.port import CONNECTIONS_MAX
 
@@ -61,7 +62,12 @@ async def _name_server(_request: web.Request, response: web.StreamResponse) -> N
 class HttpServer:
     """Serves `application`. `tls` creates the TLS context for new connections; without it, they are unencrypted."""
 
-    def __init__(self, application: web.Application, tls: Callable[[], ssl.SSLContext] | None = None) -> None:
+    def __init__(
+        self,
+        application: web.Application,
+        tls: Callable[[], ssl.SSLContext] | None = None,
+        profile: ListenerProfile = DEFAULT_PROFILE,
+    ) -> None:
         application.middlewares.append(self._limited)
         application.on_response_prepare.append(_name_server)
         self._runner = web.AppRunner(
@@ -74,7 +80,7 @@ class HttpServer:
             max_line_size=REQUEST_BYTES_MAX,
             max_field_size=REQUEST_BYTES_MAX,
         )
-        self._listener = PortListener(self._accept, tls, REQUEST_TIMEOUT_S)
+        self._listener = PortListener(self._accept, tls, REQUEST_TIMEOUT_S, profile)
         self._silent: dict[Connection, None] = {}
         """The idle connections, with the one that has been idle longest first."""
         self._new: set[Connection] = set()

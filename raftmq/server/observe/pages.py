@@ -18,6 +18,7 @@ from raftmq.common.auth.rules import Operation, Resource
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
 from raftmq.node.net.listener import MakeContext
+from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile
 from raftmq.server.observe import health, metrics
 from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
 from raftmq.server.observe.collecting import collect
@@ -28,13 +29,20 @@ from raftmq.server.observe.observed import NodeParts
 
 NO_STORE = {"Cache-Control": "no-store"}
 ASK_TO_SIGN_IN = 'Basic realm="raftmq", charset="UTF-8"'
+CONSOLE_IS_OFF = """\
+The console is turned off on this port. By default, only nodes that listen on loopback serve it.
+To turn it on, set 'console: true' in cluster.yml, or RAFTMQ_CFG_CONSOLE=true, and restart the node.
+This port also serves /healthz, /readyz and /metrics.
+"""
 AddRoutes = Callable[[web.UrlDispatcher], None]
 
 
 class Pages:
     """Serves the metrics and health endpoints of one node."""
 
-    def __init__(self, observed: NodeParts, further: AddRoutes | None = None) -> None:
+    def __init__(
+        self, observed: NodeParts, further: AddRoutes | None = None, profile: ListenerProfile = DEFAULT_PROFILE
+    ) -> None:
         """`further` adds the routes of other pages."""
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
@@ -43,9 +51,10 @@ class Pages:
         # One thread: scrapes that come faster than they are answered wait for each other, and not for the node's work.
         self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
         self._further = further
+        self._profile = profile
 
     def server(self, tls: MakeContext | None) -> HttpServer:
-        return HttpServer(self._application(), tls)
+        return HttpServer(self._application(), tls, self._profile)
 
     def _application(self) -> web.Application:
         application = web.Application(client_max_size=BODY_BYTES_MAX)
@@ -53,7 +62,9 @@ class Pages:
         routes.add_get("/metrics", self._admitted(self._metrics))
         routes.add_get("/healthz", self._healthz)
         routes.add_get("/readyz", self._readyz)
-        if self._further is not None:
+        if self._further is None:
+            routes.add_get("/", _console_is_off)
+        else:
             self._further(routes)
         return application
 
@@ -140,6 +151,10 @@ class _Scrape(CollectorRegistry):
     def collect(self) -> Iterator[Family]:
         yield from self._readings.families()
         yield from self._process.collect()
+
+
+async def _console_is_off(_request: web.Request) -> web.Response:
+    return web.Response(status=404, text=CONSOLE_IS_OFF, headers=NO_STORE)
 
 
 def _response(report: HealthReport) -> web.Response:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.node.net.lazy_listener import LazyPort
 from raftmq.node.net.tls_sniffing import PlainTextClients
+from raftmq.server.listeners import ClientListener, client_listeners
 from raftmq.server.observe.observed import NodeParts
 
 if TYPE_CHECKING:
@@ -27,14 +28,17 @@ class HttpPort:
         observed: NodeParts,
         further: Callable[[], AddRoutes] | None = None,
         plain_text: PlainTextClients | None = None,
+        listener: ClientListener | None = None,
     ) -> None:
         """Unauthenticated clients see only what load balancers need. `further` runs on a thread, loads additional
-        pages and returns a function that adds their routes. For `plain_text`, see `ClientPort`."""
+        pages and returns a function that adds their routes. For `plain_text`, see `ClientPort`. The port is that of
+        `listener`, by default the node's own."""
+        self._listener = listener or client_listeners(observed.config, observed.security)[0]
         self._observed = observed
         self._further = further
         self._port = LazyPort(
             lambda: asyncio.to_thread(self._load),
-            observed.security,
+            self._listener.security,
             2 * CONNECTIONS_MAX,
             plain_text,
             allow_anonymous=True,
@@ -42,8 +46,7 @@ class HttpPort:
 
     async def start(self) -> int:
         """Listen, and return the port. Raises OSError."""
-        address = self._observed.config.http_bind
-        return await self._port.open(address.host, address.port)
+        return await self._port.open(self._listener.host, self._listener.ports["http_port"])
 
     async def renew(self) -> None:
         await self._port.renew()
@@ -56,4 +59,4 @@ class HttpPort:
         """Import and build the pages. This runs on a thread, because it would block the event loop for too long."""
         from raftmq.server.observe.pages import Pages
 
-        return Pages(self._observed, None if self._further is None else self._further())
+        return Pages(self._observed, None if self._further is None else self._further(), self._listener.profile)

@@ -11,12 +11,14 @@ from pathlib import Path
 from pydantic.fields import FieldInfo
 
 from raftmq.config import models
+from raftmq.config.listeners import ListenerEntry
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from tools.manual.markdown import escape, page, replace_links, table
 
 SECTIONS: dict[str, type[models.Model]] = {
     "Top level": models.ClusterConfig,
     "`nodes`": models.NodeEntry,
+    "`nodes.listeners.NAME`": ListenerEntry,
     "`defaults`": models.Defaults,
     "`timeouts`": models.Timeouts,
     "`limits`": models.Limits,

@@ -13,6 +13,7 @@ from grpc import aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection as grpc_reflection
 
+from raftmq.node.broker.dispatch.advertised import AddressOf, with_addresses
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.methods import Method, StreamMethod, services
 from raftmq.node.broker.security.identity import Client, Identification
@@ -118,7 +119,8 @@ class ClientServer:
 
     `reflection` also enables server reflection, for tools such as grpcurl. `credentials` enables TLS. If `plain_text`
     is given, plain text is accepted alongside TLS and its clients are recorded there. `identification` authenticates
-    callers; the default is that of a cluster without ACLs.
+    callers; the default is that of a cluster without ACLs. `address_of` returns the addresses that a named listener
+    advertises.
     """
 
     def __init__(
@@ -135,7 +137,9 @@ class ClientServer:
         credentials: grpc.ServerCredentials | None = None,
         plain_text: PlainTextClients | None = None,
         identification: Identification | None = None,
+        address_of: AddressOf | None = None,
     ) -> None:
+        self._address_of = address_of
         self.counts = CallCounts() if counts is None else counts
         self._listener = Listener(address, max_connections, credentials, plain_text)
         self._identification = identification or Identification(
@@ -214,6 +218,8 @@ class ClientServer:
 
     def _behaviour(self, method: Method) -> Behaviour:
         serve, budget = self._within_quotas(method), self._budget
+        if self._address_of is not None:
+            serve = with_addresses(method.name, serve, self._address_of)
         if not budget.limit or method.name.startswith(FREE):
             return serve
         expected = ANSWER_BYTES if method.name in FETCHING else 0

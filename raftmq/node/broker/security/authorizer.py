@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Any, TypeVar
 
 from raftmq.common.auth.audit import AuditEvent, AuditLog
-from raftmq.common.auth.callers import Caller, CallerKind
+from raftmq.common.auth.callers import NO_USER_IN_CERTIFICATE, Caller, CallerKind
 from raftmq.common.auth.permissions import Permissions, Sees, everything
 from raftmq.common.auth.producer_ids import ProducerOwners
 from raftmq.common.auth.rules import Operation, Resource
@@ -389,6 +389,8 @@ class Authorizer:
             return []
         if caller.kind is not CallerKind.USER:
             self._audit_denial(method, caller, "UNAUTHENTICATED")
+            if caller.kind is CallerKind.UNNAMED:
+                raise Unauthenticated(NO_USER_IN_CERTIFICATE)
             raise Unauthenticated("this cluster asks who is calling: sign in, or show a client certificate")
         return checks
 

@@ -5,16 +5,18 @@ The ``authorization`` metadata takes precedence over the client certificate. Wit
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from urllib.parse import unquote
 
 from raftmq.common.auth.audit import client_address
 from raftmq.common.auth.authentication import Authenticator
-from raftmq.common.auth.callers import ANONYMOUS, UNNAMED, Caller
+from raftmq.common.auth.callers import ANONYMOUS, Caller, certified_name
 from raftmq.common.auth.sessions import PREFIX
 from raftmq.common.frozen import frozen
 from raftmq.errors import Unauthenticated
 from raftmq.node.broker.security.quotas import client_of
 from raftmq.node.net.interceptor import Context
+from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tls_sniffing import origin
 
 _OWN = f"Bearer {PREFIX}"
@@ -40,7 +42,15 @@ class Identification:
     did not issue are ignored for compatibility, and callers that have not logged in are charged by client id.
     """
 
-    def __init__(self, authenticator: Authenticator, *, has_tls: bool, enforced: bool = False) -> None:
+    def __init__(
+        self,
+        authenticator: Authenticator,
+        *,
+        has_tls: bool,
+        enforced: bool = False,
+        profile: ListenerProfile = DEFAULT_PROFILE,
+    ) -> None:
+        self._profile = profile
         self._authenticator = authenticator
         self._has_tls = has_tls
         self._enforced = enforced
@@ -51,10 +61,11 @@ class Identification:
         metadata, peer = context.invocation_metadata() or (), origin(context.peer())
         quota, address = client_of(metadata, peer), address_of(peer)
         client_address.set(address)
+        current_listener.set(self._profile)
         authorization = next((str(value) for name, value in metadata if name == "authorization"), "")
         if (authorization and self._enforced) or authorization.startswith(_OWN):
             if self._enforced and not authorization.lower().startswith("bearer "):
-                _check_encryption(context)
+                self._check_encryption(context)
             client = Client(ANONYMOUS, "", address, authorization)
             caller = await self.check(client)
             return Client(caller, caller.name, address, authorization)
@@ -65,25 +76,34 @@ class Identification:
         """Recheck the credential of a long-running call and return its caller. Raises like ``client``."""
         if not client.authorization:
             return client.caller
-        return await self._authenticator.identify(client.authorization, client.address, is_encrypted=self._has_tls)
+        accepts_passwords = self._profile.accepts_passwords(is_encrypted=self._has_tls)
+        return await self._authenticator.identify(client.authorization, client.address, is_encrypted=accepts_passwords)
 
     def _of_certificate(self, context: Context) -> Caller:
-        """The common name of the client's certificate. (``peer_identities()`` would give other names of it.)"""
+        """Return the caller that the client's certificate identifies."""
         shown = context.auth_context()
-        for name in shown.get("x509_common_name", ()):
-            caller = self._by_certificate.get(name)
+        for pem in shown.get("x509_pem_cert", ()):
+            caller = self._by_certificate.get(pem)
             if caller is None:
                 if len(self._by_certificate) >= 1_000:
                     self._by_certificate.clear()
-                caller = self._by_certificate[name] = Caller.let_in(name.decode("utf-8", "replace"))
+                caller = self._by_certificate[pem] = Caller.let_in(self._name_in(shown, pem))
             return caller
-        return UNNAMED if shown.get("x509_pem_cert") else ANONYMOUS
+        return ANONYMOUS
 
+    def _name_in(self, shown: Mapping[str, Iterable[bytes]], pem: bytes) -> str:
+        from raftmq.common.tls.certificates import pem_subject_names  # slow to import, and not needed in plain text
 
-def _check_encryption(context: Context) -> None:
-    """Raise Unauthenticated unless the connection uses TLS, which a password requires."""
-    if context.auth_context().get("transport_security_type") != [b"ssl"]:
-        raise Unauthenticated("a password is accepted over TLS only")
+        for common_name in shown.get("x509_common_name", ()):
+            return common_name.decode("utf-8", "replace")
+        kind = self._profile.user_name_from
+        return "" if kind is None else certified_name(*pem_subject_names(pem), kind)
+
+    def _check_encryption(self, context: Context) -> None:
+        """Raise Unauthenticated unless a password may be sent over this connection."""
+        is_encrypted = context.auth_context().get("transport_security_type") == [b"ssl"]
+        if not self._profile.accepts_passwords(is_encrypted=is_encrypted):
+            raise Unauthenticated("a password is accepted over TLS only")
 
 
 def address_of(peer: str) -> str:

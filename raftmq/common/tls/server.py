@@ -1,0 +1,151 @@
+"""The TLS of a listener, with certificates that reload without a restart.
+
+The files are reread every few seconds. If they are complete and consistent, they are used from the next connection on.
+Otherwise the problem is logged and the previous certificate stays in use. Open connections stay open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, cast
+
+import grpc
+import structlog
+
+from raftmq.common.tls import NodeFiles
+from raftmq.common.tls.pem import CertificateError, Pems, blocks, is_exposed, read
+
+if TYPE_CHECKING:
+    from raftmq.common.tls.certificates import Certificate
+
+LOOK_EVERY_S = 5.0
+_Configuration = grpc.ServerCertificateConfiguration
+
+_log = structlog.get_logger(__name__)
+
+
+def read_pems(files: NodeFiles) -> Pems:
+    return Pems(read(files.roots), read(files.certificate), read(files.key))
+
+
+def authorities_text(pems: Pems) -> str:
+    """Return the trusted authorities as ``ssl`` takes them, without the comments between them."""
+    return b"".join(block for label, block in blocks(pems.roots) if label == "CERTIFICATE").decode("ascii", "ignore")
+
+
+class ServerTls:
+    """A server certificate and the authorities that are trusted for clients.
+
+    It runs on one event loop; gRPC's threads only read what is in memory.
+    """
+
+    def __init__(self, files: NodeFiles, *, accepts_both: bool, knows_by_certificate: bool) -> None:
+        """Load the certificates. Raises CertificateError.
+
+        `accepts_both` allows plain text next to TLS, while the cluster migrates from one to the other.
+        `knows_by_certificate` means that clients must present a certificate.
+        """
+        self.accepts_both = accepts_both
+        self._knows_by_certificate = knows_by_certificate
+        self._files = files
+        self._pems = read_pems(files)
+        self.certificate = self._load(self._pems)
+        self.version = 1
+        """Grows with each certificate that is taken into use."""
+        self._last_problem = ""
+        if is_exposed(files.key):
+            _log.warning("every user of this machine can read the key of this node", file=str(files.key))
+
+    def _load(self, pems: Pems) -> Certificate:
+        """Check new files and return their certificate. Raises CertificateError."""
+        from raftmq.common.tls.certificates import check_pair, parse_all  # slow to import, and not needed in plain text
+
+        files = self._files
+        parse_all(pems.roots, files.roots)
+        certificate = check_pair(pems, files.certificate, files.key)
+        if not certificate.can_serve:
+            raise CertificateError(f"the certificate in {files.certificate} needs the extended key usage serverAuth")
+        try:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(files.certificate, files.key)
+        except OSError as error:
+            raise CertificateError(f"TLS cannot use the certificate in {files.certificate}: {error}") from None
+        return certificate
+
+    def expires_s(self) -> int:
+        """When the certificate in use ends, in seconds since 1970."""
+        return int(self.certificate.not_after.timestamp())
+
+    def authorities(self) -> bytes:
+        """Those whose certificates are accepted, as PEM."""
+        return self._pems.roots
+
+    # -- listening ---------------------------------------------------------------------------------------------------
+
+    def listening(self, *, client_certificates: bool) -> grpc.ServerCredentials:
+        """Return the credentials of a gRPC listener. `client_certificates` requires a certificate signed by `roots`."""
+        given = self.version
+
+        def newest() -> _Configuration | None:
+            """Called by a thread of gRPC's for each new connection, while all others wait."""
+            nonlocal given
+            if given == self.version:
+                return None
+            given = self.version
+            return self._configuration()
+
+        fetcher = cast("Callable[[], _Configuration]", newest)  # the stubs do not know that None means: as before
+        return grpc.dynamic_ssl_server_credentials(
+            self._configuration(), fetcher, require_client_authentication=client_certificates
+        )
+
+    def context(self, *, allow_anonymous: bool = False) -> ssl.SSLContext:
+        """Return a context with the current certificates for a listener that asyncio serves.
+
+        `allow_anonymous` also admits clients without a certificate, for example for health checks. The listener must
+        then check the caller's identity before it does anything else.
+        """
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        is_asked = self._knows_by_certificate and not allow_anonymous
+        context.verify_mode = ssl.CERT_REQUIRED if is_asked else ssl.CERT_OPTIONAL
+        context.load_cert_chain(self._files.certificate, self._files.key)
+        context.load_verify_locations(cadata=authorities_text(self._pems))
+        return context
+
+    # -- new files ---------------------------------------------------------------------------------------------------
+
+    async def watch(self, changed: Callable[[], Awaitable[None]]) -> None:
+        """Take new files into use, until cancelled."""
+        while True:
+            await asyncio.sleep(LOOK_EVERY_S)
+            if await asyncio.to_thread(self.refresh):  # reading takes as long as the disk takes
+                try:
+                    await changed()
+                except OSError as error:  # the files changed again, and the next poll will pick them up
+                    self._report(error)
+
+    def refresh(self) -> bool:
+        """Read the files again; whether something new is in use. Any thread may call this, one at a time."""
+        try:
+            pems = read_pems(self._files)
+            if pems == self._pems:
+                return False
+            certificate = self._load(pems)
+        except CertificateError as error:
+            self._report(error)
+            return False
+        self._pems, self.certificate, self._last_problem = pems, certificate, ""
+        self.version += 1  # last, so that a thread that sees it finds the new files in memory
+        _log.info("new certificates in use", until=certificate.not_after.isoformat(timespec="seconds"))
+        return True
+
+    def _report(self, error: Exception) -> None:
+        if str(error) != self._last_problem:  # half-written files are whole the next time
+            self._last_problem = str(error)
+            _log.warning("new certificates cannot be used", reason=str(error))
+
+    def _configuration(self) -> _Configuration:
+        pems = self._pems  # once: another thread may replace them, and a key fits its own certificate alone
+        return grpc.ssl_server_certificate_configuration([(pems.key, pems.certificate)], pems.roots)

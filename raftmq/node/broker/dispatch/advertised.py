@@ -1,0 +1,40 @@
+"""Replaces the node addresses in gRPC responses with those of the listener through which the client connected.
+
+This happens at the listener, because a response may come from another node, which does not know the client's listener.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from raftmq.common.ids import NodeId
+from raftmq.config import Address
+from raftmq.node.broker import rpc
+from raftmq.node.net.interceptor import Context
+from raftmq.v1 import broker_pb2, cluster_pb2
+
+AddressOf = Callable[[NodeId], Address | None]
+"""Returns a node's address on one listener, or None if the node does not have that listener."""
+Serve = Callable[[bytes, Context], Awaitable[bytes]]
+
+
+def with_addresses(method: str, serve: Serve, address_of: AddressOf) -> Serve:
+    """Wrap `serve` if the responses of `method` list nodes. A node without the listener keeps its default address."""
+    if method not in (rpc.GET_METADATA.name, rpc.DESCRIBE_CLUSTER.name):
+        return serve
+
+    async def call(request: bytes, context: Context) -> bytes:
+        data = await serve(request, context)
+        response: broker_pb2.GetMetadataResponse | cluster_pb2.DescribeClusterResponse
+        if method == rpc.GET_METADATA.name:
+            response = broker_pb2.GetMetadataResponse.FromString(data)
+            nodes = list(response.nodes)
+        else:
+            response = cluster_pb2.DescribeClusterResponse.FromString(data)
+            nodes = [node.info for node in response.nodes]
+        for node in nodes:
+            if (address := address_of(NodeId(node.node_id))) is not None:
+                node.host, node.port = address.host, address.port
+        return response.SerializeToString()
+
+    return call

@@ -1,0 +1,72 @@
+"""Resolves the client listeners of a node from its configuration: its own ports, and each named listener."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import structlog
+
+from raftmq.common.frozen import frozen
+from raftmq.common.tls import NodeFiles
+from raftmq.common.tls.node import PLAIN_TEXT, ListenerSecurity, Security
+from raftmq.common.tls.server import ServerTls
+from raftmq.config import NodeConfig
+from raftmq.config.address import is_loopback
+from raftmq.config.listeners import ListenerEntry
+from raftmq.node.net.profile import ListenerProfile
+
+_log = structlog.get_logger(__name__)
+
+
+@frozen
+class ClientListener:
+    """A set of client ports with the same address and security."""
+
+    profile: ListenerProfile
+    host: str
+    ports: Mapping[str, int]
+    """The ports by their configuration key, such as ``kafka_port``."""
+    security: ListenerSecurity
+    grpc_needs_certificate: bool
+    """gRPC cannot make a client certificate optional, so this differs from what the other ports require."""
+    serves_console: bool
+    serves_reflection: bool
+
+
+def client_listeners(config: NodeConfig, security: Security) -> list[ClientListener]:
+    """Return the node's own ports, followed by its named listeners. Raises CertificateError."""
+    tls, entry = config.cluster.tls, config.entry
+    profile = ListenerProfile(user_name_from=None if tls is None else tls.user_name_from)
+    own = ClientListener(
+        profile,
+        entry.bind_host,
+        entry.own_ports,
+        security,
+        grpc_needs_certificate=tls is not None and tls.client_certificates,
+        serves_console=config.serves_console,
+        serves_reflection=config.serves_reflection,
+    )
+    return [own, *(_named(config, own, name, listener) for name, listener in entry.named_listeners.items())]
+
+
+def _named(config: NodeConfig, own: ClientListener, name: str, entry: ListenerEntry) -> ClientListener:
+    cluster, files, required = config.cluster, config.tls_files, entry.client_certificates
+    security: ListenerSecurity = PLAIN_TEXT
+    if files is not None and entry.tls is False:
+        _log.warning("listener without TLS", listener=name, passwords=entry.allow_plain_text_passwords)
+    elif files is not None:
+        security = ServerTls(
+            NodeFiles(files.roots, entry.certificate or files.certificate, entry.key or files.key),
+            accepts_both=cluster.accepts_both and not (entry.tls or required),
+            knows_by_certificate=cluster.knows_by_certificate if required is None else required,
+        )
+    host = config.entry.bind_host_of(entry)
+    return ClientListener(
+        ListenerProfile(name, entry.allow_plain_text_passwords, own.profile.user_name_from),
+        host,
+        entry.ports,
+        security,
+        grpc_needs_certificate=own.grpc_needs_certificate if required is None else required,
+        serves_console=is_loopback(host) if cluster.console is None else cluster.console,
+        serves_reflection=is_loopback(host) if cluster.reflection is None else cluster.reflection,
+    )
