@@ -18,12 +18,12 @@ import structlog
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.config import ClusterConfig
-from raftmq.core.metadata import events, features, nodes, topics
+from raftmq.core.metadata import events, features, nodes, shared_queues, topics
 from raftmq.core.metadata.events import Event, NodeRegistered
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, AlterTopic, CreateTopic, TopicPolicy, create_internal_topic
-from raftmq.core.metadata.users import SECRET_BYTES, set_secret
+from raftmq.core.metadata.users import SECRET_BYTES, require_seals, set_secret
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import (
     DeadlineExceeded,
@@ -177,7 +177,8 @@ class Controller:
         self._expect_nodes(spec.replication_factor or self._policy.replication_factor)
 
         def create(image: MetadataImage) -> Sequence[Event]:
-            return topics.create_topic(image, spec, self._policy, self._unreachable(image))
+            created = topics.create_topic(image, spec, self._policy, self._unreachable(image))
+            return shared_queues.resume_redrive_policies(image, created, spec.name)
 
         partitions = spec.partitions or self._policy.partitions
         return await self._set_topic(spec.name, create, partitions, timeout_ms, validate_only)
@@ -282,8 +283,8 @@ class Controller:
                 f"topic {topic} has its partitions, but {which} have no leader yet", outcome=Outcome.APPLIED
             ) from None
 
-    async def delete_topic(self, name: str, timeout_ms: int) -> None:
-        await self.decide(lambda image: topics.delete_topic(image, name), timeout_ms)
+    async def delete_topic(self, name: str, timeout_ms: int, protocol: str = "") -> None:
+        await self.decide(lambda image: shared_queues.delete_topic(image, name, protocol), timeout_ms)
 
     # -- peer methods, which the leader handles ----------------------------------------------------------------------
 
@@ -342,6 +343,16 @@ class Controller:
                     await self.change()
                 return True
         return False
+
+    async def require_seals(self, now_ms: int, timeout_ms: int) -> None:
+        """Require seals in a secured cluster, once all nodes add them. Only the controller's leader may call this.
+
+        Raises the errors of ``decide``.
+        """
+        image = self.image
+        if self._config.tls is not None and image.cluster_version >= features.SEALS and not image.users.seals_since_ms:
+            secret = secrets.token_bytes(SECRET_BYTES)
+            await self.decide(lambda image: require_seals(image, secret, now_ms), timeout_ms)
 
     async def ensure_secret(self, timeout_ms: int) -> None:
         """Create the cluster's secret if there is none, and wait until this node knows it. Raises NoLeader,
