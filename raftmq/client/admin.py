@@ -99,7 +99,7 @@ class Admin(RuleAdmin):
         replication_factor: int = 0,
         min_in_sync_replicas: int = 0,
         max_batch_bytes: int = 0,
-        retention_ms: int = 0,
+        retention_ms: int | None = None,
         retention_bytes: int = 0,
         message_id_window_ms: int = 0,
         message_id_window_count: int = 0,
@@ -127,6 +127,7 @@ class Admin(RuleAdmin):
 
         A value of 0 selects the cluster's default. `raftmq topic settings` and the manual describe the settings.
 
+        retention_ms: None uses the cluster's default retention, and 0 keeps records forever.
         queue_groups: queue groups to create atomically with the topic, as in ``{"work":
         QueueSettings(lease_ms=5_000)}``.
         exist_ok: if the topic exists, return it unchanged, whatever its settings, instead of raising AlreadyExists.
@@ -136,7 +137,8 @@ class Admin(RuleAdmin):
         """
         parameters = locals()  # with every setting under its name
         _refuse(settings, self.create_topic)
-        topic = NewTopic(name, partitions, replication_factor, _chosen(parameters), queue_groups or {})
+        chosen = _chosen(parameters) | ({} if retention_ms is None else {"retention_ms": retention_ms})
+        topic = NewTopic(name, partitions, replication_factor, chosen, queue_groups or {})
         request = _creation(topic, validate_only, timeout_ms)
         try:
             response = await self._write(lambda node: node.admin.CreateTopic, request, timeout_ms)

@@ -27,6 +27,7 @@ from pydantic import (
 from raftmq.common.auth.callers import AlternativeNameKind, user_name_problem
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId
+from raftmq.common.schema import AGE_MAX_MS
 from raftmq.common.tls import NodeFiles
 from raftmq.common.tls import Tls as ClientFiles
 from raftmq.config.address import Address, is_loopback
@@ -147,6 +148,9 @@ class Defaults(Model):
     """The replicas per partition, at most one per node. The default is 3, or all nodes if there are fewer."""
     min_in_sync_replicas: Annotated[int, Field(ge=1, le=7)] | None = None
     """The fewest in-sync replicas that accept writes, from the majority (the default) to the replication factor."""
+    retention_ms: Annotated[int, Field(ge=0, le=AGE_MAX_MS)] | None = None
+    """The retention of new topics that set none. It does not apply to queues or compacted topics. By default, records
+    are kept forever."""
 
 
 class Timeouts(Model):

@@ -106,7 +106,9 @@ class CreateTopicRequest(_message.Message):
 
     @_builtins.property
     def retention(self) -> _duration_pb2.Duration:
-        """Records may be removed this long after they were appended. Unset or 0 keeps them forever."""
+        """Records may be removed this long after they were appended. 0 keeps them forever. If unset,
+        a topic that is neither a queue nor compacted gets the cluster's default, normally 0.
+        """
 
     @_builtins.property
     def message_id_window(self) -> _duration_pb2.Duration:

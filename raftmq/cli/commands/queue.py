@@ -81,7 +81,7 @@ async def create(
             await client.admin.describe_topic(name)
         except UnknownTopic:
             known = []
-            await client.admin.create_topic(name, exist_ok=True)
+            await client.admin.create_topic(name, retention_ms=0, exist_ok=True)
             output.notice(f"created topic {name}")
         if known and not exist_ok:
             raise CommandError(

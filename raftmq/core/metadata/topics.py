@@ -59,6 +59,8 @@ class TopicPolicy:
     min_in_sync_replicas: int = 0
     """For topics that are created without this setting and without a replication factor. 0: the majority."""
     max_batch_bytes: int = 1024 * 1024
+    retention_ms: int = 0
+    """The retention of plain topics that are created without one; see ``CreateTopic.takes_default_retention``."""
     message_id_window_ms: int = 10 * 60 * 1000
     message_id_window_count: int = 10_000
     partitions_max: int = 10_000
@@ -79,6 +81,16 @@ class CreateTopic:
     """Created with the topic: name and settings of each."""
     leader: int = 0
     """The node that is to lead all partitions, if it may get replicas. 0: leaders are spread."""
+    states_retention: bool = False
+    """Whether the request has a retention, which may be 0 for "forever"."""
+
+    @property
+    def takes_default_retention(self) -> bool:
+        """Whether the cluster's default retention applies. It never does to a queue, which would lose messages that
+        nobody has received, nor to a compacted topic."""
+        settings = self.settings
+        is_queue = self.queue_groups or settings.amqp_settings or settings.sqs_settings
+        return not (self.states_retention or settings.retention_ms or is_queue) and settings.cleanup_policy == "delete"
 
 
 @frozen
@@ -121,6 +133,8 @@ def create_topic(
         )
     is_default = not request.replication_factor
     settings = with_defaults(request.settings, policy, replicas, policy.min_in_sync_replicas if is_default else 0)
+    if request.takes_default_retention:
+        settings = replace(settings, retention_ms=policy.retention_ms)
     if len(image.topics) >= policy.topics_total_max:
         raise PreconditionFailed(
             f"the cluster has {len(image.topics)} topics and may have no more: delete some, or raise limits.max_topics",

@@ -69,12 +69,17 @@ class AdminService:
             raise InvalidArgument(f"a transient queue of AMQP clients has the name {request.name}", field="name")
         topic = await self._view.controller.create_topic(
             CreateTopic(
-                request.name, request.partitions, request.replication_factor, TopicSettings(**settings), groups,
+                request.name,
+                request.partitions,
+                request.replication_factor,
+                TopicSettings(**settings),
+                groups,
                 request.leader_node_id,
+                states_retention=request.HasField("retention"),
             ),
             context.within(_timeout_ms(request)),
             validate_only=request.validate_only,
-        )  # fmt: skip
+        )
         return admin_pb2.CreateTopicResponse(
             header=self._view.controller_header(),
             topic=self._view.topic_info(topic),

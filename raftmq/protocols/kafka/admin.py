@@ -225,6 +225,6 @@ def _node_configs(config: NodeConfig) -> dict[str, str]:
         "default.replication.factor": str(cluster.replication_factor),
         "min.insync.replicas": str(cluster.min_in_sync_replicas),
         "message.max.bytes": str(cluster.limits.max_batch_bytes),
-        "log.retention.ms": "-1",
+        "log.retention.ms": str(cluster.defaults.retention_ms or -1),
         "log.retention.bytes": "-1",
     }
