@@ -202,7 +202,8 @@ def test_the_seed_digest_covers_initial_voters_only() -> None:
         pytest.param(
             NODES + "permissions: {administrators: [admin]}",
             "permissions: this section requires 'tls', because without certificates "
-            "any client could claim to be any user",
+            "any client could claim to be any user"
+            ". A listener with 'tls: false' then lets clients log in without TLS",
             id="permissions-of-the-nameless",
         ),
         pytest.param(

@@ -37,6 +37,7 @@ SECTIONS = {
         "exchange": "Manage exchanges and bindings, and trace routes.",
         "group": "Manage consumer groups and their offsets.",
         "transaction": "List, describe and abort transactions.",
+        "definitions": "Create the topics, queues, exchanges, users and ACLs that a file lists.",
         "apply": "Run exactly the plan that --dry-run printed. Nothing is changed if the plan is out of date.",
     },
     "Operate a cluster": {

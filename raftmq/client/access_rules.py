@@ -21,11 +21,10 @@ from raftmq.common.auth.rules import (
     rule_to_proto,
     with_rules,
 )
-from raftmq.common.auth.scram import make_verifiers
+from raftmq.common.auth.scram import PASSWORD_CHARACTERS_MIN, make_verifiers
 from raftmq.errors import AlreadyExists, InvalidArgument
 from raftmq.v1 import access_pb2, rules_pb2
 
-PASSWORD_CHARACTERS_MIN = 8
 REQUEST_MAX = 1_000
 """Rules that a node takes at once."""
 RESOURCES = tuple(resource.name.lower() for resource in Resource)

@@ -288,6 +288,8 @@ class ClusterConfig(Model):
     """The list of nodes."""
     defaults: Defaults = Defaults()
     """The defaults for new topics."""
+    definitions: OptionalPath = None
+    """A file of topics, queues, exchanges, users and ACLs. Each node creates the missing ones when it starts."""
     timeouts: Timeouts = Timeouts()
     """The timeouts of nodes and requests."""
     limits: Limits = Limits()

@@ -56,12 +56,12 @@ def _with_node_defaults(document: dict[str, Any]) -> dict[str, Any]:
     return document | {NODES: [NODE_DEFAULTS | node if isinstance(node, dict) else node for node in nodes]}
 
 
-def read(file: Path) -> str:
-    """Read the text of a file. Raises ConfigError."""
+def read(file: Path, hint: str = "name one with --config") -> str:
+    """Read the text of a file. Raises ConfigError, with `hint` if the file does not exist."""
     try:
         return file.read_text(encoding="utf-8")
     except OSError as error:
-        hint = "name one with --config" if isinstance(error, FileNotFoundError) else "check its permissions"
+        hint = hint if isinstance(error, FileNotFoundError) else "check its permissions"
         raise ConfigError(str(file), [f"{error.strerror or error}; {hint}"]) from error
     except UnicodeDecodeError as error:
         raise ConfigError(str(file), [f"not UTF-8 text: {error.reason} at byte {error.start}"]) from error

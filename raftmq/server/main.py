@@ -32,7 +32,7 @@ from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId,
 from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security
 from raftmq.common.tls.pem import CertificateError
 from raftmq.common.tls.server import ServerTls
-from raftmq.config import Address, ClusterConfig, NodeConfig
+from raftmq.config import Address, ClusterConfig, ConfigError, NodeConfig
 from raftmq.core.metadata import features
 from raftmq.errors import NotReady
 from raftmq.internal.v1 import peer_pb2
@@ -118,8 +118,9 @@ class Node:
     # -- start and stop ----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start the node, and return once it serves clients. Raises StorageRefused, CutOff, or OSError for a port."""
+        """Start the node, and return once it serves clients. Raises StorageRefused, CutOff, ConfigError or OSError."""
         config, closers, observed = self._config, self._closers, self._observed
+        apply_definitions = self._load_definitions()
         await check_encryption(config)
         if (files := config.tls_files) is not None:
             cluster = config.cluster
@@ -160,8 +161,20 @@ class Node:
         for server in client_servers:
             closers.callback(server.leave)
         self._run_in_background(node_core.upkeep(), "upkeep")
+        if apply_definitions is not None:
+            applying = asyncio.create_task(apply_definitions(node_core, self._counts), name="definitions")
+            closers.callback(applying.cancel)
         observed.is_serving = True
         _log.info("serving clients", address=str(config.client_bind), cluster=self._formation.cluster_id)
+
+    def _load_definitions(self) -> Callable[[NodeCore, CallCounts], Coroutine[Any, Any, None]] | None:
+        """Read the definitions file, if there is one, and return the function that applies it. Raises ConfigError."""
+        if (file := self._config.cluster.definitions) is None:
+            return None
+        from raftmq.server.definitions.resources import load_resources
+        from raftmq.server.definitions.startup import apply_at_start
+
+        return partial(apply_at_start, resources=load_resources(file))
 
     def _listeners_with(self, key: str) -> list[ClientListener]:
         return [listener for listener in self._client_listeners if key in listener.ports]
@@ -503,7 +516,7 @@ def run(cluster: ClusterConfig, node_id: NodeId) -> int:
         _log.info("starting", version=__version__, pid=os.getpid(), data=str(config.data_directory))
         try:
             return _run_until_stopped(config, sink)
-        except (StorageRefused, CertificateError, CutOff, OSError) as error:
+        except (StorageRefused, CertificateError, ConfigError, CutOff, OSError) as error:
             reason = f"node {node_id} cannot start: {error}"
             status = EXIT_NOT_YET if _may_pass(error) else EXIT_REFUSED
         except (StorageError, StorageExhausted) as failure:

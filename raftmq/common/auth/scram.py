@@ -22,6 +22,7 @@ from dataclasses import field
 
 from raftmq.common.frozen import frozen
 
+PASSWORD_CHARACTERS_MIN = 8
 MECHANISMS: Mapping[str, str] = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
 """Each mechanism with its hash, in the order in which verifiers are made."""
 ITERATIONS = 16_384

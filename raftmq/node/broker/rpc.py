@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from google.protobuf.message import Message
 
 if TYPE_CHECKING:
-    from raftmq.v1.access_pb2 import LogoutRequest, LogoutResponse
+    from raftmq.v1.access_pb2 import (
+        ListUsersRequest,
+        ListUsersResponse,
+        LogoutRequest,
+        LogoutResponse,
+        SetUserRequest,
+        SetUserResponse,
+    )
     from raftmq.v1.admin_pb2 import (
         AlterTopicRequest,
         AlterTopicResponse,
@@ -107,6 +114,8 @@ if TYPE_CHECKING:
         DropParkedResponse,
         ExtendRequest,
         ExtendResponse,
+        ListGroupsRequest,
+        ListGroupsResponse,
         ParkRequest,
         ParkResponse,
         PurgeRequest,
@@ -124,6 +133,7 @@ if TYPE_CHECKING:
         SetGroupRequest,
         SetGroupResponse,
     )
+    from raftmq.v1.rules_pb2 import AddRulesRequest, AddRulesResponse, ListRulesRequest, ListRulesResponse
     from raftmq.v1.transactions_pb2 import (
         AbortTransactionRequest,
         AbortTransactionResponse,
@@ -196,6 +206,7 @@ PARK: Rpc[ParkRequest, ParkResponse] = Rpc("/raftmq.v1.Queue/Park")
 EXTEND: Rpc[ExtendRequest, ExtendResponse] = Rpc("/raftmq.v1.Queue/Extend")
 SET_GROUP: Rpc[SetGroupRequest, SetGroupResponse] = Rpc("/raftmq.v1.Queue/SetGroup")
 DELETE_GROUP: Rpc[DeleteGroupRequest, DeleteGroupResponse] = Rpc("/raftmq.v1.Queue/DeleteGroup")
+LIST_GROUPS: Rpc[ListGroupsRequest, ListGroupsResponse] = Rpc("/raftmq.v1.Queue/ListGroups")
 DESCRIBE_GROUP: Rpc[DescribeGroupRequest, DescribeGroupResponse] = Rpc("/raftmq.v1.Queue/DescribeGroup")
 REDRIVE: Rpc[RedriveRequest, RedriveResponse] = Rpc("/raftmq.v1.Queue/Redrive")
 DROP_PARKED: Rpc[DropParkedRequest, DropParkedResponse] = Rpc("/raftmq.v1.Queue/DropParked")
@@ -219,6 +230,10 @@ DELETE_CONSUMER_GROUP: Rpc[DeleteConsumerGroupRequest, DeleteConsumerGroupRespon
 )
 
 LOGOUT: Rpc[LogoutRequest, LogoutResponse] = Rpc("/raftmq.v1.Access/Logout")
+SET_USER: Rpc[SetUserRequest, SetUserResponse] = Rpc("/raftmq.v1.Access/SetUser")
+LIST_USERS: Rpc[ListUsersRequest, ListUsersResponse] = Rpc("/raftmq.v1.Access/ListUsers")
+ADD_RULES: Rpc[AddRulesRequest, AddRulesResponse] = Rpc("/raftmq.v1.Access/AddRules")
+LIST_RULES: Rpc[ListRulesRequest, ListRulesResponse] = Rpc("/raftmq.v1.Access/ListRules")
 
 COUNT_DEAD_LETTERS: Rpc[CountDeadLettersRequest, CountDeadLettersResponse] = Rpc(
     "/raftmq.v1.Monitoring/CountDeadLetters"

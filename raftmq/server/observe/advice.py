@@ -32,6 +32,15 @@ ADVICE = {
         "Its tokens are verified with the keys that were last read, and rejected if there are none. Check this "
         "issuer's 'keys' in cluster.yml, and that the node can reach that address."
     ),
+    # -- the definitions file
+    "definition differs": (
+        "The resource keeps its settings, because the definitions file never changes what exists. Update the file, or "
+        "change the resource with 'raftmq topic alter' or 'raftmq queue set'."
+    ),
+    "definitions cannot be applied": (
+        "The node serves clients and keeps retrying. If the reason is in the file, correct it and run 'raftmq "
+        "definitions apply FILE'. The node rereads the file when it restarts."
+    ),
     # -- AMQP and SQS
     "amqp consumers cancelled": (
         "Their queue cannot be read, for the reason given. The clients were notified, and most resubscribe "

@@ -1,0 +1,63 @@
+"""``raftmq definitions`` applies a file of topics, queues, exchanges, users and ACLs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.node.broker.rpc import Rpc
+from raftmq.server.definitions.applying import State, apply_resources
+from raftmq.server.definitions.resources import load_resources
+
+app = typer.Typer(help="Create the topics, queues, exchanges, users and ACLs that a file lists.", no_args_is_help=True)
+
+
+@app.callback()
+def _group() -> None:
+    """Keep 'apply' a subcommand while it is the only one."""
+
+
+class _Calls(ClientPart):
+    async def call(self, method: Rpc[Any, Any], request: Any) -> Any:
+        service, _, name = method.name.removeprefix("/raftmq.v1.").partition("/")
+        send = self._read if name.startswith("List") else self._write
+        return await send(lambda node: getattr(getattr(node, service.lower()), name), request, DEFAULT_TIMEOUT_MS)
+
+
+@app.command()
+@client_command
+async def apply(
+    target: Target,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The definitions file.", show_default=False)],
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show what is missing or different without changing anything.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Create everything in the file that the cluster does not have yet.
+
+    The command is safe to repeat, and never changes or deletes anything. If something exists with other settings or
+    cannot be created, the rest is still created and the exit code is 4.
+    """
+    resources = load_resources(file)
+    async with target.client() as client:
+        results = await apply_resources(_Calls(client._router).call, resources, dry_run=dry_run)
+    counts = Counter(result.state for result in results)
+    rows = [{"resource": one.resource.title, "state": one.state.value, "detail": one.detail} for one in results]
+    if as_json:
+        output.show_json(rows)
+    else:
+        for row in rows:
+            if row["state"] != State.UNCHANGED.value:
+                output.say(f"{row['state']:<9} {row['resource']}{row['detail'] and ': '}{row['detail']}")
+        output.notice(", ".join(f"{count} {state.value}" for state, count in counts.items()) or "the file is empty")
+    if counts[State.DIFFERENT] or counts[State.FAILED]:
+        hint = "'raftmq topic alter' and 'raftmq queue set' change existing settings" if counts[State.DIFFERENT] else ""
+        raise CommandError("the cluster does not match the file", hint=hint, code=ExitCode.REFUSED)

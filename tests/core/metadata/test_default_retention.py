@@ -1,0 +1,33 @@
+"""The cluster's default retention applies to plain topics only."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftmq.core.metadata.topics import AlterTopic, CreateTopic, TopicPolicy, alter_topic, create_topic
+from raftmq.settings import QueueSettings, TopicSettings
+from tests.support.metadata.decisions import cluster, replayed
+
+POLICY = TopicPolicy(retention_ms=1_000)
+
+
+@pytest.mark.parametrize(
+    ("fields", "retention_ms"),
+    [
+        ({}, 1_000),
+        ({"settings": TopicSettings(retention_ms=5), "states_retention": True}, 5),
+        ({"states_retention": True}, 0),
+        ({"queue_groups": (("work", QueueSettings()),)}, 0),
+        ({"settings": TopicSettings(amqp_settings="{}")}, 0),
+        ({"settings": TopicSettings(sqs_settings="{}")}, 0),
+        ({"settings": TopicSettings(cleanup_policy="compact")}, 0),
+        ({"settings": TopicSettings(cleanup_policy="compact_delete")}, 0),
+    ],
+)
+def test_only_a_plain_topic_without_a_retention_gets_the_default(fields: dict[str, Any], retention_ms: int) -> None:
+    image = cluster(3)
+    image = replayed(image, create_topic(image, CreateTopic("orders", **fields), POLICY))
+    image = replayed(image, alter_topic(image, AlterTopic("orders", {"max_batch_bytes": 2048}), POLICY))
+    assert image.topics["orders"].settings.retention_ms == retention_ms
