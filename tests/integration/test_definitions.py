@@ -19,7 +19,7 @@ from raftmq.config import load
 from raftmq.testing.history import launcher
 from tests.integration.clusters import free_ports
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]
 
 MANUAL = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
 (EXAMPLE,) = re.findall(r"```yaml\n(topics:.*?)```", MANUAL, re.DOTALL)

@@ -26,7 +26,7 @@ from raftmq.testing.history import launcher
 from raftmq.v1 import access_pb2, access_pb2_grpc, broker_pb2, broker_pb2_grpc, cluster_pb2, cluster_pb2_grpc
 from tests.integration.clusters import free_ports
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]
 
 PASSWORD = "correct horse battery"
 LOGIN = {"authorization": aiohttp.encode_basic_auth("ann", PASSWORD)}
