@@ -23,7 +23,7 @@ EMPTIED_AT_BOOT = ("/tmp", "/dev/shm", "/run")  # noqa: S108  named, not used
 WEEKEND_MS = 3 * 86_400_000
 ELECTION_LONG_MS = 10_000
 SHUTDOWN_LONG_MS = 30_000
-"""The time for stopping a node in the documentation's systemd unit and Kubernetes manifest."""
+"""The time for stopping a node in the systemd unit, the compose file and the Helm chart."""
 
 
 def pitfalls(config: ClusterConfig) -> Iterator[str]:

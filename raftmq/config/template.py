@@ -41,11 +41,18 @@ class Layout:
         """Whether all nodes are on loopback, so that no other machine can connect to them."""
         return all(is_loopback(host) for host in self.hosts)
 
+    @property
+    def has_all_ports(self) -> bool:
+        """Whether the Kafka, AMQP and SQS ports are on. They are off where anyone on the network could use them."""
+        return self.is_local or self.tls
+
 
 def render(layout: Layout) -> str:
     """Generate the text of the file. It is not checked here; ``parse`` checks it."""
     nodes = "\n".join("\n".join(lines) + "\n" for lines in _nodes(layout))
-    return "\n".join((_head(layout), nodes, _defaults(len(layout.hosts)), _SETTINGS, _access(layout)))
+    return "\n".join(
+        (_head(layout), nodes, _defaults(len(layout.hosts)), _SETTINGS + _console(layout), _access(layout))
+    )
 
 
 def _head(layout: Layout) -> str:
@@ -85,18 +92,20 @@ def _nodes(layout: Layout) -> Iterator[list[str]]:
         kafka, rack = f"kafka_port: {port + KAFKA_PORTS_FROM}", f"rack: {'abc'[(number - 1) % 3]}"
         amqp = f"amqp_port: {port + AMQP_PORTS_FROM}"
         sqs = f"sqs_port: {port + SQS_PORTS_FROM}"
-        if layout.is_local:
+        if layout.has_all_ports:
             keys.insert(-1, (kafka, "listener for Kafka clients; omit to disable"))
             if port + AMQP_PORTS_FROM <= 65535:
                 keys.insert(-1, (amqp, "listener for RabbitMQ clients (AMQP 0-9-1); omit to disable"))
             if port + SQS_PORTS_FROM <= 65535:
                 keys.insert(-1, (sqs, "listener for Amazon SQS clients (HTTP); omit to disable"))
+        if layout.is_local:
             keys.append((rack, "replicas of a partition go into different racks where possible"))
         lines = [f"{'    ' if i else '  - '}{key}" for i, (key, _) in enumerate(keys)]
         if number == 1:
             lines = [_commented(line, comment) for line, (_, comment) in zip(lines, keys, strict=True)]
             if not layout.is_local:
                 lines.append(_commented(f"    # {rack}", "replicas go into different racks"))
+            if not layout.has_all_ports:
                 lines.append(_commented(f"    # {kafka}", "listener for Kafka clients"))
                 lines.append(_commented(f"    # {amqp}", "listener for RabbitMQ clients (AMQP 0-9-1)"))
                 lines.append(_commented(f"    # {sqs}", "listener for Amazon SQS clients (HTTP)"))
@@ -159,8 +168,11 @@ limits:
 # kafka_create_topics: true
 
 # Serve the web console on each http_port. By default, only nodes that listen on loopback do.
-# console: true
 """
+
+
+def _console(layout: Layout) -> str:
+    return "console: true\n" if layout.tls else "# console: true\n"
 
 
 def _access(layout: Layout) -> str:

@@ -66,10 +66,11 @@ def test_files_of_init_and_of_the_documentation_are_well(tmp_path: Path) -> None
 
 def test_the_page_on_deploying_shows_files_that_are_well(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "deploying.md").read_text()
-    hosts, pods = (dedent(block) for block in re.findall(r"^ *cluster: .*?(?=\n *```|\n---)", page, re.DOTALL | re.M))
-    assert found(tmp_path, hosts) == found(tmp_path, pods) == []
-    layout = Layout("production", ["10.0.1.11", "10.0.2.12", "10.0.3.13"], data="/var/lib/raftmq")
-    assert parse(hosts).nodes == parse(render(layout)).nodes, "what 'raftmq init' makes, as the page says"
+    (hosts,) = (dedent(block) for block in re.findall(r"^ *cluster: .*?(?=\n *```|\n---)", page, re.DOTALL | re.M))
+    assert found(tmp_path, hosts) == []
+    layout = Layout("production", ["10.0.1.11", "10.0.2.12", "10.0.3.13"], data="/var/lib/raftmq", tls=True)
+    shown, written = parse(hosts), parse(render(layout))
+    assert (shown.nodes, shown.console) == (written.nodes, written.console), "what 'raftmq init' makes"
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from tests.cli.conftest import Command
 
 
 async def test_a_node_says_by_its_exit_code_whether_to_start_it_again(raftmq_command: Command, tmp_path: Path) -> None:
-    """As the unit of docs/deploying.md has it."""
+    """The systemd unit relies on these exit codes."""
     ports = "client_port: 9401, peer_port: 9501, http_port: 9601"
     (tmp_path / "away.yml").write_text(
         f"cluster: c\ninsecure: true\nnodes: [{{id: 1, host: 192.0.2.1, {ports}, data: n1}}]\n"

@@ -11,11 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.containers.runtime import access_key, use_all_protocols
 from tests.integration.hosts import Host, hosts, why_missing
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "deploying.md").read_text()
+UNIT = (Path(__file__).parents[2] / "deploy" / "systemd" / "raftmq.service").read_text()
+PASSWORD = "correct horse battery"
 ADDRESSES = ("10.0.1.11", "10.0.2.12", "10.0.3.13")
 
 
@@ -40,7 +43,8 @@ def _copy(file: str, source: Host, target: Host) -> None:
 def _serve(host: Host, number: int, logs: Path) -> subprocess.Popen[bytes]:
     """What systemd does with the unit."""
     host.run("install -d -o raftmq -g raftmq -m 0700 /var/lib/raftmq")
-    command = _command("/opt/raftmq/bin/raftmq serve").replace("${RAFTMQ_NODE}", str(number))
+    (start,) = re.findall(r"^ExecStart=(.*)$", UNIT, re.MULTILINE)
+    command = f"env RAFTMQ_NODE={number} {start}"
     user = ("setpriv", "--reuid=raftmq", "--regid=raftmq", "--clear-groups")
     with (logs / f"node-{number}.log").open("wb") as log:
         return subprocess.Popen([*host.enter, *user, *shlex.split(command)], stdout=log, stderr=log)
@@ -57,7 +61,7 @@ def test_three_hosts_by_the_guide(tmp_path: Path) -> None:
         assert "can be used: 3 nodes" in first.run(_command("/opt/raftmq/bin/raftmq config check"))
         for number, host in enumerate(found, start=1):
             own = [f"/etc/raftmq/certs/node-{number}.{end}" for end in ("pem", "key")]
-            for file in ("/etc/raftmq/cluster.yml", "/etc/raftmq/certs/ca.pem", *own):
+            for file in ("/etc/raftmq/cluster.yml", "/etc/raftmq/certs/ca.pem", "/etc/raftmq/certs/access.seed", *own):
                 if host is not first:
                     _copy(file, first, host)
             host.run(_command("chown raftmq").replace("node-1", f"node-{number}"))
@@ -71,5 +75,11 @@ def test_three_hosts_by_the_guide(tmp_path: Path) -> None:
         first.run(f"{raftmq} topic create orders {config}")
         first.run(f"echo one | {raftmq} produce orders {config}")
         assert "one" in first.run(f"{raftmq} consume orders --from earliest --max 1 {config}")
+        first.run(f"echo {PASSWORD} | {_command(f'{raftmq} user add admin')}")
+        key = access_key(first.run(_command(f"{raftmq} user add-key")))
+        ports = {"grpc": 9401, "kafka": 9701, "amqp": 9801, "sqs": 9901, "console": 9601}
+        addresses = {protocol: f"{ADDRESSES[1]}:{port}" for protocol, port in ports.items()}
+        certs = {"ca": "/etc/raftmq/certs/ca.pem", "certificate": "/etc/raftmq/certs/admin.pem"}
+        use_all_protocols(first, runs=["first"], password=PASSWORD, key=key, **certs, **addresses)
     for node in nodes:
         node.wait(timeout=10)  # they have ended with their hosts

@@ -13,7 +13,7 @@ from raftmq.cli import listeners, output
 from raftmq.cli.commands import certs
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, edge
-from raftmq.config import ClusterConfig, ConfigError, parse
+from raftmq.config import Address, ClusterConfig, ConfigError, parse
 from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.config.template import FIRST_PORT, KAFKA_PORTS_FROM, Layout, render
 
@@ -155,8 +155,13 @@ def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
             "everything"
         )
         output.notice(PROGRAMS)
+        output.notice(
+            f"The console is at https://{Address(made.nodes[0].host, made.nodes[0].http_port)}. To log in, create a "
+            "user with 'raftmq user add NAME' and 'raftmq acl grant NAME administrator'"
+        )
     else:
         output.notice(
             "Nothing is encrypted, and whoever reaches the nodes' ports may read and change everything: restrict "
-            "access with a firewall, or use --tls"
+            "access with a firewall, or use --tls. The console and the Kafka, AMQP and SQS ports are off until you "
+            "uncomment their lines"
         )

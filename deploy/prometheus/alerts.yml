@@ -1,0 +1,118 @@
+# Prometheus alert rules for raftmq. They expect the scrape job to be named "raftmq".
+# docs/monitoring.md explains the metrics.
+groups:
+  - name: raftmq
+    rules:
+      - alert: RaftmqNodeDown
+        expr: up{job="raftmq"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+
+      - alert: RaftmqNodeNotReady
+        expr: raftmq_node_ready == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot serve clients. Its /readyz has the reason."
+
+      - alert: RaftmqPartitionsWithoutLeader
+        expr: raftmq_cluster_partitions_leaderless > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions have no leader, and cannot be read or written."
+
+      - alert: RaftmqTooFewInSyncReplicas
+        expr: raftmq_partitions_below_min_in_sync > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions on {{ $labels.instance }} reject writes."
+
+      - alert: RaftmqUnderReplicatedPartitions
+        expr: raftmq_partitions_under_replicated > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "One more failure may stop {{ $value }} partitions."
+
+      - alert: RaftmqReplicasHalted
+        expr: raftmq_replicas_halted > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has damaged data. See its log."
+
+      - alert: RaftmqReplicasSuspect
+        expr: raftmq_replicas_suspect > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} may have lost data. See its log."
+
+      - alert: RaftmqDiskSpaceLow
+        expr: raftmq_storage_free_bytes < 2 * raftmq_storage_free_floor_bytes
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} will soon reject writes. Add disk space."
+
+      - alert: RaftmqDiskFull
+        expr: raftmq_storage_level > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} rejects writes because its disk is nearly full."
+
+      - alert: RaftmqDiskSlow
+        expr: histogram_quantile(0.99, rate(raftmq_storage_sync_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Slow fsyncs on {{ $labels.instance }} delay acknowledgements."
+
+      - alert: RaftmqNodeOverloaded
+        expr: raftmq_node_lateness_seconds > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks CPU time."
+
+      - alert: RaftmqTooManyOpenFiles
+        expr: process_open_fds{job="raftmq"} > 0.75 * process_max_fds
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} will soon refuse connections."
+
+      - alert: RaftmqInternalErrors
+        expr: increase(raftmq_calls_total{reason=~"INTERNAL|DATA_LOSS"}[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Calls on {{ $labels.instance }} fail with {{ $labels.reason }}. See its log."
+
+      - alert: RaftmqQueueInconsistent
+        expr: raftmq_queue_violations > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The counts of a queue on {{ $labels.instance }} do not add up. See its log."
+
+      - alert: RaftmqQueueDeliveriesFail
+        expr: raftmq_queue_breakers{state="open"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "All deliveries of a queue fail. Run 'raftmq queue describe'."
+
+      - alert: RaftmqTransactionHangs
+        expr: raftmq_transactions_oldest_open_seconds > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "An open transaction blocks consumers. Run 'raftmq transaction list --state open'."
+
+      - alert: RaftmqCertificateExpires
+        expr: (raftmq_node_certificate_expires_seconds > 0) - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 14 days. Run 'raftmq certs renew'."
