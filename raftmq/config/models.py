@@ -50,6 +50,8 @@ MESSAGE_OVERHEAD_BYTES = 64 * KIB
 """Space that a request may need in addition to its batch: for names, header and framing."""
 MESSAGE_BYTES_MAX = 64 * MIB
 """The highest allowed ``limits.max_message_bytes``."""
+TRANSACTION_TIMEOUT_MAX_MS = 2**31 - 1
+"""The longest transaction timeout that Kafka's protocol can express, almost 25 days."""
 
 
 def _check_name(name: str) -> str:
@@ -166,6 +168,8 @@ class Timeouts(Model):
     """A node that is silent for this long gets no new replicas or leaders. It must span two election timeouts."""
     produce_timeout_ms: Milliseconds = 30_000
     """The default timeout of a produce request."""
+    transaction_timeout_max_ms: Annotated[int, Field(ge=60_000, le=TRANSACTION_TIMEOUT_MAX_MS)] = 3_600_000
+    """The longest timeout that a transaction may ask for, by default one hour."""
     offsets_retention_ms: Annotated[int, Field(ge=0)] = 7 * 86_400_000
     """An empty consumer group expires after this long without commits, by default 7 days. 0 means never."""
     downgrade_window_ms: Annotated[int, Field(ge=0, le=2**53)] = 3 * 86_400_000
@@ -179,7 +183,9 @@ class Limits(Model):
     max_batch_bytes: Annotated[int, Field(ge=KIB, le=8 * MIB)] = MIB
     """The default batch size limit of topics."""
     max_message_bytes: Annotated[int, Field(ge=64 * KIB, le=MESSAGE_BYTES_MAX)] = 16 * MIB
-    """The largest client request."""
+    """The largest gRPC request or AMQP message."""
+    kafka_request_bytes: Annotated[int, Field(ge=64 * KIB, lt=2**31)] = 100 * MIB
+    """The largest request of a Kafka client, by default as in Kafka. A larger one closes its connection."""
     memory_bytes: Annotated[int, Field(ge=0)] = 0
     """The memory of a node's process. Requests that would exceed it fail with `MEMORY_PRESSURE`. 0 means no limit."""
     produce_memory_bytes: Annotated[int, Field(ge=MIB)] = 256 * MIB

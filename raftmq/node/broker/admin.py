@@ -11,7 +11,7 @@ from dataclasses import asdict
 from typing import Any
 
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
-from raftmq.core.metadata.features import AMQP, SHARED_QUEUES, SQS
+from raftmq.core.metadata.features import AMQP, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.core.metadata.shared_queues import keeps_topic
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
@@ -44,6 +44,8 @@ class AdminService:
         delete = by_controller(self.delete_topic, name="topic")
         create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new))
         alter = self._view.understood(alter, AMQP, _is_recent)
+        create = self._view.understood(create, REPLICA_ASSIGNMENTS, _assignments)
+        alter = self._view.understood(alter, REPLICA_ASSIGNMENTS, _assignments)
         return {
             "Admin.CreateTopic": self._view.understood(create, SQS, lambda request: request.sqs_settings),
             "Admin.CreateTopics": MethodHandler(self.create_topics, reads=False),
@@ -75,6 +77,7 @@ class AdminService:
                 TopicSettings(**settings),
                 groups,
                 request.leader_node_id,
+                _assignments(request),
                 states_retention=request.HasField("retention"),
             ),
             context.within(_timeout_ms(request)),
@@ -129,6 +132,7 @@ class AdminService:
             request.partitions if request.HasField("partitions") else None,
             request.replication_factor if request.HasField("replication_factor") else None,
             request.expected_version,
+            _assignments(request),
         )
         topic = await self._view.controller.alter_topic(
             alteration, context.within(_alter_limit_ms(request)), validate_only=request.validate_only
@@ -142,6 +146,8 @@ class AdminService:
     async def delete_topic(
         self, request: admin_pb2.DeleteTopicRequest, context: CallContext
     ) -> admin_pb2.DeleteTopicResponse:
+        if request.topic_id:
+            self._view.topic(request.name, topic_id=request.topic_id)
         await self._view.controller.delete_topic(request.name, context.within(DECISION_LIMIT_MS), request.protocol)
         version = self._view.controller.image.version
         return admin_pb2.DeleteTopicResponse(header=self._view.controller_header(), metadata_version=version)
@@ -219,6 +225,10 @@ class AdminService:
         await self._view.until_replayed(context)
         quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.controller.image.quotas.items())]
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
+
+
+def _assignments(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> list[list[int]]:
+    return [list(assignment.node_ids) for assignment in request.assignments]
 
 
 def _is_recent(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:

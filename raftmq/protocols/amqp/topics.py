@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import count
 from typing import Any
 
 from raftmq.common.ids import GroupId
-from raftmq.core.metadata.features import AMQP_HEADERS
+from raftmq.core.metadata.features import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
-from raftmq.core.records.batch import HEADER_BYTES_MAX, PRIORITY_MAX, partition_for_key, seal_batch
+from raftmq.core.records.batch import BASIC_PRIORITY_MAX, HEADER_BYTES_MAX, PRIORITY_MAX, partition_for_key, seal_batch
 from raftmq.errors import (
     MessageTooLarge,
     Outcome,
@@ -32,21 +33,25 @@ from raftmq.node.broker.queues.receive import ACKS_MAX
 from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
 from raftmq.protocols import grants
 from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.deaths import REJECTED
 from raftmq.protocols.amqp.declarations import AT_ONCE_MS, GROUP, LEASE_MS, Declaration, from_label
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.leased_queue import ReceiveResult
 from raftmq.protocols.amqp.outbox import BATCH_BYTES, BATCH_MAX, Outbox
+from raftmq.protocols.amqp.pacing import BurstPacer
 from raftmq.protocols.amqp.queue import Message, Receipt, Settlement
 from raftmq.protocols.amqp.records import envelope_of, key_of, written_record
+from raftmq.protocols.amqp.rotation import Demand
 from raftmq.protocols.context import CALL_MS
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 
-REJECTED = "rejected"
-"""The reason with which a message is parked when a client rejects it."""
 _LEASE = milliseconds(LEASE_MS)
 _Item = tuple[bytes, int, bytes | None]
 """A serialized record, its priority and its key."""
+_NEVER_FITS: _Item = (b"", 0, None)
+"""Stands for a message that even the empty queue rejects. It waits in a batch of its own, so that rejections and their
+dead letters keep the order of publishing."""
 
 
 def declared_of(topic: TopicRecord) -> Declaration:
@@ -56,10 +61,17 @@ def declared_of(topic: TopicRecord) -> Declaration:
 class Topic(Outbox[_Item]):
     """The `Target` and `Source` of one topic.
 
-    A recreated topic gets a new instance. `has_consumers` returns whether the queue has a consumer on any node.
+    A recreated topic gets a new instance. `has_consumers` returns whether the queue has a consumer on any node, and
+    `may_have_credit` whether one may be able to take a message now.
     """
 
-    def __init__(self, context: AmqpContext, record: TopicRecord, has_consumers: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        context: AmqpContext,
+        record: TopicRecord,
+        has_consumers: Callable[[], bool],
+        may_have_credit: Callable[[], bool],
+    ) -> None:
         super().__init__(context)
         self.declared = declared_of(record)
         self.identity = record.topic_id
@@ -67,8 +79,11 @@ class Topic(Outbox[_Item]):
         self._name = record.name
         self._broker = context.elevated(grants.AMQP_DURABLE_QUEUE)
         self._is_foreign = not record.settings.amqp_settings
-        self._expires_at_once = self.declared.arguments.get("x-message-ttl") == 0
+        self._expires_at_once = self.declared.is_immediate
+        self._is_always_full = self.declared.has_zero_length and self.declared.rejects_overflow
+        self._rejects_by_size = self.declared.rejects_overflow and "x-max-length-bytes" in self.declared.arguments
         self._has_consumers = has_consumers
+        self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
         self._producer = 0
         self._sequences: dict[int, int] = {}
         self._turn = 0
@@ -87,9 +102,13 @@ class Topic(Outbox[_Item]):
     # -- publishing --------------------------------------------------------------------------------------------------
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
+        if self._is_always_full or (self._rejects_by_size and self._exceeds_limit(body)):
+            self._add(_NEVER_FITS, BATCH_BYTES + 1, receipt)
+            return
         priority = deliver_at_ms = expires_at_ms = 0
         if requested := envelope.priority:
-            priority = min(requested, PRIORITY_MAX) if self._is_foreign else self.declared.priority(requested)
+            highest = PRIORITY_MAX if self._context.cluster.image.cluster_version >= DUE_TIMES else BASIC_PRIORITY_MAX
+            priority = min(requested, highest) if self._is_foreign else self.declared.priority(requested, highest)
         ttl_ms = 0 if self._expires_at_once else envelope.ttl_ms
         if delay_ms or ttl_ms is not None:
             due_ms = self._context.view.local_partitions.wall_ms() + delay_ms
@@ -103,6 +122,11 @@ class Topic(Outbox[_Item]):
         )
         self._add((record, priority, key_of(envelope)), len(record), receipt)
 
+    def _exceeds_limit(self, body: bytes) -> bool:
+        """Return whether a body is too large even for the empty queue, which the partition would not check."""
+        settings = self._settings()
+        return settings is not None and 0 < settings.max_depth_bytes < len(body)
+
     def _limits(self) -> tuple[int, int]:
         """Keep batches within the queue's length limit, because an empty queue accepts a batch of any size."""
         settings, record = self._settings(), self._context.cluster.image.topics.get(self._name)
@@ -115,8 +139,17 @@ class Topic(Outbox[_Item]):
             )
         return most, free_bytes
 
+    async def _admit(self, waiting: int, size: int) -> int:
+        settings = self._settings()
+        if settings is None or not (settings.max_depth_records or settings.max_depth_bytes):
+            return waiting
+        by_size = settings.max_depth_bytes and max(1, settings.max_depth_bytes * waiting // size)
+        return await self._pacer.admit(waiting, min(filter(None, (settings.max_depth_records, by_size))))
+
     async def _send(self, items: list[_Item]) -> Sequence[RaftmqError | None]:
         """Send each keyed record to its key's partition, and all others to the next partition in turn."""
+        if items[0] is _NEVER_FITS:
+            return [QueueFull(f"the message alone exceeds the length limit of queue {self.declared.name!r}")]
         topic = self._context.cluster.image.topics.get(self._name)
         if (partitions := 1 if topic is None else len(topic.partitions)) == 1:
             return await self._send_to(0, items)
@@ -136,14 +169,13 @@ class Topic(Outbox[_Item]):
         except QueueFull as error:
             if len(items) == 1:
                 return [error]
-            # The first messages may still fit. Once one is rejected, all later ones are too.
+            # The first messages may still fit. Once one is rejected, later ones fit only if they are smaller.
             half = len(items) // 2
             first = await self._send_to(partition, items[:half]) or [None] * half
-            rest = len(items) - half
-            return [
-                *first,
-                *([error] * rest if first[-1] else await self._send_to(partition, items[half:]) or [None] * rest),
-            ]
+            rest, rejected_bytes = items[half:], len(items[half - 1][0])
+            if first[-1] and not (self._rejects_by_size and any(len(item[0]) < rejected_bytes for item in rest)):
+                return [*first, *[error] * len(rest)]
+            return [*first, *(await self._send_to(partition, rest) or [None] * len(rest))]
         except MessageTooLarge:
             text = f"message size is larger than what queue {self.declared.name!r} takes"
             return [MessageTooLarge(text)] * len(items)
@@ -194,9 +226,10 @@ class Topic(Outbox[_Item]):
         return await self._broker.call(method, request, CALL_MS + wait_ms, group=self._only_group())
 
     async def receive(
-        self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
+        self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
     ) -> ReceiveResult:
         request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE, fill=True)
+        request.worker_weight, request.worker_priority = demand
         request.only_existing_group = True  # a consumer must not bring a deleted queue back
         request.max_wait.FromMilliseconds(wait_ms)
         if self._only_group() is not None:
@@ -224,8 +257,13 @@ class Topic(Outbox[_Item]):
         return len((await self._call(rpc.RELEASE, request)).failures)
 
     def _keeps_dead_letters(self) -> bool:
+        """Return whether rejected messages are parked. A declared queue that parks only because of its delivery limit
+        drops them, as their consumer has asked."""
         settings = self._settings()
-        return settings is None or settings.at_end == "park" or bool(settings.dead_letter_exchange)
+        if settings is None or settings.dead_letter_exchange:
+            return True
+        is_for_limit = bool(settings.deliveries_max) and not self._is_foreign and not settings.dead_letter_topic
+        return settings.at_end == "park" and not is_for_limit
 
     async def extend(self, tokens: Sequence[bytes]) -> None:
         await self._call(rpc.EXTEND, queue_pb2.ExtendRequest(tokens=tokens, lease=_LEASE))

@@ -16,12 +16,12 @@ from raftmq.common.histogram import SECONDS, Histogram
 from raftmq.common.ids import GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import Settle
+from raftmq.core.raft.node import RaftNode
 from raftmq.core.records.batch import CheckedBatch, PlainRecords, Sized
 from raftmq.errors import DeadlineExceeded, LeadershipLost, Outcome, RaftmqError
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.replica.leader.transactions import Enlistment
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
-from raftmq.node.replica.replica import Replica
 from raftmq.settings import NO_LIMIT, DepthLimit
 
 PERSISTED_NOTES = 4096
@@ -119,23 +119,26 @@ class PendingAcks:
             Acks.QUORUM: [],
             Acks.ALL: [],
         }
+        self.size = 0
+        """The number of requests in the heaps. It includes expired ones until their entry is reached."""
         self._deadlines: list[tuple[Tick, int, PendingAck]] = []
         self._persisted: deque[tuple[LogIndex, Tick]] = deque(maxlen=PERSISTED_NOTES)
         """Pairs of an index and the time when the leader persisted it, newest last. Receipts take their timings from
         it."""
 
     def __len__(self) -> int:
-        return sum(map(len, self._heaps.values()))
+        return self.size
 
     def has_up_to(self, acks: Acks, index: LogIndex) -> bool:
         """Return whether any request at level `acks` is waiting for an entry up to `index`."""
         heap = self._heaps[acks]
-        return bool(heap) and heap[0][0] <= index
+        return heap[0][0] <= index if heap else False
 
     def add(self, pending: PendingAck) -> None:
         number = next(self._order)
         heappush(self._heaps[pending.acks], (pending.index, number, pending))
-        if len(self._deadlines) > 64 and len(self._deadlines) > 4 * len(self):
+        self.size += 1
+        if len(self._deadlines) > 64 and len(self._deadlines) > 4 * self.size:
             # Most were acknowledged long before their deadline, so drop those from the heap.
             self._deadlines = [item for item in self._deadlines if not item[2].ended]
             heapify(self._deadlines)
@@ -153,6 +156,7 @@ class PendingAcks:
         taken: list[PendingAck] = []
         while heap and heap[0][0] <= index:
             pending = heappop(heap)[2]
+            self.size -= 1
             if not pending.ended:
                 taken.append(pending)
         return taken
@@ -164,7 +168,7 @@ class PendingAcks:
 
     def persisted_at(self, index: LogIndex, now: Tick) -> Tick:
         """Return when the leader persisted `index`, or `now` if that is not known."""
-        position = bisect_left(self._persisted, index, key=lambda note: note[0])
+        position = bisect_left(self._persisted, (index,))
         return self._persisted[position][1] if position < len(self._persisted) else now
 
     def expire(self, now: Tick, applied: LogIndex) -> None:
@@ -185,6 +189,7 @@ class PendingAcks:
                 )
                 pending.end(error)
             heap.clear()
+        self.size = 0
         self._deadlines.clear()
 
 
@@ -296,17 +301,14 @@ class InSyncSet:
 
     def members(self, now: Tick) -> list[ReplicaId]:
         """Return the voters that are in sync, including the leader."""
-        floor = self.floor(now)
-        followers = self._followers
+        floor, followers = self.floor(now), self._followers
         return [
             voter
-            for voter in followers.voters()
+            for voter, match in followers.matches().items()
             if voter == self._me
             or (
-                followers.match_index(voter) >= floor
-                and not followers.is_suspect(voter)
-                and not followers.is_dead(voter)
-                and not followers.is_short(voter)
+                match >= floor
+                and not (followers.is_suspect(voter) or followers.is_dead(voter) or followers.is_short(voter))
             )
         ]
 
@@ -318,18 +320,15 @@ class InSyncSet:
 
     def held_by_all(self, now: Tick) -> LogIndex:
         """Return the highest index that is durable on every replica that acks ALL must wait for."""
-        settled = now - self._began >= self._lag_max
-        floor = self.floor(now)
-        followers = self._followers
-        held: LogIndex | None = None
-        for voter in followers.voters():
-            match = followers.match_index(voter)
-            if voter != self._me:
-                if followers.is_dead(voter):
-                    continue
-                if settled and (match < floor or followers.is_suspect(voter) or followers.is_short(voter)):
-                    continue
-            held = match if held is None else min(held, match)
+        floor, followers = self.floor(now), self._followers
+        matches = followers.matches()
+        held = matches.get(self._me)
+        for voter, match in matches.items():
+            if (held is not None and match >= held) or followers.is_dead(voter):
+                continue
+            is_settled = now - self._began >= self._lag_max
+            if not (is_settled and (match < floor or followers.is_suspect(voter) or followers.is_short(voter))):
+                held = match
         return LogIndex(0) if held is None else held
 
 
@@ -341,25 +340,12 @@ def nodes_of(members: Iterable[ReplicaId]) -> tuple[NodeId, ...]:
 class GroupFollowers:
     """The leader's view of a group's voters, from their responses and from their nodes' heartbeats."""
 
-    def __init__(self, replica: Replica, nodes: NodeHeartbeats) -> None:
-        self._replica = replica
-        self._nodes = nodes
-
-    def voters(self) -> Iterable[ReplicaId]:
-        """Return the voters in sorted order."""
-        return self._replica.voters()
-
-    def match_index(self, member: ReplicaId) -> LogIndex:
-        return self._replica.node.match_index(member)
-
-    def is_suspect(self, member: ReplicaId) -> bool:
-        return self._replica.node.member_suspect(member)
-
-    def is_dead(self, member: ReplicaId) -> bool:
-        return self._nodes.is_dead(member)
-
-    def is_short(self, member: ReplicaId) -> bool:
-        return self._nodes.is_short(member)
+    def __init__(self, node: RaftNode, nodes: NodeHeartbeats) -> None:
+        self.matches = node.voter_matches
+        self.match_index = node.match_index
+        self.is_suspect = node.member_suspect
+        self.is_dead = nodes.is_dead
+        self.is_short = nodes.is_short
 
 
 @dataclass(slots=True)
