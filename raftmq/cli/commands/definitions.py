@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,9 +13,12 @@ from raftmq.cli import output
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
-from raftmq.node.broker.rpc import Rpc
+from raftmq.core.metadata.features import NEW_CLUSTER
+from raftmq.errors import PermissionDenied
+from raftmq.node.broker.rpc import DESCRIBE_CLUSTER, Rpc
 from raftmq.server.definitions.applying import State, apply_resources
 from raftmq.server.definitions.resources import load_resources
+from raftmq.v1 import cluster_pb2
 
 app = typer.Typer(help="Create the topics, queues, exchanges, users and ACLs that a file lists.", no_args_is_help=True)
 
@@ -27,7 +31,7 @@ def _group() -> None:
 class _Calls(ClientPart):
     async def call(self, method: Rpc[Any, Any], request: Any) -> Any:
         service, _, name = method.name.removeprefix("/raftmq.v1.").partition("/")
-        send = self._read if name.startswith("List") else self._write
+        send = self._read if name.startswith(("List", "Describe")) else self._write
         return await send(lambda node: getattr(getattr(node, service.lower()), name), request, DEFAULT_TIMEOUT_MS)
 
 
@@ -48,7 +52,12 @@ async def apply(
     """
     resources = load_resources(file)
     async with target.client() as client:
-        results = await apply_resources(_Calls(client._router).call, resources, dry_run=dry_run)
+        call = _Calls(client._router).call
+        version = NEW_CLUSTER
+        with suppress(PermissionDenied):  # Then queues get the newest settings, which an older cluster rejects.
+            request = cluster_pb2.DescribeClusterRequest(without_topics=True)
+            version = (await call(DESCRIBE_CLUSTER, request)).version.version
+        results = await apply_resources(call, resources, version, dry_run=dry_run)
     counts = Counter(result.state for result in results)
     rows = [{"resource": one.resource.title, "state": one.state.value, "detail": one.detail} for one in results]
     if as_json:

@@ -102,7 +102,7 @@ class Connection(BaseConnection):
         self._transport = cast(asyncio.Transport, transport)
         peer = peer_of(transport)
         self._variables.run(client_address.set, peer.host)  # for the audit log
-        self.session = Session(self.context, peer.host, peer.caller, is_encrypted=peer.accepts_passwords)
+        self.session = Session(self.context, peer.host, peer.caller, accepts_passwords=peer.accepts_passwords)
         self._transport.set_write_buffer_limits(WRITE_BYTES)
         self._is_rejected = self._registry.is_full and not self._rejected.is_full
         if self._is_rejected:

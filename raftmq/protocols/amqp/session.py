@@ -32,10 +32,10 @@ _USES = ((Resource.TOPIC, Operation.READ), (Resource.TOPIC, Operation.WRITE), (R
 class Session(ClientContext):
     """The client context of one AMQP connection. `caller` is the principal of the client's certificate."""
 
-    def __init__(self, context: AmqpContext, host: str, caller: Caller, *, is_encrypted: bool) -> None:
+    def __init__(self, context: AmqpContext, host: str, caller: Caller, *, accepts_passwords: bool) -> None:
         super().__init__(context.calls, context.call_counts, host, caller)
         self._context = context
-        self._is_encrypted = is_encrypted
+        self._accepts_passwords = accepts_passwords
         self._certified = caller
         self._password_version: int | None = None
         self.login = ""
@@ -66,13 +66,13 @@ class Session(ClientContext):
     async def use_password(self, password: bytes) -> None:
         """Check the user's password, and raise RaftmqError if it is wrong."""
         cluster = self._context.cluster
-        if self.calls.authorizer is None and not (self._is_encrypted and cluster.image.users.version(self.login)):
+        if self.calls.authorizer is None and not (self._accepts_passwords and cluster.image.users.version(self.login)):
             return
         await cluster.catch_up(CATCH_UP_MS)  # the user may just have been added through another node
         version = cluster.image.users.version(self.login)
         credential = base64.b64encode(b"%b:%b" % (self.login.encode(), password)).decode()
         caller: Caller = await self.calls.authenticator.identify(
-            f"Basic {credential}", self.host, is_encrypted=self._is_encrypted
+            f"Basic {credential}", self.host, is_encrypted=self._accepts_passwords
         )
         self.caller, self._password_version = caller, version
 

@@ -140,14 +140,7 @@ class Topology:
                 await asyncio.sleep(random.uniform(0.005, 0.05))  # a competing node may withdraw too
 
     async def _create_topic(self, session: Session, key: str, wanted: Declaration) -> None:
-        batch_bytes = declarations.batch_bytes(self._cluster.image.cluster_version)
-        request = admin_pb2.CreateTopicRequest(
-            name=key, partitions=1, max_batch_bytes=batch_bytes, amqp_settings=wanted.label
-        )
-        settings = supported(declarations.group_settings(wanted), self._cluster.image.cluster_version)
-        request.queue_groups.add(name=GROUP, settings=settings_to_proto(settings))
-        if life_ms := wanted.arguments.get("x-expires"):
-            request.unused.FromMilliseconds(life_ms)
+        request = queue_creation(key, wanted, self._cluster.image.cluster_version)
         with suppress(AlreadyExists):  # then it is compared with what was declared
             await session.elevated(grants.AMQP_DECLARE_QUEUE).change(rpc.CREATE_TOPIC, request)
         await self._known_everywhere()
@@ -390,6 +383,19 @@ class Topology:
                 await session.change(method, change)
             await self._known_everywhere()
             await self.unbound(() if is_bound else [source.name])
+
+
+def queue_creation(key: str, wanted: Declaration, cluster_version: int) -> admin_pb2.CreateTopicRequest:
+    """Return the request that creates a durable queue as the topic `key`."""
+    batch_bytes = declarations.batch_bytes(cluster_version)
+    request = admin_pb2.CreateTopicRequest(
+        name=key, partitions=1, max_batch_bytes=batch_bytes, amqp_settings=wanted.label
+    )
+    settings = supported(declarations.group_settings(wanted), cluster_version)
+    request.queue_groups.add(name=GROUP, settings=settings_to_proto(settings))
+    if life_ms := wanted.arguments.get("x-expires"):
+        request.unused.FromMilliseconds(life_ms)
+    return request
 
 
 def _binding(source: ExchangeRecord, key: str, arguments: Table, to: str, *, to_queue: bool) -> Binding:

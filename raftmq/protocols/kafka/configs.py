@@ -169,6 +169,6 @@ def _node_configs(config: NodeConfig) -> dict[str, str]:
         "message.max.bytes": str(cluster.limits.max_batch_bytes),
         "socket.request.max.bytes": str(cluster.limits.kafka_request_bytes),
         "transaction.max.timeout.ms": str(cluster.timeouts.transaction_timeout_max_ms),
-        "log.retention.ms": "-1",
+        "log.retention.ms": str(cluster.defaults.retention_ms or -1),
         "log.retention.bytes": "-1",
     }

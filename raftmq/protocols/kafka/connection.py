@@ -77,7 +77,7 @@ class KafkaServer(FrontEnd):
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = peer_of(writer.transport)
         session = Session(self._calls, self._counts, peer.host, peer.caller)
-        session.is_encrypted = peer.accepts_passwords
+        session.accepts_passwords = peer.accepts_passwords
         client_address.set(peer.host)  # for the audit log; the tasks of this connection inherit it
         connection = _Connection(self, session, reader, writer)
         try:

@@ -33,7 +33,7 @@ class SaslHandlers:
         self._authenticator = authenticator
 
     async def sasl_handshake(self, request: requests.SaslHandshake, version: int, session: Session) -> Response:
-        mechanisms = [*MECHANISMS, PLAIN] if session.is_encrypted else [*MECHANISMS]
+        mechanisms = [*MECHANISMS, PLAIN] if session.accepts_passwords else [*MECHANISMS]
         is_known = request.mechanism in mechanisms
         session.mechanism, session.login = request.mechanism if is_known else "", None
         session.speaks_sasl = version == 0
@@ -67,14 +67,14 @@ class SaslHandlers:
     async def _by_password(self, message: bytes, session: Session) -> SignedIn:
         credential = b":".join(parse_plain(message))
         return await self._authenticator.sign_in_by_password(
-            credential, session.host, is_encrypted=session.is_encrypted
+            credential, session.host, is_encrypted=session.accepts_passwords
         )
 
     async def check(self, session: Session) -> None:
         """Raise Unauthenticated if the connection's login has expired or was revoked."""
         if session.authorization:
             session.caller = await self._authenticator.identify(
-                session.authorization, session.host, is_encrypted=session.is_encrypted
+                session.authorization, session.host, is_encrypted=session.accepts_passwords
             )
 
 

@@ -48,8 +48,8 @@ class Session(ClientContext):
         super().__init__(calls, counts, host, caller)
         self.client_id = client_id
         """The client id in the latest request."""
-        self.is_encrypted = False
-        """Whether the connection uses TLS, so that the client may send a password."""
+        self.accepts_passwords = False
+        """Whether the client may send a password: over TLS, or to a listener that allows it without."""
         self.speaks_sasl = False
         """Whether SASL messages arrive without a Kafka header, as they do after a handshake of version 0."""
         self.authorization = ""

@@ -38,7 +38,9 @@ class Result:
     """The differences, or the reason for the failure."""
 
 
-async def apply_resources(call: Call, resources: Sequence[Resource], *, dry_run: bool = False) -> list[Result]:
+async def apply_resources(
+    call: Call, resources: Sequence[Resource], cluster_version: int, *, dry_run: bool = False
+) -> list[Result]:
     """Create the missing resources, and return a result for each resource. One failure does not stop the others.
 
     Raises RaftmqError if the cluster's resources cannot be listed.
@@ -52,17 +54,17 @@ async def apply_resources(call: Call, resources: Sequence[Resource], *, dry_run:
             if kind == "group" and name in new_topics:
                 result = Result(resource, State.CREATED)
             else:
-                result = await _create(call, resource)
+                result = await _create(call, resource, cluster_version)
             if kind == "topic" and result.state is State.CREATED:
                 new_topics.add(name)
         results.append(result)
     return results
 
 
-async def _create(call: Call, resource: Resource) -> Result:
+async def _create(call: Call, resource: Resource, cluster_version: int) -> Result:
     try:
         try:
-            await call(resource.method, await asyncio.to_thread(resource.request))
+            await call(resource.method, await asyncio.to_thread(resource.request, cluster_version))
         except AlreadyExists:
             # Another node applies the same file, or the node that listed the resources was behind.
             found = _compare(resource, await _inventory(call, [resource]))

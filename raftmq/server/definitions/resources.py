@@ -18,10 +18,10 @@ from raftmq.core.metadata import users
 from raftmq.core.metadata.checks import check_name
 from raftmq.errors import RaftmqError
 from raftmq.node.broker import rpc
-from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.topology import queue_creation
 from raftmq.server.definitions.file import (
     AclDefinition,
     BindingDefinition,
@@ -44,8 +44,9 @@ class Resource:
     """The kind and the name, for users."""
     identity: Identity
     method: rpc.Rpc[Any, Any]
-    request: Callable[[], Any] = field(repr=False)
-    """Builds the request that creates the resource. Hashing a password takes long, so this is called only if needed."""
+    request: Callable[[int], Any] = field(repr=False)
+    """Builds the request that creates the resource, for a cluster version. Hashing a password takes long, so this is
+    called only if the resource is missing."""
     settings: Mapping[str, Value] = field(default_factory=dict)
     """The settings that the file states. An existing resource is compared in these only."""
 
@@ -86,6 +87,11 @@ def load_resources(file: Path) -> list[Resource]:
     return resources
 
 
+def _fixed(request: object) -> Callable[[int], Any]:
+    """Return a builder for a request that is the same in all cluster versions."""
+    return lambda _cluster_version: request
+
+
 def _in_order(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
     """Return the keys so that each comes after those that it refers to."""
     try:
@@ -99,7 +105,7 @@ def _user(name: str, user: UserDefinition) -> Iterator[Resource]:
     yield Resource(f"user {name}", ("user", name), rpc.SET_USER, partial(_user_request, name, user.password()))
 
 
-def _user_request(name: str, password: str) -> access_pb2.SetUserRequest:
+def _user_request(name: str, password: str, _cluster_version: int) -> access_pb2.SetUserRequest:
     request = access_pb2.SetUserRequest(name=name)
     for verifier in make_verifiers(password):
         request.verifiers.add(**asdict(verifier))
@@ -123,7 +129,7 @@ def _acl(acl: AclDefinition) -> Iterator[Resource]:
             f"ACL for {rule.user} on {rule.resource.name.lower()} {rule.name} ({'; '.join(effects)})",
             ("acls", *acl_identities(rule)),
             rpc.ADD_RULES,
-            partial(rules_pb2.AddRulesRequest, rules=[message]),
+            _fixed(rules_pb2.AddRulesRequest(rules=[message])),
         )
 
 
@@ -138,7 +144,7 @@ def _exchange(name: str, exchange: ExchangeDefinition) -> Iterator[Resource]:
         name=key, kind=f"EXCHANGE_KIND_{exchange.type.upper()}", alternate_exchange=own_name(exchange.alternate)
     )
     settings = exchange_settings(request.kind, request.alternate_exchange)
-    yield Resource(f"exchange {name}", ("exchange", key), rpc.DECLARE_EXCHANGE, lambda: request, settings)
+    yield Resource(f"exchange {name}", ("exchange", key), rpc.DECLARE_EXCHANGE, _fixed(request), settings)
 
 
 def binding_identity(exchange: str, binding: exchanges_pb2.Binding) -> Identity:
@@ -159,7 +165,7 @@ def _binding(source: str, binding: BindingDefinition) -> Iterator[Resource]:
     for name, value in binding.headers.items():
         message.headers.add(name=name, value=value.encode())
     title = f"binding {source} -> {binding.topic or binding.queue or binding.exchange} {binding.routing_key}".rstrip()
-    yield Resource(title, binding_identity(request.exchange, message), rpc.BIND, lambda: request)
+    yield Resource(title, binding_identity(request.exchange, message), rpc.BIND, _fixed(request))
 
 
 def _queue(name: str, queue: QueueDefinition, *, is_topic: bool) -> Iterator[Resource]:
@@ -168,14 +174,8 @@ def _queue(name: str, queue: QueueDefinition, *, is_topic: bool) -> Iterator[Res
         raise ValueError("a topic in this file has the same name")
     check_name(key := own_name(name))
     declared = declarations.declared_queue(name, True, False, False, dict(queue.arguments))
-    request = admin_pb2.CreateTopicRequest(
-        name=key, partitions=1, max_batch_bytes=declarations.MESSAGE_BYTES_MAX, amqp_settings=declared.label
-    )
-    request.queue_groups.add(name=declarations.GROUP, settings=settings_to_proto(declarations.group_settings(declared)))
-    if unused_ms := declared.arguments.get("x-expires"):
-        request.unused.FromMilliseconds(unused_ms)
     settings = {"amqp_settings": declared.label}
-    yield Resource(f"queue {name}", ("topic", key), rpc.CREATE_TOPIC, lambda: request, settings)
+    yield Resource(f"queue {name}", ("topic", key), rpc.CREATE_TOPIC, partial(queue_creation, key, declared), settings)
 
 
 def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> Iterator[Resource]:
@@ -186,7 +186,7 @@ def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> It
     TOPIC_SETTINGS.write({"retention_ms": 0} | topic.settings if holds_dead_letters else topic.settings, request)
     stated = {key: value for key, value in topic.settings.items() if value or not TOPIC_SETTINGS[key].zero_is_default}
     stated |= {key: count for key, count in (("partitions", topic.partitions), ("replicas", topic.replicas)) if count}
-    yield Resource(f"topic {name}", ("topic", name), rpc.CREATE_TOPIC, lambda: request, stated)
+    yield Resource(f"topic {name}", ("topic", name), rpc.CREATE_TOPIC, _fixed(request), stated)
     for group, settings in topic.queue_groups.items():
         check_name(group, "group", "a group")
         message = request.queue_groups.add(name=group).settings
@@ -195,6 +195,6 @@ def _topic(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> It
             f"queue group {group} of topic {name}",
             ("group", name, group),
             rpc.SET_GROUP,
-            partial(queue_pb2.SetGroupRequest, topic=name, group=group, settings=message),
+            _fixed(queue_pb2.SetGroupRequest(topic=name, group=group, settings=message)),
             {key: value for key, value in settings.items() if value or not QUEUE_GROUP_SETTINGS[key].zero_is_default},
         )

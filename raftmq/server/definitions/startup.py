@@ -38,7 +38,9 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
         while not (controller.is_current() and await controller.catch_up(CATCH_UP_MS)):  # noqa: ASYNC110  no event
             await asyncio.sleep(PAUSE_FIRST_S)
         try:
-            results = await apply_resources(partial(context.call, retry=True), resources)
+            results = await apply_resources(
+                partial(context.call, retry=True), resources, controller.image.cluster_version
+            )
         except RaftmqError as error:
             failure = str(error)
         else:
