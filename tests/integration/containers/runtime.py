@@ -22,7 +22,7 @@ from tests.integration.hosts import Host
 ROOT = Path(__file__).parents[3]
 DEPLOY = ROOT / "deploy"
 NODE_ADDRESSES = ("10.0.0.11", "10.0.0.12", "10.0.0.13")
-PATIENCE_S = 120
+TIMEOUT_S = 120
 
 
 def instruction(name: str) -> str:
@@ -55,7 +55,7 @@ class Container:
     def execute(self, *command: str) -> subprocess.CompletedProcess[str]:
         """Run a command as ``docker exec`` does."""
         entered = [*self.host.enter, "sh", "-c", self._shell(command)]
-        return subprocess.run(entered, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+        return subprocess.run(entered, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
     def has_applied_definitions(self) -> bool:
         return "definitions applied" in self._log.read_text()
@@ -83,7 +83,8 @@ def volume(path: Path) -> Path:
 
 
 def add_names(host: Host, names: Sequence[str]) -> None:
-    """Let `host` resolve one name for each node."""
+    """Let `host` resolve one name for each node. Other lookups fail at once, instead of waiting for a name server."""
+    host.run("rm -f /etc/resolv.conf && echo nameserver 127.0.0.1 > /etc/resolv.conf")
     for address, name in zip(NODE_ADDRESSES, names, strict=True):
         host.run(f"echo {address} {name} >> /etc/hosts")
 
@@ -100,7 +101,7 @@ def use_all_protocols(host: Host, **settings: object) -> None:
 
 
 def wait_until(condition: Callable[[], bool], logs: Path) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline, "\n".join(log.read_text()[-3000:] for log in sorted(logs.glob("*.log")))
         time.sleep(0.5)
