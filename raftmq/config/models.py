@@ -33,7 +33,7 @@ from raftmq.common.tls import Tls as ClientFiles
 from raftmq.config.address import Address, is_loopback
 from raftmq.config.fields import AddressText, Host, OptionalPath, PathText, Port, ReachableHost, beside_the_file
 from raftmq.config.fields import Model as Model
-from raftmq.config.listeners import ListenerEntry, ListenerName
+from raftmq.config.listeners import ADVERTISED_PORTS, ListenerEntry, ListenerName
 from raftmq.config.source import ConfigError
 from raftmq.core.raft.membership import majority
 
@@ -488,6 +488,16 @@ class NodeConfig:
         if entry is None or (found := entry.named_listeners.get(listener)) is None or key not in found.ports:
             return None
         return Address(found.advertised_host or entry.host, getattr(found, f"advertised_{key}") or found.ports[key])
+
+    @property
+    def listener_addresses(self) -> tuple[tuple[str, str, int], ...]:
+        """The key, host and port of each address that this node's named listeners advertise."""
+        return tuple(
+            (f"{name}.{key}", address.host, address.port)
+            for name in self.entry.named_listeners
+            for key in ADVERTISED_PORTS
+            if (address := self.advertised(name, key, self.node_id))
+        )
 
     @property
     def peers(self) -> tuple[NodeId, ...]:

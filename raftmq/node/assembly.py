@@ -47,7 +47,7 @@ from raftmq.common.ids import (
 )
 from raftmq.common.protobuf import to_fields
 from raftmq.common.tls.node import PLAIN_TEXT, Security
-from raftmq.config import NodeConfig
+from raftmq.config import Address, NodeConfig
 from raftmq.core.metadata.image import MetadataImage, is_vacant
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.types import Membership
@@ -426,6 +426,15 @@ class NodeCore(ReplicaEvents):
         """
         return self.replicas.heartbeats.peer(node).kafka_address or self._config.kafka_address(node)
 
+    def listener_address(self, listener: str, key: str, node: NodeId) -> Address | None:
+        """Return the address that `node` advertises for a port of a named listener, or None if it has no such port.
+
+        It has the same sources as ``kafka_address``.
+        """
+        heard = self.replicas.heartbeats.peer(node).listener_addresses
+        found = (Address(host, port) for name, host, port in heard if name == f"{listener}.{key}")
+        return next(found, None) or self._config.advertised(listener, key, node)
+
     @property
     def is_removed(self) -> bool:
         """Whether an operator has removed this node from the cluster, as far as this node knows."""
@@ -687,6 +696,7 @@ def settings(config: NodeConfig, restored_ms: int = 0) -> ReplicaSettings:
         restored_ms=restored_ms,
         downgrade_window_ms=timeouts.downgrade_window_ms,
         kafka_address=config.kafka_address(config.node_id),
+        listener_addresses=config.listener_addresses,
     )
 
 

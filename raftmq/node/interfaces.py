@@ -366,6 +366,10 @@ class LedSet:
     """If not 0, `terms` is a delta with only the groups that changed since this version. Removed groups have term 0."""
 
 
+ListenerAddresses = tuple[tuple[str, str, int], ...]
+"""The key, host and port of each address that named listeners advertise. A key looks like ``outside.kafka_port``."""
+
+
 @frozen
 class NodeHeartbeat:
     """A heartbeat between nodes, for all groups together. ``led`` is None if the receiver has acknowledged
@@ -386,6 +390,8 @@ class NodeHeartbeat:
     """The sender's expected event loop delay, in milliseconds."""
     kafka_address: tuple[str, int] | None = None
     """The sender's address for Kafka clients. It is sent only together with ``led``."""
+    listener_addresses: ListenerAddresses = ()
+    """The addresses of the sender's named listeners. They are sent only together with ``led``."""
 
 
 @frozen

@@ -90,7 +90,7 @@ class FrontEnds:
         """Return the Kafka address of `node` on the listener through which the current client connected."""
         if not (listener := current_listener.get().name):
             return self._node_core.kafka_address(node)
-        address = self._config.advertised(listener, "kafka_port", node)
+        address = self._node_core.listener_address(listener, "kafka_port", node)
         return None if address is None else (address.host, address.port)
 
     def _amqp(self, is_connected: Callable[[NodeId], bool]) -> AmqpFrontEnd:

@@ -220,7 +220,7 @@ class Node:
                 enforced=config.cluster.permissions is not None,
                 profile=listener.profile,
             ),
-            address_of=partial(config.advertised, name, "client_port") if name else None,
+            address_of=partial(node_core.listener_address, name, "client_port") if name else None,
         )
         await server.start()
         self._closers.push_async_callback(server.stop, CLIENT_GRACE_S)

@@ -1,9 +1,10 @@
-"""One secured node with several listeners, each with its own advertised address, TLS and logins."""
+"""Real nodes with several listeners, each with its own advertised address, TLS and logins."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,9 @@ import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.common.tls.authority import Authority, Use
-from raftmq.config import load
+from raftmq.config import ClusterConfig, dump, load
 from raftmq.config.certificates import CertificateDirectory, make
+from raftmq.config.listeners import ListenerEntry
 from raftmq.errors import Unauthenticated
 from raftmq.testing.history import launcher
 from raftmq.v1 import access_pb2, access_pb2_grpc, broker_pb2, broker_pb2_grpc, cluster_pb2, cluster_pb2_grpc
@@ -139,3 +141,32 @@ async def test_each_listener_has_its_own_address_and_security(tmp_path: Path, mo
         await _check_passwords(ports)
         await _check_alternative_names(ports, tmp_path)
         assert cluster.log_file(NodeId(1)).read_text().count("listener without TLS") == 2
+
+
+async def test_nodes_learn_the_listeners_that_their_own_file_lacks(tmp_path: Path) -> None:
+    """Each node's file has a listener for that node alone, as when the others were added later."""
+    ports = free_ports(10)
+    entries = [launcher.entry(node, tmp_path, ports[5 * node - 5 :][:3]) for node in (1, 2)]
+    listeners = [ListenerEntry(client_port=ports[5 * node - 2], kafka_port=ports[5 * node - 1]) for node in (1, 2)]
+    async with AsyncExitStack() as stack:
+        for entry, listener in zip(entries, listeners, strict=True):
+            nodes = [
+                one.model_copy(update={"listeners": {"out": listener}}) if one is entry else one for one in entries
+            ]
+            config = ClusterConfig(cluster="learning", nodes=tuple(nodes))
+            (file := tmp_path / f"{entry.id}.yml").write_text(dump(config))
+            cluster = LocalCluster(config, config_file=file)
+            await cluster.start(NodeId(entry.id))
+            stack.push_async_callback(cluster.kill, NodeId(entry.id))
+        channel = await stack.enter_async_context(aio.insecure_channel(f"127.0.0.1:{listeners[0].client_port}"))
+        advertised: list[int] = []
+        async with asyncio.timeout(60):
+            while advertised != [listener.client_port for listener in listeners]:
+                with suppress(aio.AioRpcError):
+                    request = broker_pb2.GetMetadataRequest()
+                    known = await broker_pb2_grpc.BrokerStub(channel).GetMetadata(request, wait_for_ready=True)
+                    advertised = [node.port for node in known.nodes if not node.fenced]
+                await asyncio.sleep(0.05)
+        kafka = AdminClient({"bootstrap.servers": f"127.0.0.1:{listeners[0].kafka_port}"})
+        brokers = (await asyncio.to_thread(kafka.list_topics, timeout=60)).brokers
+        assert [brokers[node].port for node in (1, 2)] == [listener.kafka_port for listener in listeners]

@@ -168,6 +168,7 @@ class NodeHeartbeat(_message.Message):
     KAFKA_HOST_FIELD_NUMBER: _builtins.int
     KAFKA_PORT_FIELD_NUMBER: _builtins.int
     LED_SINCE_FIELD_NUMBER: _builtins.int
+    LISTENER_ADDRESSES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     led_version: _builtins.int
     """Version of the sender's led set for this receiver: the groups it leads which the receiver holds."""
@@ -194,6 +195,10 @@ class NodeHeartbeat(_message.Message):
     def led_set(self) -> Global___LedSet:
         """The set itself: only when it changed, or the receiver said that it has another version."""
 
+    @_builtins.property
+    def listener_addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListenerAddress]:
+        """The addresses that the sender's named listeners advertise. They travel with `led_set`."""
+
     def __init__(
         self,
         *,
@@ -208,14 +213,41 @@ class NodeHeartbeat(_message.Message):
         kafka_host: _builtins.str = ...,
         kafka_port: _builtins.int = ...,
         led_since: _builtins.int = ...,
+        listener_addresses: _abc.Iterable[Global___ListenerAddress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["led_set", b"led_set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_level", b"disk_level", "downgrade_window_ms", b"downgrade_window_ms", "is_leaving", b"is_leaving", "kafka_host", b"kafka_host", "kafka_port", b"kafka_port", "lateness_ms", b"lateness_ms", "led_set", b"led_set", "led_since", b"led_since", "led_version", b"led_version", "sequence", b"sequence", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_level", b"disk_level", "downgrade_window_ms", b"downgrade_window_ms", "is_leaving", b"is_leaving", "kafka_host", b"kafka_host", "kafka_port", b"kafka_port", "lateness_ms", b"lateness_ms", "led_set", b"led_set", "led_since", b"led_since", "led_version", b"led_version", "listener_addresses", b"listener_addresses", "sequence", b"sequence", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeHeartbeat: _TypeAlias = NodeHeartbeat  # noqa: Y015
+
+@_typing.final
+class ListenerAddress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The listener's name and the port's key, such as "outside.kafka_port"."""
+    host: _builtins.str
+    port: _builtins.int
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        host: _builtins.str = ...,
+        port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "key", b"key", "port", b"port"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListenerAddress: _TypeAlias = ListenerAddress  # noqa: Y015
 
 @_typing.final
 class LedSet(_message.Message):

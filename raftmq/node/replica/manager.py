@@ -26,6 +26,7 @@ from raftmq.node.interfaces import (
     Frame,
     GroupMessage,
     LeaderNotice,
+    ListenerAddresses,
     PeerInfo,
     PutNode,
     PutReplica,
@@ -102,8 +103,9 @@ class ReplicaSettings:
     restored_ms: int = 0
     """Wall time at which the cluster was restored from a backup, or 0 if it never was. See ``Extents.age_ms``."""
     downgrade_window_ms: int = 0
+    listener_addresses: ListenerAddresses = ()
     kafka_address: tuple[str, int] | None = None
-    """This and `downgrade_window_ms` are announced to the other nodes. See `NodeHeartbeats`."""
+    """The addresses and `downgrade_window_ms` are announced to the other nodes. See `NodeHeartbeats`."""
 
     def raft_of(self, group: GroupId) -> RaftConfig:
         """Return the Raft configuration of a group. Every node waits for commits of the controller's group, so its
@@ -128,7 +130,10 @@ class ReplicaManager:
         self.me = me
         self.barriers = Barriers()
         self.heartbeats = NodeHeartbeats(
-            self._local_term, downgrade_window_ms=settings.downgrade_window_ms, kafka_address=settings.kafka_address
+            self._local_term,
+            downgrade_window_ms=settings.downgrade_window_ms,
+            kafka_address=settings.kafka_address,
+            listener_addresses=settings.listener_addresses,
         )
         self.restored_ms = settings.restored_ms
         self._settings, self._store, self._transport = settings, store, transport

@@ -127,6 +127,8 @@ def _encode_heartbeat(heartbeat: NodeHeartbeat, to: peer_pb2.NodeHeartbeat) -> N
         assert heartbeat.led.version == heartbeat.led_version, "a led set travels with its own version"
         to.led_set.SetInParent()  # an empty set is not the same as none
         to.kafka_host, to.kafka_port = heartbeat.kafka_address or ("", 0)
+        for key, host, port in heartbeat.listener_addresses:
+            to.listener_addresses.add(key=key, host=host, port=port)
         to.led_since = heartbeat.led.since
         _encode_terms(heartbeat.led.terms, to.led_set)
 
@@ -295,9 +297,19 @@ def _decode_heartbeat(wire: peer_pb2.NodeHeartbeat) -> NodeHeartbeat:
     window_ms = _number(wire.downgrade_window_ms, "downgrade window")
     kafka_port = _number(wire.kafka_port, "port for Kafka's clients", PORT_MAX)
     return NodeHeartbeat(
-        _number(wire.sequence, "sequence"), version, led, disk, wall_ms, wire.is_leaving, window_ms, wire.lateness_ms,
+        _number(wire.sequence, "sequence"),
+        version,
+        led,
+        disk,
+        wall_ms,
+        wire.is_leaving,
+        window_ms,
+        wire.lateness_ms,
         (wire.kafka_host, kafka_port) if kafka_port else None,
-    )  # fmt: skip
+        tuple(
+            (one.key, one.host, _number(one.port, "port of a listener", PORT_MAX)) for one in wire.listener_addresses
+        ),
+    )
 
 
 def _decode_heartbeat_ack(wire: peer_pb2.NodeHeartbeatAck) -> NodeHeartbeatAck:

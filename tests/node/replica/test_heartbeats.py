@@ -213,9 +213,11 @@ def test_nodes_learn_where_kafkas_clients_reach_each_other() -> None:
     leader, follower = pair()
     assert follower.beats.peer(NodeId(1)).kafka_address is None
     leader.beats.kafka_address = "broker-1", 9701
+    leader.beats.listener_addresses = listeners = (("outside.kafka_port", "example.com", 9092),)
     exchange(leader, follower, 1)
     assert exchange(leader, follower, 2)[0].kafka_address is None, "it is known"
     assert follower.beats.peer(NodeId(1)).kafka_address == ("broker-1", 9701)
+    assert follower.beats.peer(NodeId(1)).listener_addresses == listeners
     assert leader.beats.peer(NodeId(2)).kafka_address is None, "a node of an older release does not say"
     again = Node(2, boot=2)
     exchange(leader, again, 3)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
-from raftmq.node.interfaces import Clock, DiskLevel, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
+from raftmq.node.interfaces import Clock, DiskLevel, ListenerAddresses, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.led_sets import LedGroups, differences
 
@@ -53,6 +53,7 @@ class PeerState:
     lateness: int = 0
     """Its expected event loop delay, in milliseconds."""
     kafka_address: tuple[str, int] | None = None
+    listener_addresses: ListenerAddresses = ()
     wall_offset: int | None = None
     """Its wall clock minus this node's monotonic clock at its last heartbeat, or None if unknown."""
     held_version: int = 0
@@ -85,6 +86,7 @@ class NodeHeartbeats:
         *,
         downgrade_window_ms: int = 0,
         kafka_address: tuple[str, int] | None = None,
+        listener_addresses: ListenerAddresses = (),
     ) -> None:
         self.disk = DiskLevel.AMPLE
         """The free-space level of this node's disk, sent with every heartbeat."""
@@ -98,6 +100,7 @@ class NodeHeartbeats:
         """This node's expected event loop delay, in milliseconds. See ``AdaptiveTimeout``."""
         self.kafka_address = kafka_address
         """This node's address for Kafka clients, or None."""
+        self.listener_addresses = listener_addresses
         self._shaken: Callable[[NodeId, Collection[GroupId] | None], None] = lambda node, groups: None
         self._local_term = local_term
         self._peers: dict[NodeId, PeerState] = {}
@@ -173,6 +176,7 @@ class NodeHeartbeats:
             self.downgrade_window_ms,
             self.lateness,
             None if known else self.kafka_address,
+            () if known else self.listener_addresses,
         )
 
     def defer_ack(self, sender: PeerInfo, beat: NodeHeartbeat, ack: NodeHeartbeatAck) -> bool:
@@ -289,7 +293,7 @@ class NodeHeartbeats:
                 peer.disputed.pop(group, None)
             peer.held.update(changed)
             peer.held_version = beat.led.version
-            peer.kafka_address = beat.kafka_address
+            peer.kafka_address, peer.listener_addresses = beat.kafka_address, beat.listener_addresses
             for group, _ in changed:
                 self._dispute(peer, group)
         # Otherwise, if it leads other groups than we know of, the acknowledgement names the old version and the list
