@@ -146,7 +146,7 @@ async def test_each_listener_has_its_own_address_and_security(tmp_path: Path, mo
 async def test_nodes_learn_the_listeners_that_their_own_file_lacks(tmp_path: Path) -> None:
     """Each node's file has a listener for that node alone, as when the others were added later."""
     ports = free_ports(10)
-    entries = [launcher.entry(node, tmp_path, ports[5 * node - 5 :][:3]) for node in (1, 2)]
+    entries = [launcher.entry(node, tmp_path, tuple(ports[5 * node - 5 :][:3])) for node in (1, 2)]
     listeners = [ListenerEntry(client_port=ports[5 * node - 2], kafka_port=ports[5 * node - 1]) for node in (1, 2)]
     async with AsyncExitStack() as stack:
         for entry, listener in zip(entries, listeners, strict=True):
