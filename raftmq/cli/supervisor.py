@@ -55,7 +55,7 @@ WHY_AFTER_SECONDS = 3.0
 _POLL_SECONDS = 0.1
 _CALL_SECONDS = 1.0
 _LOGIN_SECONDS = 10.0
-"""It waits for the cluster's secret, which a new cluster has yet to make."""
+"""The timeout of a login, which has to wait until a new cluster has created its secret."""
 _ALL = broker_pb2.GetMetadataRequest()
 _WHO = grpc.StatusCode.UNAUTHENTICATED
 
@@ -65,7 +65,7 @@ class _View:
     """The cluster as a node knows it."""
 
     controller: int
-    """0: none is known."""
+    """The node id of the controller's leader, or 0 if none is known."""
     live: frozenset[int]
 
 
@@ -112,7 +112,7 @@ class LocalCluster:
         return ",".join(str(self.config.node(node).client_address) for node in self.nodes)
 
     def pid(self, node: NodeId) -> int | None:
-        """Process id of a node; None if it does not run."""
+        """Return the process id of a node, or None if it is not running."""
         child = self._children.get(node)
         if child is not None and child.poll() is None:
             return child.pid
@@ -120,13 +120,15 @@ class LocalCluster:
         return pid if config_file == str(self.config_file) else None
 
     def elsewhere(self, node: NodeId) -> str | None:
-        """The configuration file of a process on this node's data directory, if it is not `config_file`; else None."""
+        """Return the configuration file of the process on this node's data directory, if it is not `config_file`."""
         _, config_file = self._found(node)
         return None if config_file == str(self.config_file) else config_file
 
     def exit_status(self, node: NodeId) -> int | None:
-        """Exit status of the last process that this object started for a node; negative: the signal that ended it;
-        None: it has not ended."""
+        """Return the exit status of the last process that this object started for a node, or None if it still runs.
+
+        A negative status is the signal that ended it.
+        """
         child = self._children.get(node)
         return self._statuses.get(node) if child is None else child.poll()
 
@@ -135,7 +137,7 @@ class LocalCluster:
         return directory.with_name(directory.name + ".log")
 
     def log_tail(self, node: NodeId, lines: int = 5) -> str:
-        """The last lines that a node printed."""
+        """Return the last lines that a node printed."""
         try:
             with self.log_file(node).open(errors="replace") as log:
                 return "".join(deque(log, maxlen=lines)).rstrip()
@@ -276,8 +278,10 @@ class LocalCluster:
             await asyncio.sleep(_POLL_SECONDS)
 
     async def _amiss(self, nodes: Sequence[NodeId], settled: _Settled) -> tuple[NodeId, str, bool] | None:
-        """Return a node that is not ready, why, and whether it gives no answer; None: all are ready. One that does not
-        answer comes before the others, which may be waiting for it."""
+        """Return a node that is not ready, the reason, and whether it is unresponsive, or None if all are ready.
+
+        An unresponsive node is reported first, because the others may be waiting for it.
+        """
         waiting = None
         for node in nodes:
             response = await self._ask(node)
@@ -318,8 +322,11 @@ class LocalCluster:
         return reason
 
     async def _sign_in(self, node: NodeId, channel: grpc.aio.Channel) -> Metadata:
-        """What shows at every node who asks, where the TLS handshake does not ask for the node's own certificate.
-        Raises AioRpcError, RaftmqError, CertificateError."""
+        """Log in with the node's certificate, and return call metadata that every node accepts.
+
+        This is for listeners whose TLS handshake does not request the certificate. Raises AioRpcError, RaftmqError or
+        CertificateError.
+        """
         files = self.config.node(node).tls_files
         if files is None:
             raise Unauthenticated("this cluster requires authentication, but has no certificates")
@@ -332,12 +339,12 @@ class LocalCluster:
         return (("authorization", f"Bearer {session.token}"),)
 
     async def _why_it_waits(self, node: NodeId) -> str:
-        """Return what keeps a node from being in the cluster, as its HTTP port reports; empty: no reason is known."""
+        """Return what keeps a node out of the cluster according to its HTTP port, or "" if no reason is known."""
         _, _, reason = (await self._readyz(node)).partition("[-] cluster: ")
         return reason.partition("\n")[0].removeprefix("not in a cluster yet").removeprefix(": ")
 
     async def _readyz(self, node: NodeId) -> str:
-        """Return the answer of a node's HTTP port, with its status; empty: there is none."""
+        """Return the response of a node's HTTP port with its status, or "" if there is none."""
         address = self.config.node(node).http_bind
         try:
             async with asyncio.timeout(_CALL_SECONDS):
@@ -363,8 +370,10 @@ class LocalCluster:
         return ["-m", "raftmq", "serve", "--node", str(node), "--config", str(self.config_file)]
 
     def _found(self, node: NodeId) -> tuple[int, str | None]:
-        """The process that the pid file names, and its configuration file; None: it is not this node. Pid files outlive
-        crashes and pids are used again: only the command line identifies a process."""
+        """Return the pid in the pid file and that process's configuration file, which is None if it is not this node.
+
+        Pid files outlive crashes and pids are reused, so only the command line identifies a process.
+        """
         try:
             pid = int(self._pid_file(node).read_text())
         except (OSError, ValueError):

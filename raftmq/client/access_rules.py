@@ -26,7 +26,7 @@ from raftmq.errors import AlreadyExists, InvalidArgument
 from raftmq.v1 import access_pb2, rules_pb2
 
 REQUEST_MAX = 1_000
-"""Rules that a node takes at once."""
+"""The maximum number of rules that a node accepts in one request."""
 RESOURCES = tuple(resource.name.lower() for resource in Resource)
 OPERATIONS = tuple(names(sum(Operation)))
 

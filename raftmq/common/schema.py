@@ -51,7 +51,7 @@ class Kind(Enum):
 
     @property
     def in_code(self) -> str:
-        """Which values programs may give, who write no units."""
+        """Describes the allowed values for programs, which give numbers without units."""
         return self.value.partition(",")[0]
 
 
@@ -88,7 +88,7 @@ class Setting:
 
     @property
     def limits(self) -> str:
-        """The allowed values as a text for users. Empty: any value of this kind is allowed."""
+        """The allowed values as a text for users, or "" if any value of this kind is allowed."""
         if self.kind is Kind.CHOICE:
             return ", ".join(self.choices)
         if self.kind is Kind.BOOL:
@@ -145,8 +145,9 @@ class Setting:
             raise ValueError(f"{self.name} is {self.kind.in_code}, not {value!r}{hint}")
 
     def check(self, value: Value, prefix: str = "", *, low: int | None = None) -> None:
-        """Raise InvalidArgument if `value` is beyond the limits. `prefix`: what precedes the field's path in the
-        request. `low`: the lower limit, where another setting raises it.
+        """Raise InvalidArgument if `value` is out of range.
+
+        `prefix` precedes the field's path in the request, and `low` is the lower limit if another setting raises it.
         """
         low = self.low if low is None else low
         if self.kind is Kind.CHOICE and value not in self.choices:
@@ -209,14 +210,15 @@ class Schema(Generic[SettingsT]):
         return [f"{name}={self[name].text(value)}" for name, value in values.items()]
 
     def check(self, settings: SettingsT, prefix: str = "") -> None:
-        """Raise InvalidArgument for the first setting that is beyond its limits. `prefix`: what precedes the field's
-        path in the request.
+        """Raise InvalidArgument for the first setting that is out of range.
+
+        `prefix` precedes its path in the request.
         """
         for option in self:
             option.check(getattr(settings, option.name), prefix)
 
     def since(self, settings: SettingsT) -> int:
-        """The cluster version that a leader needs to write `settings` to the log."""
+        """Return the lowest cluster version in which a leader may write `settings` to the log."""
         return max((option.since for option in self if getattr(settings, option.name) != option.default), default=1)
 
     def table(self) -> str:
@@ -261,8 +263,10 @@ class Schema(Generic[SettingsT]):
         return found
 
     def write(self, values: Mapping[str, Value], message: Any, prefix: str = "") -> None:
-        """Write `values`, keyed by the settings' names, into `message`. Raises InvalidArgument, which names the setting
-        that there is not, or that cannot have its value."""
+        """Write `values`, keyed by the settings' names, into `message`.
+
+        Raises InvalidArgument, which names the setting that is unknown or has an invalid value.
+        """
         for name, value in values.items():
             if name not in self._settings:
                 raise InvalidArgument(self._no_setting(name), field=prefix + name)
@@ -336,7 +340,7 @@ class Schema(Generic[SettingsT]):
 
 
 def _parent(path: str) -> str:
-    """The nested message in a path: `depth` for `depth.max_age`. Empty: the field is in the outer message."""
+    """Return the nested message in a path, such as `depth` for `depth.max_age`, or "" for a top-level field."""
     return path.rpartition(".")[0]
 
 

@@ -101,7 +101,7 @@ class CoordinatorCalls:
 
 
 Partition = tuple[str, int]
-"""Topic and number."""
+"""A topic name and a partition number."""
 Assignment = Mapping[Partition, int]
 """Maps partitions to their topic ids. A topic that was deleted and recreated has a new id."""
 
@@ -169,7 +169,7 @@ class Membership:
         self._blocked_s = 0.0
         """For how many seconds the event loop was blocked, since the last heartbeat that was answered in time."""
         self._ended = 0.0
-        """When the last heartbeat ended and the next was due; 0: no heartbeat has ended yet."""
+        """When the last heartbeat ended and the next was due, or 0 if none has ended yet."""
         self._has_overslept = False
         """This member lost its last session because the event loop was blocked."""
         self._task: asyncio.Task[None] | None = None
@@ -414,13 +414,13 @@ class Membership:
 
 
 def _surely_failed(call: asyncio.Future[Any]) -> bool:
-    """Whether the call has ended, and was surely not applied."""
+    """Return whether the call has ended and was certainly not applied."""
     error = call.exception() if call.done() and not call.cancelled() else None
     return isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED
 
 
 def to_proto(partitions: Iterable[tuple[Partition, int]]) -> list[groups_pb2.TopicPartitions]:
-    """The partitions of an assignment, or of several, as messages of the API: by topic, in order."""
+    """Convert assigned partitions to protobuf messages, one per topic, in sorted order."""
     numbers: dict[tuple[str, int], list[int]] = {}
     for (topic, number), topic_id in sorted(partitions):
         numbers.setdefault((topic, topic_id), []).append(number)

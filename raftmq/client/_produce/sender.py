@@ -80,10 +80,10 @@ class ProducerIdManager:
         self._newest: Identity | None = None
         self._next = SingleFlight("raftmq-producer-id", self._ask)
         self._failure: RaftmqError | None = None
-        """Error of the last attempt to get an identity; None: it succeeded."""
+        """The error of the last attempt to get an identity, or None if it succeeded."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """An identity other than `stale`: the newest, or one with a new epoch where `stale` is the newest.
+        """Return an identity other than `stale`: the newest one, or one with a new epoch if `stale` is the newest.
 
         All partitions wait for the same request, each for its own `timeout_ms`; after that the error of the last
         attempt is raised. An attempt whose answer was lost wastes a number, and does no other harm.
@@ -185,7 +185,10 @@ class PartitionSender:
         return ProducerBatch(self._settings, self._on_finished, whole)
 
     def append(self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0) -> asyncio.Future[RecordReceipt]:
-        """Add a record to the open batch. `data`, `size`: as in `EncodedRecords`. Raises what ended this sender."""
+        """Add a record to the open batch.
+
+        `data` and `size` are as in `EncodedRecords`. Raises the sender's fatal error.
+        """
         batch = self._open
         if batch is None or batch.size + size > self.max_batch_bytes:
             self.raise_if_dead()
@@ -237,7 +240,7 @@ class PartitionSender:
             raise self._fatal
 
     def unfinished(self) -> list[ProducerBatch]:
-        """All batches that are neither acknowledged nor failed yet."""
+        """Return all batches that are neither acknowledged nor failed yet."""
         return [*self._window, *self._sealed, *([self._open] if self._open is not None else [])]
 
     # -- life
@@ -266,7 +269,7 @@ class PartitionSender:
         return tasks
 
     def start_over(self) -> None:
-        """Number the next batch from 0, under another identity. Only while no batch is unfinished."""
+        """Restart the sequence at 0 under a new identity. No batch may be unfinished."""
         assert not self.unfinished()
         self._outgrown, self._identity = self._identity, None
         self._refused = True  # the first batch travels alone
@@ -279,7 +282,7 @@ class PartitionSender:
                 await self._stream()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """If a bug has ended this sender, fail its batches, so that no caller waits forever."""
+        """Fail the batches if a bug has ended the sender's task, so that no caller waits forever."""
         if task.cancelled() or (error := task.exception()) is None:
             return
         for batch in self.unfinished():
@@ -290,7 +293,7 @@ class PartitionSender:
     # -- probe
 
     async def _probe(self) -> bool:
-        """Try the first batch, alone, until it is accepted (True) or has failed for good (False)."""
+        """Send the first batch alone until it is accepted or fails permanently, and return whether it was accepted."""
         assert not self._window
         if not self._sealed:
             self.seal()
@@ -316,7 +319,8 @@ class PartitionSender:
             if not (isinstance(error, MessageTooLarge) and self._divide(batch)):
                 if isinstance(error, DeadlineExceeded) and batch.last_rejection is not None:
                     error = too_late(batch.last_rejection, self._settings.delivery_timeout_ms)
-                elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):  # the time is over
+                # The delivery timeout has expired.
+                elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):
                     error = too_late(batch.last_error or error, self._settings.delivery_timeout_ms)
                 self._give_up(batch, error)
             return False
@@ -349,7 +353,7 @@ class PartitionSender:
         return is_another and isinstance(error, UnknownProducer)
 
     def _give_up(self, batch: ProducerBatch, error: RaftmqError) -> None:
-        """The first batch failed for good: decide what happens to this batch and those behind it."""
+        """Handle the permanent failure of the first batch, and decide what happens to the batches after it."""
         if isinstance(error, (OutOfOrderSequence, FencedProducer)) or self._settings.in_transaction:
             # Acknowledged records are missing, or another producer has taken over: nothing can follow. A transaction
             # without one of its records must not be committed.
@@ -376,7 +380,10 @@ class PartitionSender:
             b.fail(Unavailable("an earlier batch failed while this one was in flight", outcome=b.outcome))
 
     def _divide(self, batch: ProducerBatch) -> bool:
-        """Split the first batch, which is too large. False: what may have been applied keeps its number."""
+        """Split the first batch, which is too large, and return whether that was possible.
+
+        It is not if a batch may have been applied, because such a batch must keep its sequence number.
+        """
         if not batch.is_divisible or any(b.outcome is not Outcome.NOT_APPLIED for b in self._sealed):
             return False
         self._next_sequence = batch.sequence or 0

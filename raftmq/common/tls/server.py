@@ -31,7 +31,7 @@ def read_pems(files: NodeFiles) -> Pems:
 
 
 def authorities_text(pems: Pems) -> str:
-    """Return the trusted authorities as ``ssl`` takes them, without the comments between them."""
+    """Return the CA certificates for ``ssl``, without the comments between them, which may not be ASCII."""
     return b"".join(block for label, block in blocks(pems.roots) if label == "CERTIFICATE").decode("ascii", "ignore")
 
 
@@ -74,11 +74,11 @@ class ServerTls:
         return certificate
 
     def expires_s(self) -> int:
-        """When the certificate in use ends, in seconds since 1970."""
+        """Return when the current certificate expires, in seconds since the Unix epoch."""
         return int(self.certificate.not_after.timestamp())
 
     def authorities(self) -> bytes:
-        """Those whose certificates are accepted, as PEM."""
+        """Return the trusted CA certificates as PEM."""
         return self._pems.roots
 
     # -- listening ---------------------------------------------------------------------------------------------------
@@ -88,7 +88,10 @@ class ServerTls:
         given = self.version
 
         def newest() -> _Configuration | None:
-            """Called by a thread of gRPC's for each new connection, while all others wait."""
+            """Return the new TLS configuration, if any.
+
+            A gRPC thread calls this for each new connection while others wait.
+            """
             nonlocal given
             if given == self.version:
                 return None
@@ -117,7 +120,7 @@ class ServerTls:
     # -- new files ---------------------------------------------------------------------------------------------------
 
     async def watch(self, changed: Callable[[], Awaitable[None]]) -> None:
-        """Take new files into use, until cancelled."""
+        """Reload the certificate files whenever they change, until cancelled."""
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             if await asyncio.to_thread(self.refresh):  # reading takes as long as the disk takes
@@ -127,7 +130,7 @@ class ServerTls:
                     self._report(error)
 
     def refresh(self) -> bool:
-        """Read the files again; whether something new is in use. Any thread may call this, one at a time."""
+        """Reread the files, and return whether new certificates are in use. Any thread may call this, one at a time."""
         try:
             pems = read_pems(self._files)
             if pems == self._pems:

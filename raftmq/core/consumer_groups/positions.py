@@ -23,13 +23,15 @@ class Consumers:
     is_awaited: bool = False
     """A group reads the partition, and has committed nothing of it yet."""
     lowest_group: str = ""
-    """The group that is furthest behind, the first by name; empty: none, or its name is not known."""
+    """The group that is furthest behind, with ties broken by name. Empty if there is none or its name is unknown."""
     slowest: Offset | None = None
-    """As `lowest`, but groups whose members read other topics by now are at `LEFT`. None: that is the same."""
+    """The same as `lowest`, except that groups that now read other topics count as `LEFT`. None if it equals
+    `lowest`.
+    """
 
     @property
     def behind(self) -> Offset | None:
-        """Where the group is that is furthest behind. None: there is none."""
+        """The offset of the group that is furthest behind, or None if there is no group."""
         return self.lowest if self.slowest is None else self.slowest
 
 
@@ -59,7 +61,7 @@ def consumers_of(
 
 
 def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offset]]:
-    """Where the group may begin in each partition that it has committed an offset of."""
+    """Yield the lowest offset at which the group may resume, for each partition with a committed offset."""
     pending = group.pending
     for key, committed in group.offsets.items():
         offset = committed.position.offset

@@ -57,7 +57,7 @@ class TopicPolicy:
     partitions: int = 3
     replication_factor: int = 3
     min_in_sync_replicas: int = 0
-    """For topics that are created without this setting and without a replication factor. 0: the majority."""
+    """The default for topics created without this setting and without a replication factor. 0 means a majority."""
     max_batch_bytes: int = 1024 * 1024
     retention_ms: int = 0
     """The retention of plain topics that are created without one; see ``CreateTopic.takes_default_retention``."""
@@ -66,7 +66,7 @@ class TopicPolicy:
     partitions_max: int = 10_000
     topics_total_max: int = 10_000
     partitions_total_max: int = 20_000
-    """The most partitions of all topics together."""
+    """The maximum number of partitions of all topics together."""
 
 
 @frozen
@@ -80,7 +80,7 @@ class CreateTopic:
     queue_groups: tuple[tuple[str, QueueSettings], ...] = ()
     """Created with the topic: name and settings of each."""
     leader: int = 0
-    """The node that is to lead all partitions, if it may get replicas. 0: leaders are spread."""
+    """The node that should lead all partitions, if it may get replicas. 0 spreads the leaders."""
     assignments: Sequence[Sequence[int]] = ()
     """The node ids of each partition. If it is empty, the controller chooses them."""
     states_retention: bool = False
@@ -103,11 +103,11 @@ class AlterTopic:
     name: str
     changes: Mapping[str, Value] = field(default_factory=dict)
     partitions: int | None = None
-    """How many the topic is to have. The request is refused if the topic has more."""
+    """The new number of partitions. The request is rejected if the topic has more."""
     replication_factor: int | None = None
     """Cannot be altered: the request is refused if the topic has another number."""
     expected_version: int = 0
-    """The request is refused unless the topic has this version. 0: any version will do."""
+    """The request is rejected unless the topic has this version. 0 accepts any version."""
     assignments: Sequence[Sequence[int]] = ()
     """The node ids of each added partition. If it is empty, the controller chooses them."""
 
@@ -154,7 +154,7 @@ def create_topic(
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
     if not request.queue_groups:
         return [created]
-    # The groups come first: to them all partitions are added ones, which they read from the first record on.
+    # The groups come first, so that they treat all partitions as added, and read them from the first record.
     return [*first_groups(image.replay(created), request.name, request.queue_groups), created]
 
 
@@ -180,14 +180,14 @@ def create_internal_topic(
 
 
 def _candidates(image: MetadataImage) -> list[Candidate]:
-    """The nodes that may get replicas: those that are not drained."""
+    """Return the nodes that may get replicas, which are those that are not drained."""
     return [Candidate(node.id, node.rack, node.fenced) for node in image.nodes.values() if not node.leaving]
 
 
 def _assigned(
     image: MetadataImage, placed: Sequence[Sequence[ReplicaId]], first: int = 0
 ) -> tuple[PartitionAssigned, ...]:
-    """New partitions, numbered from `first` on."""
+    """Return the events that assign new partitions, numbered from `first` on."""
     return tuple(
         PartitionAssigned(GroupId(image.next_group_id + number), PartitionId(first + number), tuple(replicas))
         for number, replicas in enumerate(placed)
@@ -267,8 +267,10 @@ def with_defaults(
     settings: TopicSettings, policy: TopicPolicy, replicas: int, min_in_sync_replicas: int = 0
 ) -> TopicSettings:
     """Return `settings` with each 0 that stands for a default replaced by the cluster's default.
-    `min_in_sync_replicas`: the default of the setting of that name; 0: the majority of `replicas`. Raises
-    InvalidArgument."""
+
+    `min_in_sync_replicas` is the default of that setting, where 0 means a majority of `replicas`. Raises
+    InvalidArgument.
+    """
     defaults: dict[str, Any] = {
         option.name: getattr(policy, option.name, option.default)
         for option in TOPIC_SETTINGS

@@ -47,7 +47,7 @@ from raftmq.core.raft.types import Entry, EntryKind, InitialState, Membership, R
 from raftmq.core.raft.voting import Candidate, PreCandidate
 
 LIMIT = 2**62
-"""No term or index of an honest cluster comes anywhere near."""
+"""An upper bound on terms and indexes, which no correct cluster comes near."""
 TERM_JUMP_MAX = 2**32
 """The most that a message's term may exceed the replica's own. One election per second takes a century to get there.
 Without this limit, one forged message could use up all terms, and the group could never elect again.
@@ -60,9 +60,10 @@ REPLIES = (VoteReply, AppendReply, HeartbeatReply)
 def admits(core: Core, message: Message) -> bool:
     """Whether `message` is for this replica, well formed, and from a replica that may send it.
 
-    Peers may be old, removed, misled or hostile: what cannot come from a correct replica is dropped here, so that the
-    roles may rely on the rest. Requests for votes and appends do not consult the configuration: a replica that is
-    behind may not know yet that their sender is a member (Raft, section 6). Replies do: only members are counted.
+    Peers may be outdated, removed, misconfigured or hostile. Whatever cannot come from a correct replica is dropped
+    here, so that the roles can rely on the rest. Vote requests and appends are not checked against the configuration,
+    because a lagging replica may not know yet that their sender is a member (Raft, section 6). Replies are checked, so
+    only members are counted.
     """
     if message.target != core.me or message.source == core.me or not 0 <= message.term < LIMIT:
         return False
@@ -102,7 +103,9 @@ def _indexes(*numbers: int) -> bool:
 
 
 def _entries_fit(message: AppendEntries) -> bool:
-    """Contiguous after ``prev_index``, terms that never fall nor exceed the leader's, configurations complete."""
+    """Return whether the entries follow ``prev_index`` without gaps, their terms neither decrease nor exceed the
+    leader's, and their configurations are complete.
+    """
     if (
         not _indexes(message.prev_index, message.commit_index, message.admission)
         or not 0 <= message.prev_term <= message.term
@@ -121,7 +124,7 @@ def _entries_fit(message: AppendEntries) -> bool:
 
 
 class Transitions:
-    """How roles replace each other. The one module that knows them all, so that they need not know each other.
+    """Switches between roles. Only this class knows all roles, so that they need not know each other.
 
     Each of these replaces ``core.role``: a role must do nothing more after it called one.
     """
@@ -142,19 +145,21 @@ class Transitions:
             core.heard_leader(leader)
 
     def pre_campaign(self) -> None:
-        """Ask whether an election could be won, without changing the term. Where the host has other elections to hold
-        first: wait, without the leader that was silent for too long."""
+        """Start a pre-vote, which does not change the term.
+
+        If the host has other elections to hold first, forget the silent leader and wait.
+        """
         if not self._core.campaign_allowed():
             self.follow()
             self._core.forget_leader()
-            self._core.draw_full_timer()  # also after a death: it is the host that is waited for
+            self._core.draw_full_timer()  # even after a leader's death, since the wait is for the host
             return
         standing = PreCandidate(self._core)
         self._core.set_role(standing)
         standing.start()
 
     def campaign(self, transfer: bool = False) -> None:
-        """Enter a new term and ask for votes. `transfer`: on the order of the leader."""
+        """Enter a new term and ask for votes. `transfer` means that the leader ordered the election."""
         standing = Candidate(self._core)
         self._core.set_role(standing)
         standing.start(transfer)
@@ -168,15 +173,15 @@ class Transitions:
 class RaftNode(ForcedReconfiguration):
     """One replica of a Raft group. The module docstring gives the caller's contract.
 
-    ``last_contact(member)``: the newest tick at which the host knows that `member` was alive *and agreed with this
-    replica on the present term and leader* of this group (a very old tick if never). For a follower it is asked about
-    the leader, for a leader about its followers. Its answer is merged (max) with what the core saw itself, whenever the
-    core must decide whether someone is alive: at its own deadlines and before it answers a vote.
+    ``last_contact(member)`` returns the latest tick at which the host knows that `member` was alive *and agreed with
+    this replica on the current term and leader* of this group, or a very old tick if it never did. A follower asks
+    about the leader, and a leader about its followers. The core takes the later of this tick and its own whenever it
+    must decide whether a replica is alive: at its own deadlines, and before it answers a vote request.
 
-    ``campaign_allowed()``: asked before every pre-vote. If the host says no, it calls ``campaign`` later.
+    ``campaign_allowed()`` is called before every pre-vote. If it returns False, the host calls ``campaign`` later.
 
-    ``adaptive_timeout(leader)``: how long the host would wait now for a sign of that leader, or (None) for the answers
-    of a majority. Where that is longer than the configured election timeout, it takes its place: see ``RaftConfig``.
+    ``adaptive_timeout(leader)`` returns how long the host would now wait to hear from that leader or, given None, from
+    a majority. If that is longer than the configured election timeout, it replaces it. See ``RaftConfig``.
 
     A *suspect* replica (``InitialState.suspect``: its disk may have lost synced entries) never campaigns and grants
     neither votes nor pre-votes. It is cleared when a leader of a term at or above the raised one has committed an entry
@@ -203,15 +208,15 @@ class RaftNode(ForcedReconfiguration):
 
     # -- inputs ------------------------------------------------------------------------------------------------
     def tick(self, now: Tick) -> None:
-        """Time has passed. May be called at any time; needs to be called when ``deadline()`` is reached."""
+        """Advance the clock and run due timers. Call this when ``deadline()`` is reached; extra calls are harmless."""
         self._core.advance_clock(now)
         self._core.role.tick()
 
     def set_clock(self, now: Tick) -> None:
         """Advance the clock without acting on it.
 
-        Call this before sending anything. Timeouts are counted from the core's idea of the present, and the last input
-        of an idle group was long ago.
+        Call this before sending anything. Timeouts are counted from the core's clock, which in an idle group was last
+        set long ago.
         """
         self._core.advance_clock(now)
 
@@ -235,7 +240,7 @@ class RaftNode(ForcedReconfiguration):
         core.role.step(message)
 
     def _answers_pre_vote(self, message: Message) -> bool:
-        """A granted pre-vote names the term that was asked about, which no replica has entered."""
+        """Return whether `message` grants a pre-vote. Its term is only proposed, and no replica has entered it."""
         return isinstance(message, VoteReply) and message.pre_vote and message.granted
 
     def _answer_stale(self, message: Message) -> None:
@@ -271,7 +276,7 @@ class RaftNode(ForcedReconfiguration):
     def transfer_leadership(self, target: ReplicaId, now: Tick) -> None:
         """Stop proposals, bring `target` up to date, tell it to campaign; give up after one election timeout.
 
-        Raises NotLeader, TransferRefused (unknown, learner, suspect or self).
+        Raises NotLeader, or TransferRefused if the target is unknown, a learner, suspect or this replica.
         """
         self._core.advance_clock(now)
         self._leader().transfer_leadership(target)
@@ -289,33 +294,45 @@ class RaftNode(ForcedReconfiguration):
             core.roles.pre_campaign()
 
     def leader_lost(self, now: Tick, turn: int = 0) -> None:
-        """The host has proof that the leader's process is gone. The voters that are left ask for votes in turns; all
-        replicas of a group must be given the same `turn`, which decides whose is the first."""
+        """Report that the host has proof that the leader's process is gone.
+
+        The remaining voters campaign one after another. `turn` decides which goes first, and must be the same for all
+        replicas of the group.
+        """
         self._core.advance_clock(now)
         self._core.lost_leader(turn)
 
     def member_restarted(self, member: ReplicaId, is_new_process: bool = True) -> None:
-        """The host saw a new boot count of `member`, or (not `is_new_process`) a new stream to the same one: its
-        progress goes back to probe.
+        """Report that `member` has restarted or, if not `is_new_process`, reconnected.
 
-        What it acknowledged before stays counted (it was durable), but is probed again. A new process is not in sync
-        before its first answer (``member_suspect``): its disk may have lost what the one before had synced.
+        Its progress returns to PROBE.
+
+        Its earlier acknowledgements still count, because they were durable, but it is probed again. A new process is
+        not in sync before its first response (``member_suspect``), because its disk may have lost synced entries.
         """
         if isinstance(self._core.role, Leader):
             self._core.role.member_restarted(member, is_new_process)
 
     def persisted(self, term: Term, index: LogIndex) -> None:
-        """The batches of every Ready up to the one with this mark are durable. To be called at most once for each, in
-        their order: marks may look alike, and the oldest is meant. Late or stale marks are ignored."""
+        """Report that every Ready up to the one with this mark is durable.
+
+        Call this at most once per Ready, in order, because equal marks are matched to the oldest Ready. Late or stale
+        marks are ignored.
+        """
         if self._core.durability.persisted(term, index):
             self._core.role.persisted()
 
     def nothing_to_persist(self) -> None:
-        """The newest Ready has no hard state, truncation or entries, and its mark will not come back."""
+        """Report that the latest Ready has no hard state, truncation or entries, so ``persisted`` will not be
+        called.
+        """
         self._core.durability.withdraw()
 
     def applied(self, index: LogIndex) -> None:
-        """The state machine has taken everything up to `index` (at most the commit index; never less than before)."""
+        """Report that the state machine has applied the log up to `index`.
+
+        The index must not decrease or exceed the commit index.
+        """
         self._core.applied(index)
         if isinstance(self._core.role, Leader):
             self._core.role.has_appends = True
@@ -325,12 +342,12 @@ class RaftNode(ForcedReconfiguration):
         return self._core.wants_snapshot(meta)
 
     def begin_install(self, meta: SnapshotMeta) -> bool:
-        """Whether a snapshot that was ordered a while ago is still of use. Then there may be a new Ready.
+        """Return whether a snapshot that was ordered earlier is still needed. The call may produce a new Ready.
 
-        To be asked right before the host puts it in place of the log: meanwhile the log may have caught up, and the
-        snapshot would throw away what this replica has acknowledged. It may also be of a term that this replica has
-        not heard of, which says the same as any message of that term: no log may hold an entry of a term that its
-        replica never entered, and who leads in an older one leads no more.
+        Call this just before the snapshot replaces the log. The log may have caught up meanwhile, and the snapshot
+        would then discard entries that this replica has acknowledged. The snapshot may also have a term that this
+        replica does not know yet, which has the same effect as any message of that term: no log may hold an entry of a
+        term that its replica never entered, and a leader of an older term steps down.
         """
         core = self._core
         if not core.wants_snapshot(meta):
@@ -339,12 +356,12 @@ class RaftNode(ForcedReconfiguration):
         return True
 
     def snapshot_installed(self, meta: SnapshotMeta, log: LogTerms | None = None) -> None:
-        """The snapshot that a Ready ordered (or a newer one) is durable in place of the log up to ``meta.index``.
+        """Report that the ordered snapshot, or a newer one, has durably replaced the log up to ``meta.index``.
 
-        `log`: entries up to there that came with it, and can be sent on. None: there are none.
+        `log` describes the entries that came with the snapshot and can be sent to others, or is None if there are none.
 
-        Everything that the log held is gone: it ended before the snapshot, or conflicted with it (otherwise
-        ``begin_install`` said no, and the host did nothing but call this). Readies taken before are durable too.
+        The previous log is gone entirely, since it ended before the snapshot or conflicted with it. (Otherwise
+        ``begin_install`` returned False, and the host only calls this method.) All earlier Readies are durable too.
         """
         core = self._core
         if not core.install(meta, log) and meta.index > core.commit_index:
@@ -352,7 +369,7 @@ class RaftNode(ForcedReconfiguration):
         snapshot_reply(core, meta.index)
 
     def compact(self, start_index: LogIndex) -> None:
-        """The host no longer has entries below ``start_index`` (which must not exceed applied + 1)."""
+        """Report that the host has removed the entries below ``start_index``, which must not exceed applied + 1."""
         assert start_index <= self._core.applied_index + 1, "entries that are not applied are still needed"
         self._core.log.compact(start_index)
 
@@ -373,7 +390,7 @@ class RaftNode(ForcedReconfiguration):
         return isinstance(role, Leader) and role.has_appends and bool(role.replication.targets())
 
     def ready(self) -> Ready:
-        """Hand over everything that waits."""
+        """Return all pending work as a Ready."""
         core = self._core
         role = core.role
         if isinstance(role, Leader) and role.read_round_due:
@@ -399,7 +416,7 @@ class RaftNode(ForcedReconfiguration):
         )
 
     def append_targets(self) -> Iterable[ReplicaId]:
-        """Members for whom ``next_append`` has something, in order. Empty unless leader."""
+        """Return the members for which ``next_append`` has a message, in order. Only a leader has any."""
         role = self._core.role
         if not isinstance(role, Leader):
             return ()
@@ -409,17 +426,19 @@ class RaftNode(ForcedReconfiguration):
         return targets
 
     def next_append(self, target: ReplicaId, bare: bool = False) -> AppendOrder | None:
-        """The next message to `target`; the same one again until ``sent`` was called for it. ``bare``: without entries,
-        if there is one to be sent. It may find that `target` needs a snapshot instead: then there is a new Ready."""
+        """Return the next append for `target`, which stays the same until ``sent`` is called for it.
+
+        With `bare`, the append carries no entries. If `target` needs a snapshot instead, there is a new Ready.
+        """
         role = self._core.role
         return role.replication.next_append(target, bare) if isinstance(role, Leader) else None
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
-        """The message for `order`, with `entries`: all of its range or a beginning of it, at least one."""
+        """Build the message for `order` and record it as sent. `entries` is the order's range or a non-empty prefix."""
         return self._leader().replication.sent(order, entries)
 
     def deadline(self) -> Tick | None:
-        """The next tick at which ``tick`` matters. None: only an input can change anything."""
+        """Return the next tick at which ``tick`` must be called, or None if only an input can change anything."""
         return self._core.role.deadline()
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
@@ -431,7 +450,7 @@ class RaftNode(ForcedReconfiguration):
         return self._core.role.idle_while_alive(since)
 
     def status(self) -> RaftStatus:
-        """A consistent picture of this replica."""
+        """Return a consistent view of this replica's state."""
         core = self._core
         leader = core.role if isinstance(core.role, Leader) else None
         learners = core.membership.learners
@@ -454,10 +473,10 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def terms_refused(self) -> int:
-        """Messages dropped since the start for a term that no honest cluster can have come to: they are forged."""
+        """The number of messages dropped as forged since the start, for a term that no correct cluster can reach."""
         return self._core.terms_refused
 
-    # cheap views, for the host's every round
+    # cheap views, which the host reads in every round
     @property
     def term(self) -> Term:
         return self._core.term
@@ -467,7 +486,7 @@ class RaftNode(ForcedReconfiguration):
         return self._core.role.role
 
     def leads(self, term: Term) -> bool:
-        """This replica is the leader of `term`, and that is the present one."""
+        """Return whether `term` is the current term and this replica is its leader."""
         core = self._core
         return core.role.role is Role.LEADER and core.term == term
 
@@ -481,7 +500,7 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def persisted_index(self) -> LogIndex:
-        """The end of what is known to be durable of the log as it is now."""
+        """The highest index of the current log that is known to be durable."""
         return self._core.durability.index
 
     @property
@@ -490,7 +509,7 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def heard_commit(self) -> LogIndex | None:
-        """The highest commit index that a leader has named to this process; None: none has. Not capped by this log."""
+        """The highest commit index that a leader has sent to this process, if any. It may be beyond the local log."""
         return self._core.heard_commit
 
     @property
@@ -511,15 +530,18 @@ class RaftNode(ForcedReconfiguration):
         return self._core.suspect
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """The term of the entry at `index`. None: not in the log (any more)."""
+        """Return the term of the entry at `index`, or None if it is not in the log."""
         return self._core.log.term_at(index)
 
     def membership_at(self, index: LogIndex) -> Membership | None:
-        """The configuration in force at `index`, applied or later. None: it is not known any more."""
+        """Return the configuration in force at `index` (the applied index or later), or None if it was dropped."""
         return self._core.memberships.at(index)
 
     def match_index(self, member: ReplicaId) -> LogIndex:
-        """Leader only: what `member` is known to hold durably (for itself: its own persisted index)."""
+        """Return the highest index that `member` holds durably, which for the leader is its persisted index.
+
+        Only a leader may call this.
+        """
         return self._leader().match_index(member)
 
     def voter_matches(self) -> Mapping[ReplicaId, LogIndex]:
@@ -527,11 +549,14 @@ class RaftNode(ForcedReconfiguration):
         return self._leader().voter_matches
 
     def member_suspect(self, member: ReplicaId) -> bool:
-        """Leader only: whether `member` called itself suspect, or has not answered since it restarted."""
+        """Return whether `member` reported itself suspect or has not responded since it restarted.
+
+        Only a leader may call this.
+        """
         progress = self._leader().replication.get(member)
         return progress is not None and progress.suspect
 
     def can_serve(self) -> bool:
-        """Leader, and its own term's no-op is committed AND applied."""
+        """Whether this replica is the leader and the no-op of its term is both committed and applied."""
         role = self._core.role
         return isinstance(role, Leader) and role.can_serve

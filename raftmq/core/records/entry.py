@@ -53,7 +53,7 @@ class CorruptEntry(ValueError):
 
 
 def crc32c(data: bytes) -> int:
-    """CRC-32C (Castagnoli, RFC 3720) of `data`."""
+    """Return the CRC-32C (Castagnoli, RFC 3720) of `data`."""
     return int(google_crc32c.value(data))
 
 
@@ -81,7 +81,7 @@ class LogEntry:
 
     @property
     def size(self) -> int:
-        """Bytes that it costs in a frame."""
+        """The number of bytes that the entry takes in a frame."""
         return len(self.row) + len(self.payload)
 
     @property
@@ -146,12 +146,14 @@ def next_chain(previous_chain: bytes, fixed: bytes, inline: bytes) -> bytes:
 
 
 def chain_follows(previous_chain: bytes, entry: LogEntry) -> bool:
-    """True where `entry` was sealed on top of a log whose chain is `previous_chain`."""
+    """Return whether `entry` was sealed on top of a log whose chain hash is `previous_chain`."""
     return next_chain(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain
 
 
 def decode(row: bytes, payload: bytes | None) -> LogEntry:
-    """The entry of a row and its payload; ``payload=None`` for a scan of headers (``payload`` is then empty).
+    """Decode an entry from its row and payload.
+
+    To scan headers only, pass ``payload=None``, which gives an empty payload.
 
     Raises CorruptEntry when a length, a checksum or a number does not fit.
     """

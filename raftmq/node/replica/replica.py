@@ -221,7 +221,7 @@ class Replica:
 
     @property
     def checkpoints_from(self) -> int | None:
-        """See ``LogEnd.checkpoints_from``."""
+        """The log tick at the start of the term, if time before it may be missing. See ``LogEnd.checkpoints_from``."""
         return self._end.checkpoints_from
 
     def voters(self) -> tuple[ReplicaId, ...]:
@@ -233,7 +233,7 @@ class Replica:
         return own if self.leadership is None else earlier(own, self.leadership.deadline())
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Like ``RaftNode.idle_while_alive``, but also empty while a producer is waiting with a deadline."""
+        """Return ``RaftNode.idle_while_alive``, or [] while out of service or a producer waits with a deadline."""
         waits = self.is_out_of_service or (self.leadership is not None and self.leadership.deadline() is not None)
         return [] if waits else self.node.idle_while_alive(since)
 
@@ -256,7 +256,7 @@ class Replica:
         )
 
     def entry(self, index: LogIndex) -> LogEntry | None:
-        """The entry at `index` if it is in memory."""
+        """Return the entry at `index` if it is in memory."""
         return self.tail.get(index)
 
     def forget_member(self, member: ReplicaId, is_new_process: bool) -> None:

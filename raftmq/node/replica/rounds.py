@@ -15,7 +15,7 @@ AT_ONCE = 16
 """Number of waiting groups that retry per link and round."""
 
 HasRoom = Callable[[NodeId, Channel, int], bool]
-"""``interfaces.Transport.has_room``."""
+"""The signature of ``interfaces.Transport.has_room``."""
 
 
 class LinkFlowControl:

@@ -43,7 +43,7 @@ class Pages:
     def __init__(
         self, observed: NodeParts, further: AddRoutes | None = None, profile: ListenerProfile = DEFAULT_PROFILE
     ) -> None:
-        """`further` adds the routes of other pages."""
+        """Create the pages. `further` adds the routes of other pages."""
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._own)

@@ -56,7 +56,7 @@ class Figure:
 
     @property
     def against(self) -> str:
-        """The ratio and what it is one to; empty without a floor."""
+        """The ratio to the baseline as text, with the baseline's name and value, or "" without a baseline."""
         if self.floor is None or self.ratio is None:
             return ""
         return f"{self.ratio:.2f} of {self.floor.name} ({number(self.floor.value)} {self.unit})"
@@ -153,7 +153,7 @@ def latency_panel(title: str, samples: Sequence[Sample], began: float) -> Panel:
 
 
 def number(value: float) -> str:
-    """Three digits that mean something, and no more than the number has."""
+    """Format a number with three significant digits, or fewer if it has no more."""
     if value == int(value):
         return f"{int(value):,}"
     if abs(value) < 10:
