@@ -17,7 +17,9 @@ from tools.manual.sources import BrokenLinks, collect
 
 
 def test_every_key_of_cluster_yml_is_described() -> None:
-    assert set(SECTIONS.values()) == set(models.Model.__subclasses__())
+    assert set(SECTIONS.values()) == {
+        model for model in models.Model.__subclasses__() if model.__module__.startswith("raftmq.config.")
+    }
     for model in SECTIONS.values():
         assert set(dict(attribute_docstrings(model))) == set(model.model_fields), model
 

@@ -133,16 +133,15 @@ def _acl(acl: AclDefinition) -> Iterator[Resource]:
         )
 
 
-def exchange_settings(kind: int, alternate: str) -> dict[str, Value]:
-    name = exchanges_pb2.ExchangeKind.Name(kind)  # type: ignore[arg-type]
+def exchange_settings(kind: exchanges_pb2.ExchangeKind.ValueType, alternate: str) -> dict[str, Value]:
+    name = exchanges_pb2.ExchangeKind.Name(kind)
     return {"type": name.removeprefix("EXCHANGE_KIND_").lower(), "alternate": alternate}
 
 
 def _exchange(name: str, exchange: ExchangeDefinition) -> Iterator[Resource]:
     check_name(key := own_name(name), "name", "an exchange")
-    request = exchanges_pb2.DeclareExchangeRequest(
-        name=key, kind=f"EXCHANGE_KIND_{exchange.type.upper()}", alternate_exchange=own_name(exchange.alternate)
-    )
+    kind = exchanges_pb2.ExchangeKind.Value(f"EXCHANGE_KIND_{exchange.type.upper()}")
+    request = exchanges_pb2.DeclareExchangeRequest(name=key, kind=kind, alternate_exchange=own_name(exchange.alternate))
     settings = exchange_settings(request.kind, request.alternate_exchange)
     yield Resource(f"exchange {name}", ("exchange", key), rpc.DECLARE_EXCHANGE, _fixed(request), settings)
 

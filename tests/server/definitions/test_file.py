@@ -18,7 +18,7 @@ from raftmq.server.definitions.resources import load_resources
         ("topcis: {}", "did you mean 'topics'?"),
         ("topics: {a: {partitons: 1}}", "topics.a.partitons: unknown key; did you mean 'partitions'?"),
         ("topics: {a: {settings: {retension: 1d}}}", "did you mean retention_ms?"),
-        ("topics: {a: {settings: {max_batch_bytes: 1GiB}}}", "allowed are 1KiB to 8MiB"),
+        ("topics: {a: {settings: {max_batch_bytes: 1GiB}}}", "max_batch_bytes is 1GiB"),
         ("topics: {a: {queue_groups: {g: {lease: soon}}}}", "topics.a.queue_groups.g: lease_ms is a number"),
         ("topics: {a b: }", "topics.a b: "),
         ("topics: {a: {queue_groups: {g: {dead_letter_topic: a}}}}", "cycle: a -> a"),
