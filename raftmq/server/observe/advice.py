@@ -12,6 +12,10 @@ ADVICE = {
         "The node keeps using its current certificates until they expire, and rereads the files every few seconds. "
         "'raftmq certs list' shows what the files contain."
     ),
+    "listener without TLS": (
+        "Anyone on this listener's network can read the messages and sessions of its clients, and with "
+        "'allow_plain_text_passwords' their passwords. Keep it on a private network, or remove its 'tls: false'."
+    ),
     "every user of this machine can read the key of this node": (
         "Anyone with the key can impersonate this node. Run 'chmod o= FILE', and 'raftmq certs renew' if others may "
         "have read it."
@@ -27,6 +31,15 @@ ADVICE = {
     "keys of an issuer cannot be read": (
         "Its tokens are verified with the keys that were last read, and rejected if there are none. Check this "
         "issuer's 'keys' in cluster.yml, and that the node can reach that address."
+    ),
+    # -- the definitions file
+    "definition differs": (
+        "The resource keeps its settings, because the definitions file never changes what exists. Update the file, or "
+        "change the resource with 'raftmq topic alter' or 'raftmq queue set'."
+    ),
+    "definitions cannot be applied": (
+        "The node serves clients and keeps retrying. If the reason is in the file, correct it and run 'raftmq "
+        "definitions apply FILE'. The node rereads the file when it restarts."
     ),
     # -- AMQP and SQS
     "amqp consumers cancelled": (

@@ -1,0 +1,72 @@
+"""``raftmq definitions`` applies a file of topics, queues, exchanges, users and ACLs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.core.metadata.features import NEW_CLUSTER
+from raftmq.errors import PermissionDenied
+from raftmq.node.broker.rpc import DESCRIBE_CLUSTER, Rpc
+from raftmq.server.definitions.applying import State, apply_resources
+from raftmq.server.definitions.resources import load_resources
+from raftmq.v1 import cluster_pb2
+
+app = typer.Typer(help="Create the topics, queues, exchanges, users and ACLs that a file lists.", no_args_is_help=True)
+
+
+@app.callback()
+def _group() -> None:
+    """Keep 'apply' a subcommand while it is the only one."""
+
+
+class _Calls(ClientPart):
+    async def call(self, method: Rpc[Any, Any], request: Any) -> Any:
+        service, _, name = method.name.removeprefix("/raftmq.v1.").partition("/")
+        send = self._read if name.startswith(("List", "Describe")) else self._write
+        return await send(lambda node: getattr(getattr(node, service.lower()), name), request, DEFAULT_TIMEOUT_MS)
+
+
+@app.command()
+@client_command
+async def apply(
+    target: Target,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The definitions file.", show_default=False)],
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show what is missing or different without changing anything.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Create everything in the file that the cluster does not have yet.
+
+    The command is safe to repeat, and never changes or deletes anything. If something exists with other settings or
+    cannot be created, the rest is still created and the exit code is 4.
+    """
+    resources = load_resources(file)
+    async with target.client() as client:
+        call = _Calls(client._router).call
+        version = NEW_CLUSTER
+        with suppress(PermissionDenied):  # Then queues get the newest settings, which an older cluster rejects.
+            request = cluster_pb2.DescribeClusterRequest(without_topics=True)
+            version = (await call(DESCRIBE_CLUSTER, request)).version.version
+        results = await apply_resources(call, resources, version, dry_run=dry_run)
+    counts = Counter(result.state for result in results)
+    rows = [{"resource": one.resource.title, "state": one.state.value, "detail": one.detail} for one in results]
+    if as_json:
+        output.show_json(rows)
+    else:
+        for row in rows:
+            if row["state"] != State.UNCHANGED.value:
+                output.say(f"{row['state']:<9} {row['resource']}{row['detail'] and ': '}{row['detail']}")
+        output.notice(", ".join(f"{count} {state.value}" for state, count in counts.items()) or "the file is empty")
+    if counts[State.DIFFERENT] or counts[State.FAILED]:
+        hint = "'raftmq topic alter' and 'raftmq queue set' change existing settings" if counts[State.DIFFERENT] else ""
+        raise CommandError("the cluster does not match the file", hint=hint, code=ExitCode.REFUSED)
