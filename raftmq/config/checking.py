@@ -65,7 +65,7 @@ def _of_problem(problem: str, text: str) -> Finding:
 def _finding(severity: Severity, message: str, root: yaml.Node | None) -> Finding:
     key, _, rest = message.partition(": ")
     if _steps(key)[0] in ClusterConfig.model_fields or _child(root, key):
-        return Finding(severity, _line(root, key), key, rest)
+        return Finding(severity, line_of(root, key), key, rest)
     return Finding(severity, None, "", message)
 
 
@@ -74,7 +74,7 @@ def _steps(key: str) -> list[str | int]:
     return [int(index) if index else name for index, name in re.findall(r"\[(\d+)\]|([^.\[\]]+)", key)] or [key]
 
 
-def _line(root: yaml.Node | None, key: str) -> int | None:
+def line_of(root: yaml.Node | None, key: str) -> int | None:
     """Return the line of a key or, if the key is missing, the line of the section that lacks it."""
     if whole := _child(root, key):  # an unknown key whose name contains dots
         return whole[1].line + 1

@@ -8,13 +8,16 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Literal, NamedTuple, Self
+from typing import Annotated, Any, Literal, NamedTuple, Self, get_args
 
-import yaml
 from pydantic import Field, ValidationError, model_validator
 
 from raftmq.config import ClusterConfig, Limits
+from raftmq.config.checking import line_of
+from raftmq.config.keys import suggestion
+from raftmq.config.reading import compose, parse_yaml
 from raftmq.testing.chaos.application.plan import ApplicationPlan
+from raftmq.testing.chaos.mistakes import problems_of
 from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeApplication, StrikeWorkers, Targeted, Timed
 from raftmq.testing.chaos.units import IN_MILLISECONDS, IN_SECONDS
 from raftmq.testing.history import properties
@@ -31,11 +34,18 @@ TIMEOUTS = (
 
 
 class ExperimentError(Exception):
-    """An experiment file is invalid. ``problems`` has one line per error, starting with its path in the file."""
+    """An experiment file is invalid.
 
-    def __init__(self, source: str, problems: Sequence[str]) -> None:
+    ``problems`` has one text per error, which starts with the path of its key. The message also gives the line of each
+    key in `text`, the contents of the file.
+    """
+
+    def __init__(self, source: str, problems: Sequence[str], text: str = "") -> None:
         self.problems = tuple(problems)
-        super().__init__("\n  ".join([f"{source} cannot be used:", *problems]))
+        root = compose(text)
+        lines = [(line_of(root, problem.partition(": ")[0]), problem) for problem in problems]
+        shown = [problem if line is None else f"{source}:{line}: {problem}" for line, problem in lines]
+        super().__init__("\n  ".join([f"{source} cannot be used:", *shown]))
 
 
 class ClusterPlan(Model):
@@ -307,6 +317,13 @@ WorkloadPlan = Annotated[
 ]
 
 
+def _by_tag(union: Any, tag: str) -> dict[str, type[Model]]:
+    return {get_args(model.model_fields[tag].annotation)[0]: model for model in get_args(get_args(union)[0])}
+
+
+VARIANTS = {"workloads": _by_tag(WorkloadPlan, "workload"), "faults": _by_tag(FaultPlan, "fault")}
+"""The model of each kind of workload and fault, by its name."""
+
 _QUEUE = ("queue-tokens", "queue-no-vanish", "queue-attempts", "queue-counts")
 _GROUP = ("group-offsets", "group-progress", "group-delivered")
 
@@ -451,7 +468,7 @@ class Experiment(Model):
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
         problems = [
-            f"{key}[{i}]: there is no check '{name}'; there are {', '.join(properties.NAMES)}"
+            f"{key}[{i}]: there is no check '{name}'; {suggestion(name, properties.NAMES)}"
             for key, names in (("checks", self.checks), ("also", self.also))
             for i, name in enumerate(names)
             if name not in properties.NAMES
@@ -499,7 +516,7 @@ class Experiment(Model):
             return
         instances = {process.name: process.instances for process in self.application.processes}
         if plan.process is not None and plan.process not in instances:
-            yield f".process: there is no process '{plan.process}'; there are: {', '.join(instances)}"
+            yield f".process: there is no process '{plan.process}'; {suggestion(plan.process, instances)}"
         elif plan.count > (most := instances[plan.process] if plan.process else sum(instances.values())):
             yield f".count: must be at most {most}, the number of instances"
 
@@ -547,7 +564,7 @@ def find(name: str) -> Path:
         return Path(name)
     known = available()
     if name not in known:
-        raise ExperimentError(name, [f"there is no experiment of this name; there are: {', '.join(sorted(known))}"])
+        raise ExperimentError(name, [f"there is no experiment of this name; {suggestion(name, sorted(known))}"])
     return known[name]
 
 
@@ -569,13 +586,13 @@ def load(path: Path) -> Experiment:
 def parse(text: str, *, source: str) -> Experiment:
     """Parse and validate the text of an experiment file. Raises ExperimentError if it is invalid."""
     try:
-        document = yaml.safe_load(text)
-    except yaml.YAMLError as error:
-        raise ExperimentError(source, [" ".join(str(error).split())]) from error
+        document = parse_yaml(text)
+    except ValueError as error:
+        raise ExperimentError(source, [str(error)]) from error
     try:
         return Experiment.model_validate(document)
     except ValidationError as error:
-        raise ExperimentError(source, list(_explain(error))) from error
+        raise ExperimentError(source, problems_of(error, Experiment, VARIANTS), text) from error
 
 
 def changed(experiment: Experiment, changes: Mapping[str, object]) -> Experiment:
@@ -583,11 +600,6 @@ def changed(experiment: Experiment, changes: Mapping[str, object]) -> Experiment
     try:
         return Experiment.model_validate(experiment.model_dump(mode="json") | dict(changes))
     except ValidationError as error:
-        raise ExperimentError(f"{experiment.name}, changed like this,", list(_explain(error))) from error
-
-
-def _explain(error: ValidationError) -> Iterable[str]:
-    for detail in error.errors():
-        path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in detail["loc"]).lstrip(".")
-        message = detail["msg"].removeprefix("Value error, ")
-        yield from (f"{path}: {line}" if path else line for line in message.splitlines())
+        raise ExperimentError(
+            f"{experiment.name}, changed like this,", problems_of(error, Experiment, VARIANTS)
+        ) from error

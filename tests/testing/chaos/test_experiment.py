@@ -29,35 +29,46 @@ def test_every_shipped_experiment_can_be_used(path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("faults: [{fault: kil, at: 1}]", "faults[0]: Input tag 'kil'"),
-        ("faults: [{fault: kill, at: 1, targt: leader}]", "faults[0].kill.targt: Extra inputs are not permitted"),
-        ("faults: [{fault: kill}]", "faults[0].kill: say either 'at' or 'repeat'"),
+        ("faults: [{fault: kil, at: 1}]", "faults[0].fault: there is no fault 'kil'; did you mean 'kill'?"),
+        ("faults: [{fault: kill, at: 1, targt: leader}]", "faults[0].targt: unknown key; did you mean 'target'?"),
+        ("faults: [{fault: kill}]", "faults[0]: set either 'at' or 'repeat'"),
         ("faults: [{fault: kill, at: 99, lasts: 1}]", "faults[0]: begins at 99.0 s, after the end of the load at 30 s"),
         ("faults: [{fault: kill, at: 1, target: 4}]", "faults[0].target: there is no node 4"),
         (
             "faults: [{fault: die, at: 1, where: before-write}]",
-            "faults[0].die: where: 'before-write' is before a certain",
+            "faults[0]: where: 'before-write' needs the key 'write'",
         ),
         (
             "faults: [{fault: die, at: 1, where: in-write, write: hard-state}]",
-            "faults[0].die: where: 'in-write' is for",
+            "faults[0]: where: 'in-write' applies to any write",
         ),
         (
             "cluster: {nodes: 2}\nfaults: [{fault: die, at: 1, write: log-truncation}]",
             "faults[0]: 'die' needs 3 nodes or more",
         ),
-        ("checks: [no-lost-writes]", "checks[0]: there is no check 'no-lost-writes'"),
+        ("checks: [no-lost-writes]", "checks[0]: there is no check 'no-lost-writes'; did you mean 'no-lost-write'?"),
         (
             "workloads: [{workload: work-queue}]\nfaults: [{fault: workers, at: 1}]",
             "faults[0]: no workload here has 'processes: true'",
         ),
         ("workloads: []", "workloads: an experiment needs at least one workload"),
-        ("cluster: {nodes: 0}", "cluster.nodes: Input should be greater than or equal to 1"),
-        ("duration: soon", "duration: Input should be a valid number"),
-        ("nam: x", "nam: Extra inputs are not permitted"),
+        ("cluster: {nodes: 0}", "cluster.nodes: 0 should be greater than or equal to 1"),
+        ("duration: soon", "duration: 'soon' is not a duration"),
+        ("faults: [{fault: kill, at: 1, target: ledr}]", "faults[0].target: 'ledr' is not a valid value; did you mean"),
+        ("faults: [{fault: kill, at: 1, target: 0}]", "faults[0].target: 0 should be greater than or equal to 1"),
+        ("faults: [{fault: kill, at: 1, target: coordinator}]", "faults[0].target: no workload has a consumer group"),
+        ("faults: [{at: 1}]", "faults[0]: the key 'fault' is required"),
+        ("faults: [kill]", "faults[0]: must be a mapping"),
+        ("faults: {fault: kill}", "faults: must be a list"),
+        (
+            "application: {check: x, processes: [{name: a, comand: b}]}",
+            "application.processes[0].comand: unknown key",
+        ),
+        ("name: again", "line 3, column 1: the key 'name' appears twice"),
+        ("nam: x", "nam: unknown key; did you mean 'name'?"),
         (
             "faults: [{fault: kill, repeat: {begin: 5, end: 4, lasts: [1, 2], pause: [1, 2]}}]",
-            "faults[0].kill.repeat: begin, 5.0, must be before end, 4.0",
+            "faults[0].repeat: begin, 5.0, must be before end, 4.0",
         ),
     ],
 )
@@ -66,6 +77,16 @@ def test_a_mistake_is_told_with_its_path(text: str, problem: str) -> None:
         parse(MINIMAL + text, source="x.yml")
     assert any(line.startswith(problem) for line in refused.value.problems), refused.value.problems
     assert "x.yml cannot be used" in str(refused.value)
+
+
+def test_each_mistake_is_reported_once_with_its_line() -> None:
+    text = MINIMAL + "faults:\n  - {fault: kill, at: 1}\n  - fault: pause\n    at: 5 sec\n    target: foller\n"
+    with pytest.raises(ExperimentError) as refused:
+        parse(text, source="x.yml")
+    assert str(refused.value).splitlines()[1:] == [
+        "  x.yml:6: faults[1].at: '5 sec' is not a duration, such as 500ms, 5s, 15m or 2h",
+        "  x.yml:7: faults[1].target: 'foller' is not a valid value; did you mean 'follower'?",
+    ]
 
 
 def test_durations_take_units() -> None:

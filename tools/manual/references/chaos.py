@@ -5,8 +5,8 @@ from __future__ import annotations
 import inspect
 import json
 import re
-from collections.abc import Collection, Iterator
-from typing import Any, Literal, get_args, get_origin
+from collections.abc import Collection
+from typing import Any, Literal, cast, get_args, get_origin
 
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
@@ -38,13 +38,13 @@ def reference_page() -> str:
     for title, model in SECTIONS.items():
         blocks += [f"## {title}", _prose(model.__doc__), _keys(model)]
     blocks.append("## Workloads")
-    for name, model in _members(experiment.WorkloadPlan, "workload"):
-        brought = ", ".join(f"`{one}`" for one in experiment.properties_of(model.model_validate({"workload": name})))
+    for name, model in experiment.VARIANTS["workloads"].items():
+        brought = ", ".join(f"`{one}`" for one in experiment.properties_of(cast(Any, model)(workload=name)))
         blocks += [f"### Workload `{name}`", _prose(model.__doc__), _keys(model, {"workload"})]
         blocks.append(f"With its defaults, it adds the properties {brought}." if brought else "")
     blocks += ["## Faults", "Every fault has these keys.", _keys(plans.Timed), "These are the keys of `repeat`."]
     blocks += [_keys(plans.Repeat), "A fault with a `target` also has these keys.", _keys(plans.Targeted, _TIMING)]
-    for name, model in _members(plans.FaultPlan, "fault"):
+    for name, model in experiment.VARIANTS["faults"].items():
         blocks += [
             f"### Fault `{name}`",
             _prose(model.__doc__),
@@ -58,11 +58,6 @@ def reference_page() -> str:
 
 
 _TIMING = set(plans.Timed.model_fields)
-
-
-def _members(union: Any, tag: str) -> Iterator[tuple[str, Any]]:
-    for model in get_args(get_args(union)[0]):
-        yield get_args(model.model_fields[tag].annotation)[0], model
 
 
 def _keys(model: type[BaseModel], without: Collection[str] = ()) -> str:

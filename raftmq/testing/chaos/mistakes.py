@@ -1,0 +1,82 @@
+"""Explains the validation errors of an experiment file in the words of ``raftmq config check``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from pydantic import BaseModel, ValidationError
+from pydantic_core import ErrorDetails
+
+from raftmq.config.keys import item_type, keys_of, suggestion
+from raftmq.config.reading import explain
+
+Location = tuple[int | str, ...]
+Variants = Mapping[str, Mapping[str, type[BaseModel]]]
+"""For each list whose items come in several kinds, such as ``faults``, the model of each kind."""
+
+
+def problems_of(error: ValidationError, root: type[BaseModel], variants: Variants) -> list[str]:
+    """Return one line per mistake, which begins with the path of its key."""
+    by_key: dict[Location, tuple[Any, list[ErrorDetails]]] = {}
+    for detail in error.errors():
+        if detail["type"] == "too_short" and detail["input"]:
+            continue  # the list is too short only because its items are invalid
+        location, section = _resolve(detail["loc"], root, variants)
+        by_key.setdefault(location, (section, []))[1].append(detail)
+    return [
+        line
+        for location, (section, details) in by_key.items()
+        for line in explain(_reworded(location, section, details, variants), root)
+    ]
+
+
+def _resolve(location: Location, root: type[BaseModel], variants: Variants) -> tuple[Location, Any]:
+    """Return a location without the steps that name a member of a union, and the section that holds its last key."""
+    steps: list[int | str] = []
+    section: Any = root
+    kind: Any = root
+    for position, step in enumerate(location):
+        if position == 2 and location[0] in variants:
+            kind = variants[str(location[0])][str(step)]
+        elif item_type(kind) or keys_of(kind):
+            steps.append(step)
+            section, kind = kind, item_type(kind) or keys_of(kind).get(str(step))
+        else:
+            break
+    return tuple(steps), section
+
+
+def _reworded(location: Location, section: Any, details: Sequence[ErrorDetails], variants: Variants) -> ErrorDetails:
+    """Return one error for a key. A key that has several types has one error for each of them."""
+    detail = next((one for one in details if one["type"] != "literal_error"), details[0])
+    given, context = detail["input"], detail.get("ctx", {})
+    words = [
+        word
+        for one in details
+        if one["type"] == "literal_error"
+        for word in re.findall(r"'([^']+)'", one["ctx"]["expected"])
+    ]
+    if detail["type"] == "extra_forbidden":
+        text = f"unknown key; {suggestion(str(location[-1]), keys_of(section))}"
+    elif detail["type"] == "union_tag_invalid":
+        key, known = context["discriminator"].strip("'"), variants[str(location[0])]
+        location, text = (*location, key), f"there is no {key} '{context['tag']}'; {suggestion(context['tag'], known)}"
+    elif detail["type"] == "union_tag_not_found":
+        text = f"the key {context['discriminator']} is required"
+    elif words and isinstance(given, str):
+        text = f"'{given}' is not a valid value; {suggestion(given, words)}"
+    elif detail["type"] in _TEXTS:
+        text = _TEXTS[detail["type"]]
+    else:
+        return {**detail, "loc": location}
+    return {"type": "value_error", "loc": location, "msg": text, "input": given, "ctx": {"error": text}}
+
+
+_TEXTS = {
+    "too_short": "must not be empty",
+    "tuple_type": "must be a list",
+    "model_type": "must be a mapping of keys to values",
+    "model_attributes_type": "must be a mapping of keys to values",
+}
