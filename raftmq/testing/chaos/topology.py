@@ -12,6 +12,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, Defaults, Timeouts
 from raftmq.config.certificates import closed
 from raftmq.config.models import ADMIN_FILE
+from raftmq.config.source import OVERRIDE_PREFIX
 from raftmq.core.raft.membership import majority
 from raftmq.testing.chaos.experiment import TIMEOUTS, ClusterPlan
 from raftmq.testing.history.launcher import HOST, Processes, entry, free_ports
@@ -159,6 +160,8 @@ _LAUNCHER = """\
 # Starts one node as the experiment wants it: $5 is its number, $5.env what is to be set before.
 # This process becomes the node: its pid and its arguments stay.
 here=$(dirname "$0")
+# The user's overrides could point the node at ports or data that are not the experiment's.
+unset $(env | sed -n 's/^\\({prefix}[A-Za-z0-9_]*\\)=.*/\\1/p') _
 [ -e "$here/$5.env" ] && . "$here/$5.env"
 exec "{python}" "$@"
 """
@@ -174,7 +177,7 @@ class Launcher:
         self._directory = directory
         directory.mkdir(parents=True, exist_ok=True)
         self.path = directory / "launch"
-        self.path.write_text(_LAUNCHER.format(python=python))
+        self.path.write_text(_LAUNCHER.format(python=python, prefix=OVERRIDE_PREFIX))
         self.path.chmod(0o755)
 
     def set(self, node: NodeId, lines: Iterable[str]) -> None:

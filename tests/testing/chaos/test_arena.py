@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -20,3 +21,10 @@ def test_a_node_is_started_with_its_own_settings(tmp_path: Path) -> None:
 
     assert said(1) == "-m raftmq serve --node 1"
     assert said(2) == "-m raftmq serve --node 2 two"
+
+
+def test_a_node_does_not_inherit_configuration_overrides(tmp_path: Path) -> None:
+    variables = {"PATH": os.defpath, "RAFTMQ_CFG_NODES__1__DATA": "/srv/raftmq", "RAFTMQ_DEBUG": "1"}
+    command = [str(Launcher(tmp_path, "/usr/bin/env").path)]
+    inherited = subprocess.run(command, env=variables, capture_output=True, text=True, check=True).stdout
+    assert [line for line in inherited.splitlines() if line.startswith("RAFTMQ_")] == ["RAFTMQ_DEBUG=1"]
