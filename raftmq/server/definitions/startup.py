@@ -41,8 +41,8 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
             results = await apply_resources(
                 partial(context.call, retry=True), resources, controller.image.cluster_version
             )
-        except RaftmqError as error:
-            failure = str(error)
+        except Exception as error:  # noqa: BLE001  nobody awaits this task, so every error must reach the log
+            failure = str(error) if isinstance(error, RaftmqError) else repr(error)
         else:
             for result in results:
                 if result.state is State.CREATED:
