@@ -39,9 +39,9 @@ async def test_topics_and_records(page: Page) -> None:
         await user.fill("Name", "orders")
         await user.fill("Partitions", "2")
         assert "raftmq topic create orders --partitions 2" in await user.do("Create")
-        await user.reads("No records here")
+        await user.reads("No records")
     async with user.job():
-        await page.get_by_role("combobox", name="Find").fill("ord")
+        await page.get_by_role("combobox", name="Search").fill("ord")
         await user.click(page.get_by_role("option", name="orders topic"))
         await user.fill("Key", "<b>7</b>")
         await user.fill("Value", HOSTILE)
@@ -52,11 +52,11 @@ async def test_topics_and_records(page: Page) -> None:
         await user.find("<b>7</b>", "Key <b>7</b>")
         await user.follow("orders")
         await expect(page.locator("pre")).to_have_text(HOSTILE)
-        await user.reads("committed: on the disks of most of its replicas")
+        await user.reads("committed on a majority of its replicas")
     assert await page.locator("main img, main script, main i").count() == 0
     assert await page.title() == "orders · integration · raftmq"
 
-    await page.get_by_role("button", name="Publish again, changed").click()
+    await page.get_by_role("button", name="Edit and republish").click()
     await user.fill("Value", '{"total": 12345678901234567890.10}')
     await user.do("Publish")
     await page.get_by_role("cell", name="total").click()
@@ -68,7 +68,7 @@ async def test_topics_and_records(page: Page) -> None:
 
     await user.follow("Settings")
     await user.fill("retention_ms", "7d")
-    assert "Older records are removed" in await user.do("Save")
+    assert "Older records will be deleted" in await user.do("Save")
     await user.reads("retention 7 days")
 
 
@@ -77,41 +77,41 @@ async def test_dead_letters(page: Page, api: Api) -> None:
     await api.park("mails", "mailer", "TEMPLATE", HOSTILE, 3)
     await api.park("mails", "mailer", "ADDRESS", "550", 2)
     await api.park("mails", "mailer", "ADDRESS", "", 2)
-    user, concern = Visitor(page), page.get_by_role("link", name="dead letters in mailer")
+    user, alert = Visitor(page), page.get_by_role("link", name="dead letters in mailer")
     async with user.job():
-        await user.click(concern)
+        await user.click(alert)
         await user.follow("0@1")
         await expect(page.locator("pre")).to_have_text("mail 1")
         await user.reads("delivered to w-7")
-    await page.get_by_role("button", name="Correct").click()
-    await user.fill("Value", "mended")
-    await user.do("Send corrected")
-    await user.reads("Published as mails/0@7. 1 dead letter is dropped.")
-    for position, deed in (("0@0", "Drop"), ("0@2", "Deliver again")):
+    await page.get_by_role("button", name="Edit", exact=True).click()
+    await user.fill("Value", "fixed")
+    await user.do("Publish edited message")
+    await user.reads("Published as mails/0@7. Dropped 1 dead letter.")
+    for position, action in (("0@0", "Drop"), ("0@2", "Redrive")):
         async with user.job():
-            await user.click(concern)
-            await user.click(page.get_by_role("row", name=position).get_by_role("link", name=f"{deed} …"))
-            assert (await user.confirm(deed)).startswith("1 dead letter is")
+            await user.click(alert)
+            await user.click(page.get_by_role("row", name=position).get_by_role("link", name=f"{action} …"))
+            assert (await user.confirm(action)).startswith("1 dead letter will be")
     assert await api.causes("mails", "mailer") == {"ADDRESS: 550": 2, "ADDRESS: ": 2}
 
-    await page.get_by_role("row", name="ADDRESS – 2").get_by_role("button", name="Choose").click()
+    await page.get_by_role("row", name="ADDRESS – 2").get_by_role("button", name="Select").click()
     async with page.expect_download() as saved:
         await page.get_by_role("button", name="Export").click()
     lines = (await (await saved.value).path()).read_text().splitlines()
     assert [json.loads(line)["value"] for line in lines] == ["mail 5", "mail 6"]
     question = page.get_by_role("group", name="Drop")
     await page.get_by_role("button", name="Drop …").click()
-    await expect(question).to_contain_text("2 dead letters are dropped")
+    await expect(question).to_contain_text("2 dead letters will be dropped")
     await api("Queue.Redrive", topic="mails", group="mailer", partition=0, filter={"offsets": [5]})
     await question.get_by_role("button", name="Drop", exact=True).click()
-    await user.reads("Things have changed since you were asked")
-    await expect(question).to_contain_text("1 dead letter is dropped")
+    await user.reads("The plan was out of date")
+    await expect(question).to_contain_text("1 dead letter will be dropped")
     await user.fill("Last error contains", "550")
-    assert await question.count() == 0, "another form, and the question is taken back"
+    assert await question.count() == 0, "editing a field closes the confirmation"
     assert await api.causes("mails", "mailer") == {"ADDRESS: 550": 2, "ADDRESS: ": 1}
 
     await user.do("Pause")
-    await user.reads("it is paused")
+    await user.reads("the queue is paused")
     async with user.job():
         await user.do("Resume")
         await expect(page.get_by_role("link", name="is paused")).to_have_count(0)
@@ -126,8 +126,8 @@ async def test_groups_exchanges_and_queue_groups(page: Page, api: Api) -> None:
     async with user.job():
         await user.follow("Consumer groups")
         await user.follow(name)
-        await user.reads("it has no members, and records wait")
-    assert "2 records are read again" in await user.do("Reset offsets")
+        await user.reads("has no members, and records are waiting")
+    assert "2 records will be read again" in await user.do("Reset offsets")
     await user.reads("lag 3")
     async with user.job():
         await user.follow("Queues")
@@ -146,13 +146,13 @@ async def test_groups_exchanges_and_queue_groups(page: Page, api: Api) -> None:
         await user.do("Bind")
     await user.fill("Routing key", "order.new")
     await expect(page.locator("svg .topic.hit title")).to_have_text("jobs")
-    await page.get_by_text("Publish a record this way").click()
+    await page.get_by_text("Publish a record with this route").click()
     await user.do("Publish")
     await user.reads("Published to jobs.")
     await user.do("Unbind")
-    await user.reads("Nowhere: nothing fits.")
+    await user.reads("No binding matches.")
     await user.do("Delete exchange")
-    await user.reads("There are no exchanges yet")
+    await user.reads("No exchanges yet")
 
 
 @pytest.mark.slow
@@ -179,7 +179,7 @@ async def test_addresses_searches_and_large_records(page: Page, api: Api) -> Non
     await expect(page.locator("tr.pick").first).to_contain_text("just now")
     await page.get_by_label("Show").select_option("time")
     await user.fill("Appended since", "2020-01-01T00:00")
-    await page.get_by_role("button", name="Look up").click()
+    await page.get_by_role("button", name="Search", exact=True).click()
     await page.get_by_role("button", name="Load newer").click()
     await expect(page.locator("tr.pick")).to_have_count(62)
     await page.go_back()
@@ -201,7 +201,7 @@ async def test_a_transaction_that_nobody_ends(cluster: LocalCluster, page: Page,
             await user.follow("Transactions")
             await user.reads("bills/0")
             await user.do("Abort")
-            await user.reads("None is open")
+            await user.reads("No open transactions")
 
     async with raftmq.connect(cluster.bootstrap) as client:
         with pytest.raises(TransactionAborted):
@@ -213,22 +213,22 @@ async def test_nodes_that_die_while_somebody_looks(cluster: LocalCluster, page: 
     await api.topic("orders", "1")
     user = Visitor(page)
     await page.goto("/#/")
-    await user.reads("Nothing needs anybody")
+    await user.reads("No alerts")
     await cluster.kill(NodeId(3))
     async with user.job():
-        await user.follow("Node 3 away")
-        await user.reads("down, or cut off")
+        await user.follow("Node 3 down")
+        await user.reads("down or unreachable")
     await cluster.start(NodeId(3))
-    await user.reads("it works")
+    await user.reads("the node is healthy")
     await user.follow("Topics")
     await user.reads("orders")
     await cluster.kill(NodeId(1))
-    await user.reads("What you see is as of")
+    await user.reads("Showing data from")
     await expect(page.locator(".old table")).to_be_visible()
-    await user.follow("Go on at node 2")
+    await user.follow("Switch to node 2")
     await page.get_by_role("link", name="orders").wait_for()
     await page.get_by_role("link", name="Overview").click()
-    await user.reads("Node 1 away")
+    await user.reads("Node 1 down")
 
 
 @pytest.mark.slow
@@ -237,7 +237,7 @@ async def test_moving_replicas(page: Page, api: Api) -> None:
     (holder,) = created["topic"]["partitions"][0]["replicas"]
     user = Visitor(page)
     await page.goto("/#/topics/moving/partitions?open=0")
-    assert f"takes the place of node {holder}" in await user.do("Move replica")
+    assert f"will replace node {holder}" in await user.do("Move replica")
     await page.get_by_role("row", name="moving/0").get_by_text("done").wait_for()
     await page.goto("/#/nodes/2")
     await page.get_by_role("button", name="Drain …").click()
@@ -256,13 +256,13 @@ async def test_draining_one_of_four_nodes(chromium: str, tmp_path: Path) -> None
             user = Visitor(page)
             async with user.job():
                 await user.follow("Node 4")
-                assert "replicas are moved: " in await user.do("Drain")
+                assert "replicas will be moved: " in await user.do("Drain")
             cluster.pause(NodeId(2))  # replicas that are to go there keep the drain from ending
             async with user.job():
                 await user.follow("Operations")
                 await user.reads("replicas moved in")
                 await user.do("Cancel operation")
-                await user.reads("is being cancelled")
+                await user.reads("cancelling")
             cluster.resume(NodeId(2))
             await page.get_by_role("row", name="Drain node 4").get_by_text("cancelled").wait_for()
     finally:

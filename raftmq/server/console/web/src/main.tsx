@@ -1,4 +1,4 @@
-// Which page an address names.
+// The entry point and the routes.
 
 import { QueryClientProvider } from "@tanstack/react-query";
 import { createRoot } from "react-dom/client";
@@ -25,9 +25,9 @@ import "./styles/frame.css";
 import "./styles/parts.css";
 import "./styles/pages.css";
 
-const lost = (title: string) => (
+const errorPage = (title: string) => (
   <Page title={title}>
-    <Link to="/">To the overview</Link>
+    <Link to="/">Go to the overview</Link>
   </Page>
 );
 
@@ -44,10 +44,10 @@ const pages = [
   { path: "/transactions", Component: Transactions },
   { path: "/operations", Component: Operations },
   { path: "/nodes/:id", Component: NodePage },
-  { path: "*", element: lost("There is no such page") },
+  { path: "*", element: errorPage("Page not found") },
 ];
 const router = createHashRouter([
-  { Component: Frame, children: [{ errorElement: lost("This page could not be shown"), children: pages }] },
+  { Component: Frame, children: [{ errorElement: errorPage("This page failed to load"), children: pages }] },
 ]);
 
 restoreTheme();

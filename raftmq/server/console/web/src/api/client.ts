@@ -1,4 +1,4 @@
-// Calls of the node's API. Numbers of 64 bits, times and durations are strings there, and bytes are base64.
+// Calls the node's JSON API, in which 64-bit numbers, times and durations are strings, and bytes are base64.
 
 import type { Methods } from "./schema";
 
@@ -10,14 +10,14 @@ export type Input<T> = T extends (infer Item)[]
     ? { [K in keyof T]?: Input<T[K]> }
     : T;
 export type Request<M extends Method> = Input<Methods[M][0]>;
-export type Answer<M extends Method> = Methods[M][1];
+export type Response<M extends Method> = Methods[M][1];
 
-const WAIT_MS = 40_000;
+const TIMEOUT_MS = 40_000;
 
 export class ApiError extends Error {
   constructor(
     message: string,
-    /** Of HTTP; 0: there was no answer. */
+    /** The HTTP status, or 0 if there was no response. */
     readonly status: number,
     readonly reason = "",
   ) {
@@ -25,7 +25,7 @@ export class ApiError extends Error {
   }
 }
 
-export async function post<T>(path: string, body: unknown, signal?: AbortSignal, waitMs = WAIT_MS): Promise<T> {
+export async function post<T>(path: string, body: unknown, signal?: AbortSignal, timeoutMs = TIMEOUT_MS): Promise<T> {
   let status: number;
   let text: string;
   try {
@@ -33,23 +33,23 @@ export async function post<T>(path: string, body: unknown, signal?: AbortSignal,
       method: "POST",
       headers: { "Content-Type": "application/json" },
       body: JSON.stringify(body),
-      signal: AbortSignal.any([AbortSignal.timeout(waitMs), ...(signal ? [signal] : [])]),
+      signal: AbortSignal.any([AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])]),
     });
     status = response.status;
     text = await response.text();
   } catch {
-    throw new ApiError("This node does not answer.", 0);
+    throw new ApiError("This node is not responding.", 0);
   }
   let fields: T & { message?: string; reason?: string };
   try {
     fields = JSON.parse(text);
   } catch {
-    throw new ApiError(`Something else than the node answered: HTTP ${status}.`, status);
+    throw new ApiError(`The response (HTTP ${status}) did not come from a raftmq node.`, status);
   }
   if (status !== 200) throw new ApiError(fields.message ?? `HTTP ${status}`, status, fields.reason);
   return fields;
 }
 
-export function call<M extends Method>(method: M, request: Request<M>, signal?: AbortSignal): Promise<Answer<M>> {
+export function call<M extends Method>(method: M, request: Request<M>, signal?: AbortSignal): Promise<Response<M>> {
   return post(method.replace(".", "/"), request, signal);
 }

@@ -1,4 +1,4 @@
-// Answers that are asked for again while somebody looks, and after every change.
+// Queries that are polled while their page is visible, and refetched after every change.
 
 import { keepPreviousData, QueryCache, QueryClient, useQuery } from "@tanstack/react-query";
 import { ApiError, call, type Method, post, type Request } from "./client";
@@ -11,7 +11,7 @@ export const queries: QueryClient = new QueryClient({
       }
     },
   }),
-  // A cluster on this machine answers without a network.
+  // A local cluster is reachable even if the browser is offline.
   defaultOptions: {
     queries: { retry: false, networkMode: "always", gcTime: 180_000 },
     mutations: { networkMode: "always" },
@@ -19,19 +19,19 @@ export const queries: QueryClient = new QueryClient({
 });
 
 interface Options {
-  /** Seconds between two looks; 0: once. */
+  /** The polling interval in seconds, or 0 to fetch once. */
   every?: number;
   enabled?: boolean;
-  /** Show the last answer while that to another request is on its way: for pages of one list. */
+  /** Keep showing the previous response while the next one loads, as paginated lists do. */
   keep?: boolean;
 }
 
-export function useAnswer<M extends Method>(method: M, request: Request<M>, options: Options = {}) {
+export function useApi<M extends Method>(method: M, request: Request<M>, options: Options = {}) {
   const { every = 5, enabled = true, keep = false } = options;
   return useQuery({
     queryKey: [method, request],
     queryFn: ({ signal }) => call(method, request, signal),
-    // What is forbidden is not asked for again and again: each refusal is a line in the audit log.
+    // Stop polling after a permission error, because each one is written to the audit log.
     refetchInterval: ({ state: { error } }) =>
       !(error instanceof ApiError && error.status === 403) && (every * 1000 || false),
     refetchOnWindowFocus: every > 0,
@@ -41,12 +41,12 @@ export function useAnswer<M extends Method>(method: M, request: Request<M>, opti
   });
 }
 
-const HEARD_WITHIN_MS = 700;
+const PROPAGATION_MS = 700;
 
-/** Ask for everything again: at once, and when every node has heard of a change. */
+/** Refetch all queries now, and again once a change has reached every node. */
 export function refresh(): void {
   void queries.invalidateQueries();
-  setTimeout(() => queries.invalidateQueries(), HEARD_WITHIN_MS);
+  setTimeout(() => queries.invalidateQueries(), PROPAGATION_MS);
 }
 
 export interface Session {
@@ -57,7 +57,7 @@ export interface Session {
   others?: { node: number; host: string; port: number }[];
 }
 
-/** Who looks. It costs the node next to nothing, and so it also tells soon that the node has fallen silent. */
+/** Return the current user. This request is cheap, so it also serves to detect that the node is down. */
 export function useSession() {
   return useQuery({
     queryKey: ["session"],

@@ -1,4 +1,4 @@
-// The search field: topics, groups, queues, exchanges, nodes, records by their place, and keys.
+// The search field. It finds topics, groups, queues, exchanges, nodes, records by position, and keys.
 
 import { useQuery } from "@tanstack/react-query";
 import { useCombobox } from "downshift";
@@ -6,10 +6,10 @@ import { useState } from "react";
 import { useMatch, useNavigate } from "react-router";
 import { call } from "../api/client";
 import { queries } from "../api/queries";
-import { useSettled } from "../parts/Fields";
+import { useDebounced } from "../parts/Fields";
 import { paths, positionOf } from "../text/paths";
 
-interface Place {
+interface Result {
   kind: string;
   name: string;
   to: string;
@@ -17,8 +17,8 @@ interface Place {
 
 const EACH = 5;
 
-/** Things with `text` in their names, those that have just this name first. What cannot be asked is left out. */
-async function named(text: string): Promise<Place[]> {
+/** Return the resources whose names contain `text`, exact matches first. Failed requests are ignored. */
+async function named(text: string): Promise<Result[]> {
   const wanted = { nameContains: text, limit: 100 };
   const lists = await Promise.allSettled([
     call("Monitoring.ListTopicActivity", wanted).then(({ topics }) =>
@@ -40,7 +40,7 @@ async function named(text: string): Promise<Place[]> {
         .map(({ name }) => ({ kind: "exchange", name, to: paths.exchange(name) })),
     ),
   ]);
-  const exactFirst = (one: Place, other: Place) => Number(other.name === text) - Number(one.name === text);
+  const exactFirst = (one: Result, other: Result) => Number(other.name === text) - Number(one.name === text);
   return lists
     .flatMap((list) => (list.status === "fulfilled" ? list.value.sort(exactFirst).slice(0, EACH) : []))
     .sort(exactFirst);
@@ -48,8 +48,8 @@ async function named(text: string): Promise<Place[]> {
 
 const namedQuery = (text: string) => ({ queryKey: ["find", text], queryFn: () => named(text), staleTime: 5000 });
 
-/** Where `text` leads, the likeliest first. `topic`: the one that is open. */
-function placesOf(text: string, found: Place[], topic?: string): Place[] {
+/** Return the results for `text`, best first. `topic` is the topic of the current page. */
+function resultsOf(text: string, found: Result[], topic?: string): Result[] {
   const [, node] = /^node\s*(\d+)$/i.exec(text) ?? [];
   const [, of = "", at] = /^(.+)\/([^/]+)$/.exec(text) ?? [];
   const position = positionOf(at);
@@ -68,17 +68,17 @@ export function Find() {
   const topic = useMatch("/topics/:name/*")?.params.name;
   const [typed, setTyped] = useState("");
   const text = typed.trim();
-  const settled = useSettled(text);
+  const settled = useDebounced(text);
   const found = useQuery({ ...namedQuery(settled), enabled: settled !== "" }).data;
-  const places = text && settled === text && found ? placesOf(text, found, topic) : [];
-  const go = (place?: Place | null) => {
-    if (!place) return;
+  const results = text && settled === text && found ? resultsOf(text, found, topic) : [];
+  const go = (result?: Result | null) => {
+    if (!result) return;
     setTyped("");
-    void navigate(place.to);
+    void navigate(result.to);
     document.getElementById("main")?.focus({ preventScroll: true });
   };
   const box = useCombobox({
-    items: places,
+    items: results,
     inputValue: typed,
     selectedItem: null,
     defaultHighlightedIndex: 0,
@@ -87,25 +87,25 @@ export function Find() {
       type !== useCombobox.stateChangeTypes.InputBlur && go(selectedItem),
   });
   const input = box.getInputProps({
-    placeholder: "Topic, group, key, node",
+    placeholder: "Topic, queue, group or key",
     spellCheck: false,
     onChange: (event) => setTyped(event.currentTarget.value),
     onKeyDown: async ({ key }) => {
       if (key === "Escape") setTyped("");
-      // Somebody was quicker than the node.
-      if (key === "Enter" && text && !places.length)
-        go(placesOf(text, await queries.fetchQuery(namedQuery(text)), topic)[0]);
+      // The user pressed Enter before the results arrived.
+      if (key === "Enter" && text && !results.length)
+        go(resultsOf(text, await queries.fetchQuery(namedQuery(text)), topic)[0]);
     },
   });
   return (
     <search>
-      <label {...box.getLabelProps({ className: "unseen" })} htmlFor={input.id}>
-        Find
+      <label {...box.getLabelProps({ className: "visually-hidden" })} htmlFor={input.id}>
+        Search
       </label>
       <input {...input} />
       <kbd>/</kbd>
-      <ul {...box.getMenuProps()} hidden={!box.isOpen || !places.length}>
-        {places.map((item, index) => (
+      <ul {...box.getMenuProps()} hidden={!box.isOpen || !results.length}>
+        {results.map((item, index) => (
           <li
             key={item.to}
             className={index === box.highlightedIndex ? "pointed" : undefined}

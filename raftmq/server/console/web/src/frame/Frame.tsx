@@ -1,10 +1,10 @@
-// What is around every page: the login, the menu, and the word that this node has fallen silent.
+// The layout around every page: the login form, the menu, and the banner that appears when the node is down.
 
 import { useEffect, useRef } from "react";
 import { Outlet, ScrollRestoration, useLocation } from "react-router";
 import { type Session, useSession } from "../api/queries";
+import { dismiss } from "../parts/Confirmation";
 import { Failure } from "../parts/Loaded";
-import { takeBack } from "../parts/Question";
 import { Toast } from "../parts/Toast";
 import { clock } from "../text/numbers";
 import { onKey } from "./keys";
@@ -19,11 +19,11 @@ export function Frame() {
     document.addEventListener("keydown", onKey);
     return () => document.removeEventListener("keydown", onKey);
   }, []);
-  // biome-ignore lint/correctness/useExhaustiveDependencies: keys and screen readers begin anew on each page
+  // biome-ignore lint/correctness/useExhaustiveDependencies: reset the focus on each new page
   useEffect(() => main.current?.focus({ preventScroll: true }), [page]);
   if (!session) {
     return (
-      <main className="door">
+      <main className="centered">
         <Failure error={error} />
       </main>
     );
@@ -32,11 +32,11 @@ export function Frame() {
   return (
     <div className="frame">
       <button type="button" className="skip" onClick={() => main.current?.focus()}>
-        To the content
+        Skip to content
       </button>
       <Menu session={session} />
-      <main id="main" tabIndex={-1} ref={main} onChange={takeBack}>
-        {error && <Silence session={session} error={error} since={dataUpdatedAt} />}
+      <main id="main" tabIndex={-1} ref={main} onChange={dismiss}>
+        {error && <NodeDownBanner session={session} error={error} since={dataUpdatedAt} />}
         <div className={error ? "page old" : "page"} key={page}>
           <Outlet />
         </div>
@@ -47,17 +47,17 @@ export function Frame() {
   );
 }
 
-function Silence({ session, error, since }: { session: Session; error: Error; since: number }) {
+function NodeDownBanner({ session, error, since }: { session: Session; error: Error; since: number }) {
   const { pathname, search } = useLocation();
   const address = (host: string, port: number) =>
     `${location.protocol}//${host.includes(":") ? `[${host}]` : host}:${port}/#${pathname}${search}`;
   return (
-    <div className="silence" role="alert">
+    <div className="node-down" role="alert">
       <b className="sentence">{error.message}</b>
-      <span>What you see is as of {clock(since)}.</span>
+      <span>Showing data from {clock(since)}.</span>
       {session.others?.map(({ node, host, port }) => (
         <a key={node} href={address(host, port)}>
-          Go on at node {node}
+          Switch to node {node}
         </a>
       ))}
     </div>

@@ -1,4 +1,4 @@
-// A name and a password, where the cluster has permissions.
+// The login form of a cluster that enforces ACLs.
 
 import { useMutation } from "@tanstack/react-query";
 import { post } from "../api/client";
@@ -10,10 +10,10 @@ export function Login({ cluster }: { cluster: string }) {
   const [values, field] = useFields({ user: "", password: "" });
   const login = useMutation({
     mutationFn: () => post("login", values),
-    onSuccess: () => queries.resetQueries(), // nothing stays of what another user has seen
+    onSuccess: () => queries.resetQueries(), // discard the previous user's data
   });
   return (
-    <main className="door">
+    <main className="centered">
       <form
         className="stack"
         onSubmit={(event) => {

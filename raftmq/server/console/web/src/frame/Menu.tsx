@@ -1,11 +1,11 @@
-// The pages, the search field, and who looks.
+// The navigation menu, with the search field and the current user.
 
 import { useMutation } from "@tanstack/react-query";
 import { useState } from "react";
 import { Link, NavLink } from "react-router";
 import { post } from "../api/client";
-import { queries, type Session, useAnswer } from "../api/queries";
-import { say } from "../parts/Toast";
+import { queries, type Session, useApi } from "../api/queries";
+import { showToast } from "../parts/Toast";
 import { Find } from "./Find";
 import { setTheme, useScheme } from "./theme";
 
@@ -25,12 +25,12 @@ const PAGES = [
 
 export function Menu({ session }: { session: Session }) {
   const [isOpen, setOpen] = useState(false);
-  const { data, error } = useAnswer("Monitoring.ListConcerns", {}, { every: 30 });
-  const needs = error ? undefined : data;
+  const { data, error } = useApi("Monitoring.ListConcerns", {}, { every: 30 });
+  const alerts = error ? undefined : data;
   const other = useScheme() === "dark" ? "light" : "dark";
   const logout = useMutation({
     mutationFn: () => post("logout", {}),
-    onError: (error) => say(error.message),
+    onError: (error) => showToast(error.message),
     onSettled: () => queries.resetQueries(),
   });
   return (
@@ -49,15 +49,15 @@ export function Menu({ session }: { session: Session }) {
               <path d={icon} />
             </svg>
             {name}
-            {to === "/" && needs && needs.total > 0 && (
-              <b className={needs.concerns[0]?.urgency === "URGENCY_NOW" ? "bad" : "warn"}>{needs.total}</b>
+            {to === "/" && alerts && alerts.total > 0 && (
+              <b className={alerts.concerns[0]?.urgency === "URGENCY_NOW" ? "bad" : "warn"}>{alerts.total}</b>
             )}
           </NavLink>
         ))}
       </nav>
       <div className="who">
         <span>
-          {session.user && `${session.user} at `}node {session.node}
+          {session.user && `${session.user} on `}node {session.node}
         </span>
         <button type="button" className="link" onClick={() => setTheme(other)}>
           {other === "dark" ? "Dark" : "Light"} theme

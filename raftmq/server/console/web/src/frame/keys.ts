@@ -1,8 +1,8 @@
-// The keys that work everywhere: "/", Esc, and the arrows in lists.
+// Global keyboard shortcuts: "/", Esc, and the arrow keys in tables.
 
 const find = (selector: string, within: ParentNode = document) => within.querySelector<HTMLElement>(selector);
 
-/** To the next row of the list that has the focus, or the open row. Whether there was a list. */
+/** Move from the focused or open row to its neighbour, and return whether the page has a table. */
 function move(target: Element, step: number): boolean {
   const row = target.closest("tr.pick") ?? find("tr.pick[aria-current]");
   const next = row ? (step > 0 ? row.nextElementSibling : row.previousElementSibling) : find("tr.pick");
@@ -17,7 +17,7 @@ export function onKey(event: KeyboardEvent): void {
   if (event.ctrlKey || event.metaKey || event.altKey || !(target instanceof Element)) return;
   if (target.closest("search")) return;
   if (key === "Escape") {
-    (find(".question .cancel") ?? find(".panel:not(.resting) .close"))?.click();
+    (find(".confirmation .cancel") ?? find(".panel:not(.wide-only) .close"))?.click();
   } else if (target.closest("input, textarea, select, pre")) {
     return;
   } else if (key === "/") {

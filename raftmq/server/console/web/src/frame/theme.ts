@@ -1,4 +1,4 @@
-// Light or dark: as the system has it, or as somebody has chosen in this browser.
+// The light or dark theme. It follows the system unless the user has chosen one.
 
 import { useSyncExternalStore } from "react";
 import { createStore } from "../parts/store";
@@ -13,7 +13,7 @@ export function setTheme(theme: string): void {
   try {
     localStorage.setItem(KEY, theme);
   } catch {
-    // A browser that keeps nothing: it holds for this page.
+    // Without local storage, the choice lasts until the page is reloaded.
   }
 }
 
@@ -21,7 +21,7 @@ export function restoreTheme(): void {
   try {
     setTheme(localStorage.getItem(KEY) ?? "");
   } catch {
-    // As above.
+    // Without local storage, the system's theme applies.
   }
 }
 
@@ -31,6 +31,6 @@ function subscribe(listener: () => void) {
 }
 
 export function useScheme(): string {
-  const ofSystem = useSyncExternalStore(subscribe, () => (dark.matches ? "dark" : "light"));
-  return chosen.useValue() || ofSystem;
+  const system = useSyncExternalStore(subscribe, () => (dark.matches ? "dark" : "light"));
+  return chosen.useValue() || system;
 }

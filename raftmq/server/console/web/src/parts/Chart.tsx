@@ -1,4 +1,4 @@
-// Series of the last hour, with their unit, the time, and a threshold.
+// A line chart of the last hour, with an optional threshold.
 
 import { useEffect, useEffectEvent, useMemo, useRef, useState } from "react";
 import uPlot from "uplot";
@@ -7,25 +7,25 @@ import type { History } from "../api/schema";
 import { useScheme } from "../frame/theme";
 import { clock, milliseconds } from "../text/numbers";
 
-export interface Chosen {
+export interface ChartSpec {
   title: string;
-  /** By the name of the series: its label. One, or two. */
+  /** The labels of one or two series, by series name. */
   series: Record<string, string>;
   show: (value: number) => string;
-  /** The axis goes at least so far. */
+  /** The minimum range of the vertical axis. */
   least: number;
-  /** From here on it needs somebody. */
+  /** The value from which an alert is raised. */
   threshold?: number;
-  /** The distances that the marks of its axis may have; unset: decimal ones. */
+  /** The allowed distances between axis ticks. By default they are decimal. */
   steps?: number[];
-  /** It has values only where something happened: the line goes on across the others. */
+  /** Whether the series has gaps that the line should bridge. */
   isSparse?: boolean;
 }
 
 const HEIGHT = 150;
 const LEAST_S = 300;
 
-/** What a variable of the style sheet is now: a canvas knows none. */
+/** Resolve a CSS variable, which a canvas cannot do. */
 function colour(within: HTMLElement, name: string): string {
   within.style.color = `var(--${name})`;
   const { color } = getComputedStyle(within);
@@ -33,13 +33,13 @@ function colour(within: HTMLElement, name: string): string {
   return color;
 }
 
-function options(chosen: Chosen, box: HTMLElement, point: (at: number | null) => void): uPlot.Options {
+function options(spec: ChartSpec, box: HTMLElement, point: (at: number | null) => void): uPlot.Options {
   const [soft, line, accent, warn] = ["soft", "line", "link", "warn"].map((name) => colour(box, name));
   const axis = { stroke: soft, font: "11px Inter, system-ui, sans-serif", ticks: { show: false } };
   const drawThreshold = (plot: uPlot) => {
-    if (chosen.threshold === undefined) return;
+    if (spec.threshold === undefined) return;
     const { ctx, bbox } = plot;
-    const y = plot.valToPos(chosen.threshold, "y", true);
+    const y = plot.valToPos(spec.threshold, "y", true);
     ctx.save();
     Object.assign(ctx, {
       strokeStyle: warn,
@@ -50,7 +50,7 @@ function options(chosen: Chosen, box: HTMLElement, point: (at: number | null) =>
     });
     ctx.setLineDash([4 * uPlot.pxRatio, 4 * uPlot.pxRatio]);
     ctx.stroke(new Path2D(`M${bbox.left} ${y}h${bbox.width}`));
-    ctx.fillText(chosen.show(chosen.threshold), bbox.left + 4, y - 2);
+    ctx.fillText(spec.show(spec.threshold), bbox.left + 4, y - 2);
     ctx.restore();
   };
   return {
@@ -61,7 +61,7 @@ function options(chosen: Chosen, box: HTMLElement, point: (at: number | null) =>
     cursor: { y: false, drag: { x: false }, sync: { key: "time" } },
     scales: {
       x: { range: (_, first, last) => [Math.min(first, last - LEAST_S), last] },
-      y: { range: (_, __, most) => [0, 1.15 * Math.max(most ?? 0, chosen.least, chosen.threshold ?? 0)] },
+      y: { range: (_, __, most) => [0, 1.15 * Math.max(most ?? 0, spec.least, spec.threshold ?? 0)] },
     },
     axes: [
       {
@@ -75,18 +75,18 @@ function options(chosen: Chosen, box: HTMLElement, point: (at: number | null) =>
       {
         ...axis,
         size: 64,
-        ...(chosen.steps && { incrs: chosen.steps }),
+        ...(spec.steps && { incrs: spec.steps }),
         space: 34,
         grid: { stroke: line, width: 1 },
-        values: (_, ticks) => ticks.map(chosen.show),
+        values: (_, ticks) => ticks.map(spec.show),
       },
     ],
     series: [
       {},
-      ...Object.keys(chosen.series).map((_, place) => ({
+      ...Object.keys(spec.series).map((_, place) => ({
         ...(place ? { stroke: soft, dash: [3, 3] } : { stroke: accent, fill: accent?.replace(")", " , 0.1)") }),
         width: 1.6,
-        spanGaps: chosen.isSparse,
+        spanGaps: spec.isSparse,
         points: { show: false },
       })),
     ],
@@ -104,17 +104,17 @@ function columns(history: History | undefined, names: string[]): [number[], ...(
   ];
 }
 
-export function Chart({ chosen, history }: { chosen: Chosen; history?: History }) {
+export function Chart({ spec, history }: { spec: ChartSpec; history?: History }) {
   const box = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot>(null);
   const [pointed, point] = useState<number | null>(null);
   const scheme = useScheme();
-  const data = useMemo(() => columns(history, Object.keys(chosen.series)), [history, chosen]);
+  const data = useMemo(() => columns(history, Object.keys(spec.series)), [history, spec]);
   const present = useEffectEvent(() => data);
-  // biome-ignore lint/correctness/useExhaustiveDependencies: another scheme has other colours
+  // biome-ignore lint/correctness/useExhaustiveDependencies: redraw when the theme changes
   useEffect(() => {
     const within = box.current as HTMLElement;
-    const drawn = new uPlot(options(chosen, within, point), present(), within);
+    const drawn = new uPlot(options(spec, within, point), present(), within);
     const sizes = new ResizeObserver(() => drawn.setSize({ width: within.clientWidth, height: HEIGHT }));
     sizes.observe(within);
     plot.current = drawn;
@@ -122,20 +122,20 @@ export function Chart({ chosen, history }: { chosen: Chosen; history?: History }
       sizes.disconnect();
       drawn.destroy();
     };
-  }, [chosen, scheme]);
+  }, [spec, scheme]);
   useEffect(() => plot.current?.setData(data), [data]);
   const [times, ...series] = data;
   const at = pointed ?? times.length - 1;
   return (
     <figure className="chart">
       <figcaption>
-        <b>{chosen.title}</b>
+        <b>{spec.title}</b>
         {pointed !== null && <span className="soft">{clock(1000 * (times[at] ?? 0))}</span>}
-        {Object.values(chosen.series).map((label, place) => {
+        {Object.values(spec.series).map((label, place) => {
           const value = series[place]?.[at];
           return (
             <span key={label} className={`series-${place}`}>
-              {label} <b>{typeof value === "number" ? chosen.show(value) : "–"}</b>
+              {label} <b>{typeof value === "number" ? spec.show(value) : "–"}</b>
             </span>
           );
         })}

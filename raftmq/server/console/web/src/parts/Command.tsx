@@ -1,9 +1,9 @@
-// The command that does the same.
+// A shell command with a button to copy it.
 
 import { useState } from "react";
-import { copy } from "../text/handing";
+import { copy } from "../text/saving";
 
-/** `isFolded`: a button alone, until it is pressed. */
+/** With `isFolded`, only the button is shown until it is pressed. */
 export function Command({ text, isFolded = false }: { text: string; isFolded?: boolean }) {
   const [result, setResult] = useState<{ text: string; isCopied: boolean }>();
   const copied = result?.text === text ? result : undefined;
@@ -22,7 +22,7 @@ export function Command({ text, isFolded = false }: { text: string; isFolded?: b
         <div>
           <code>{text}</code>
           {copied && (
-            <small role="status">{copied.isCopied ? "Copied." : "The browser did not copy it: select it."}</small>
+            <small role="status">{copied.isCopied ? "Copied." : "Copying failed. Select the text instead."}</small>
           )}
         </div>
       )}

@@ -1,19 +1,19 @@
-// Why something is as it is, as old as the numbers beside it.
+// The node's diagnosis of a resource, with the suggested next steps.
 
 import type { Request } from "../api/client";
-import { useAnswer } from "../api/queries";
+import { useApi } from "../api/queries";
 import type { HealthLevel } from "../api/schema";
 import { Loaded } from "./Loaded";
 import { Step } from "./Step";
 
-const MOODS: Partial<Record<HealthLevel, string>> = { HEALTH_LEVEL_DEGRADED: "warn", HEALTH_LEVEL_UNAVAILABLE: "bad" };
+const TONES: Partial<Record<HealthLevel, string>> = { HEALTH_LEVEL_DEGRADED: "warn", HEALTH_LEVEL_UNAVAILABLE: "bad" };
 
-/** `isBrief`: without the evidence, which the page shows itself. */
+/** With `isBrief`, the evidence is omitted because the page already shows it. */
 export function Explanation({ of, isBrief }: { of: Request<"Monitoring.Explain">; isBrief?: boolean }) {
   return (
-    <Loaded query={useAnswer("Monitoring.Explain", of)}>
+    <Loaded query={useApi("Monitoring.Explain", of)}>
       {({ level, cause, evidence, steps }) => (
-        <section className={`explanation is-${MOODS[level] ?? "good"}`} aria-label="How it is, and why">
+        <section className={`explanation is-${TONES[level] ?? "good"}`} aria-label="Diagnosis">
           <strong className="sentence">{cause}</strong>
           {!isBrief && evidence.length > 0 && (
             <ul className="soft">

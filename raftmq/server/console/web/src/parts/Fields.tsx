@@ -1,7 +1,7 @@
-// Fields of forms, each with its label.
+// Labelled form fields.
 
 import { type ComponentProps, type ReactNode, useEffect, useEffectEvent, useId, useState } from "react";
-import { useAddress } from "./address";
+import { useUrl } from "./url";
 
 interface Field {
   label: string;
@@ -37,7 +37,7 @@ export function TextArea({ label, set, ...rest }: Field & ComponentProps<"textar
   );
 }
 
-/** A value, or a value with its text. */
+/** A value, or a value and its label. */
 type Choice = string | number | [value: string, text: string];
 
 export function Select({ label, set, choices, ...rest }: Field & { choices: Choice[] } & ComponentProps<"select">) {
@@ -57,12 +57,12 @@ export function Select({ label, set, choices, ...rest }: Field & { choices: Choi
   );
 }
 
-/** Its button asks the question; the browser sends nothing. */
+/** A form that the browser never submits. Its button opens a confirmation instead. */
 export const Form = (props: ComponentProps<"form">) => (
   <form className="stack" onSubmit={(event) => event.preventDefault()} {...props} />
 );
 
-/** The fields of a form: `field("name")` gives an input its value, and what sets it. */
+/** Hold the state of a form. `field("name")` returns the props of one input. */
 export function useFields<T extends Record<string, string>>(first: T) {
   const [values, setValues] = useState(first);
   const field = (name: keyof T) => ({
@@ -74,8 +74,8 @@ export function useFields<T extends Record<string, string>>(first: T) {
 
 const TYPING_MS = 250;
 
-/** `value`, once it has stayed for a moment: not each letter is a call. */
-export function useSettled<T>(value: T): T {
+/** Return `value` once it has stopped changing, so that not every keystroke sends a request. */
+export function useDebounced<T>(value: T): T {
   const [settled, setSettled] = useState(value);
   useEffect(() => {
     const timer = setTimeout(() => setSettled(value), TYPING_MS);
@@ -84,13 +84,13 @@ export function useSettled<T>(value: T): T {
   return settled;
 }
 
-/** A field whose value stands in the address, as `name`. `resets`: what is taken out of the address when it changes. */
+/** A field stored in the URL parameter `name`. Changing it removes the parameters in `resets`. */
 export function Filter({ name, label, resets = [] }: { name: string; label: string; resets?: string[] }) {
-  const address = useAddress();
+  const url = useUrl();
   const [typed, setTyped] = useState<string>();
   const commit = () => {
     if (typed === undefined) return;
-    address.set({ ...Object.fromEntries(resets.map((other) => [other, undefined])), [name]: typed || undefined });
+    url.set({ ...Object.fromEntries(resets.map((other) => [other, undefined])), [name]: typed || undefined });
     setTyped(undefined);
   };
   const commitLater = useEffectEvent(commit);
@@ -98,5 +98,5 @@ export function Filter({ name, label, resets = [] }: { name: string; label: stri
     const timer = typed === undefined ? undefined : setTimeout(commitLater, TYPING_MS);
     return () => clearTimeout(timer);
   }, [typed]);
-  return <Input type="search" label={label} value={typed ?? address.get(name) ?? ""} set={setTyped} onBlur={commit} />;
+  return <Input type="search" label={label} value={typed ?? url.get(name) ?? ""} set={setTyped} onBlur={commit} />;
 }

@@ -1,4 +1,4 @@
-// An answer, the wait for it, or why there is none. What could not be asked for again is grey.
+// Renders a query's data, its loading state or its error. Stale data is greyed out.
 
 import type { ReactNode } from "react";
 import { ApiError } from "../api/client";
@@ -16,28 +16,28 @@ export function Failure({ error }: { error: Error | null }) {
 
 interface Props<T> {
   query: { data: T | undefined; error: Error | null; dataUpdatedAt: number };
-  children: (answer: T) => ReactNode;
+  children: (data: T) => ReactNode;
 }
 
 export function Loaded<T>({ query: { data, error, dataUpdatedAt }, children }: Props<T>) {
   if (data === undefined) return error ? <Failure error={error} /> : <p className="waiting">Loading …</p>;
-  const isSilent = error instanceof ApiError && error.status === 0; // the frame tells of that
+  const isUnreachable = error instanceof ApiError && error.status === 0; // the frame's banner reports this
   return (
     <>
-      {!isSilent && <Failure error={error} />}
-      {error && !isSilent && <p className="soft">As of {clock(dataUpdatedAt)}:</p>}
+      {!isUnreachable && <Failure error={error} />}
+      {error && !isUnreachable && <p className="soft">Showing data from {clock(dataUpdatedAt)}:</p>}
       <div className={error ? "loaded old" : "loaded"}>{children(data)}</div>
     </>
   );
 }
 
-/** Says which nodes or partitions an answer is without. */
-export function LeftOut({ what, numbers }: { what: "node" | "partition"; numbers: number[] }) {
+/** Report the nodes or partitions that are missing from a response. */
+export function PartialNotice({ what, numbers }: { what: "node" | "partition"; numbers: number[] }) {
   if (!numbers.length) return null;
   return (
     <p className="note">
-      No answer from {what}
-      {numbers.length > 1 && "s"} {numbers.join(", ")}: something may be missing here.
+      No response from {what}
+      {numbers.length > 1 && "s"} {numbers.join(", ")}. This data may be incomplete.
     </p>
   );
 }

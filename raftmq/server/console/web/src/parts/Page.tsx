@@ -1,4 +1,4 @@
-// What pages are made of: a heading, parts, figures, tabs, and what an empty one says.
+// The building blocks of pages: headings, sections, description lists, tabs and empty states.
 
 import { type ReactNode, useEffect } from "react";
 import { Link } from "react-router";
@@ -8,7 +8,7 @@ import { Command } from "./Command";
 
 interface PageProps {
   title: string;
-  /** In place of the title, where the heading says how things are. */
+  /** Replaces the title in the heading, for example with a status. */
   heading?: ReactNode;
   about?: ReactNode;
   command?: string;
@@ -34,7 +34,7 @@ export function Page({ title, heading, about, command, children }: PageProps) {
   );
 }
 
-export function Part({ title, beside, children }: { title: string; beside?: ReactNode; children: ReactNode }) {
+export function Section({ title, beside, children }: { title: string; beside?: ReactNode; children: ReactNode }) {
   return (
     <section className="part">
       <header>
@@ -82,10 +82,10 @@ export function Empty({ title, command, children }: { title: string; command?: s
   );
 }
 
-export type Mood = "good" | "warn" | "bad" | "soft";
+export type Tone = "good" | "warn" | "bad" | "soft";
 
-export const State = ({ mood, children }: { mood: Mood; children: ReactNode }) => (
-  <span className={`state ${mood}`}>{children}</span>
+export const State = ({ tone, children }: { tone: Tone; children: ReactNode }) => (
+  <span className={`state ${tone}`}>{children}</span>
 );
 
 export function Time({ at, precise }: { at?: string; precise?: boolean }) {
@@ -98,7 +98,7 @@ export function Time({ at, precise }: { at?: string; precise?: boolean }) {
   );
 }
 
-/** Where a record is in its topic. */
+/** The partition and offset of a record. */
 export const Place = ({ partition, offset }: { partition: number; offset?: string }) => (
   <span className="place" title={`Partition ${partition}, offset ${offset}`}>
     <span className="soft">{partition}@</span>

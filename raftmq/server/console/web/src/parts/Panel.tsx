@@ -1,29 +1,29 @@
-// What is opened comes at the side, and stays in view. On a narrow screen it covers the page.
+// A side panel for details or a form. On a narrow screen it covers the page.
 
 import { type ReactNode, useEffect, useId, useRef } from "react";
 import { Link } from "react-router";
-import { useAddress } from "./address";
+import { useUrl } from "./url";
 
 interface Props {
   title: string;
-  /** The address of the page without it. */
+  /** The URL of the page with the panel closed. */
   closed: string;
-  /** Nobody has opened it: it is there only where there is room. */
-  isResting?: boolean;
+  /** Whether the panel is shown only on wide screens, because the user has not opened it. */
+  isWideOnly?: boolean;
   isForm?: boolean;
   children: ReactNode;
 }
 
-export function Panel({ title, closed, isResting = false, isForm = false, children }: Props) {
+export function Panel({ title, closed, isWideOnly = false, isForm = false, children }: Props) {
   const id = useId();
   const panel = useRef<HTMLElement>(null);
   useEffect(() => {
     const opener = document.activeElement;
-    if (isResting || panel.current?.offsetLeft !== 0) return;
-    panel.current.focus(); // it covers what had the focus
+    if (isWideOnly || panel.current?.offsetLeft !== 0) return;
+    panel.current.focus(); // the panel covers the focused element
     return () => (opener instanceof HTMLElement ? opener.focus() : undefined);
-  }, [isResting]);
-  const classes = ["panel", isResting && "resting", isForm && "form"].filter(Boolean).join(" ");
+  }, [isWideOnly]);
+  const classes = ["panel", isWideOnly && "wide-only", isForm && "form"].filter(Boolean).join(" ");
   return (
     <section className={classes} aria-labelledby={id} ref={panel} tabIndex={-1}>
       <header>
@@ -37,11 +37,11 @@ export function Panel({ title, closed, isResting = false, isForm = false, childr
   );
 }
 
-/** A form at the side. Where there is no room for that, its button opens it. */
+/** A form in the side panel. On a narrow screen, `FormOpener` opens it. */
 export function FormPanel({ title, children }: { title: string; children: ReactNode }) {
-  const address = useAddress();
+  const url = useUrl();
   return (
-    <Panel title={title} closed={address.changed({ form: undefined })} isResting={!address.get("form")} isForm>
+    <Panel title={title} closed={url.changed({ form: undefined })} isWideOnly={!url.get("form")} isForm>
       {children}
     </Panel>
   );
@@ -49,7 +49,7 @@ export function FormPanel({ title, children }: { title: string; children: ReactN
 
 export function FormOpener({ children }: { children: string }) {
   return (
-    <Link className="button opener" to={useAddress().changed({ form: "open" })} preventScrollReset>
+    <Link className="button opener" to={useUrl().changed({ form: "open" })} preventScrollReset>
       {children}
     </Link>
   );

@@ -1,12 +1,12 @@
-// Fields for the settings that the node declares: a new one shows up by itself.
+// A form for the settings that the node declares. New settings appear automatically.
 
 import { useId, useState } from "react";
 import type { Request } from "../api/client";
-import { useAnswer } from "../api/queries";
+import { useApi } from "../api/queries";
 import type { SettingDescription } from "../api/schema";
 import { Loaded } from "./Loaded";
 
-/** What was typed, by setting; those that are as they were are left out. */
+/** The edited values by setting name. Unchanged settings are omitted. */
 export type Edits = Record<string, string>;
 
 export const wordsOf = (edits: Edits) => Object.entries(edits).map(([name, value]) => `${name}=${value}`);
@@ -25,7 +25,7 @@ export function Settings({ of, edits, set }: Props) {
     set(value === present ? others : { ...others, [name]: value });
   };
   return (
-    <Loaded query={useAnswer("Monitoring.DescribeSettings", of, { every: of.topic ? 15 : 0 })}>
+    <Loaded query={useApi("Monitoring.DescribeSettings", of, { every: of.topic ? 15 : 0 })}>
       {({ settings }) => (
         <div className="settings">
           {settings.map((setting) => (
@@ -43,7 +43,7 @@ export function Settings({ of, edits, set }: Props) {
   );
 }
 
-/** For something new, of which most people want the defaults. */
+/** The settings of a new resource, collapsed because most users want the defaults. */
 export function FoldedSettings(props: Props) {
   const [isOpen, setOpen] = useState(false);
   const changed = Object.keys(props.edits).length;

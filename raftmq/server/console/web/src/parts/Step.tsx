@@ -1,20 +1,20 @@
-// A next step of an explanation: a link or a button where the console can take it, and its command beside that.
+// A suggested step of a diagnosis: its command, and a link or button if the console can do the same.
 
 import { Link } from "react-router";
 import type { NextStep } from "../api/schema";
 import { paths } from "../text/paths";
 import { split } from "../text/shell";
-import { Ask, type Change } from "./Question";
+import { type Change, PlanButton } from "./Confirmation";
 
-type Way = string | [name: string, change: Change] | undefined;
+type Equivalent = string | [name: string, change: Change] | undefined;
 
-/** What does the same as a command of raftmq: the address of a page, or a change. */
-function wayOf(command: string): Way {
+/** Return the page or the change that is equivalent to a raftmq command. */
+function equivalentOf(command: string): Equivalent {
   const [program, noun, verb = "", first = "", second = "", ...rest] = split(command);
   if (program !== "raftmq") return undefined;
   if (noun === "consume") return first === "-p" ? paths.record(verb, second, rest[1] ?? "0") : undefined;
   const queue = { topic: first, group: second };
-  const ways: Record<string, Way> = {
+  const equivalents: Record<string, Equivalent> = {
     "explain node": paths.node(first),
     "explain partition": paths.partition(first, Number(second)),
     "explain operation": "/operations",
@@ -22,30 +22,32 @@ function wayOf(command: string): Way {
     "cluster operations": "/operations",
     "cluster transfer-leader": paths.partition(first, Number(rest[0])),
     "cluster drain": ["Drain", { drainNode: { nodeId: Number(first) } }],
-    "cluster add-node": second ? undefined : ["Take back", { addNode: { nodeId: Number(first) } }],
-    "cluster balance": ["Balance", { balance: {} }],
+    "cluster add-node": second ? undefined : ["Return to service", { addNode: { nodeId: Number(first) } }],
+    "cluster balance": ["Rebalance", { balance: {} }],
     "topic alter": first === "TOPIC" ? "/topics?sort=-stored_bytes" : paths.topic(first, "settings"),
     "group describe": paths.group(first),
     "group delete": ["Delete", { deleteConsumerGroup: { group: first } }],
     "queue peek": `${paths.queue(first, second)}?state=${rest[1] ?? "parked"}`,
-    "queue redrive": ["Deliver again", { redrive: queue }],
-    "queue resume": ["Close breaker", { closeBreaker: queue }],
+    "queue redrive": ["Redrive", { redrive: queue }],
+    "queue resume": ["Close circuit breaker", { closeBreaker: queue }],
     "queue set": ["Resume", { alterQueueGroup: { ...queue, settings: rest } }],
     "transaction describe": "/transactions",
     "transaction abort": ["Abort", { abortTransaction: { id: first } }],
   };
-  return ways[`${noun} ${verb}`];
+  return equivalents[`${noun} ${verb}`];
 }
 
 export function Step({ step }: { step: NextStep }) {
-  const way = wayOf(step.command);
+  const equivalent = equivalentOf(step.command);
   const text = step.text.charAt(0).toUpperCase() + step.text.slice(1);
   return (
     <div className="actions step">
-      {way === undefined && <span>{text}</span>}
-      {typeof way === "string" && <Link to={way}>{text}</Link>}
-      {Array.isArray(way) && <Ask name={way[0]} label={text} look="link" change={way[1]} />}
-      {step.command && <code className={way ? "soft wide" : "soft"}>{step.command}</code>}
+      {equivalent === undefined && <span>{text}</span>}
+      {typeof equivalent === "string" && <Link to={equivalent}>{text}</Link>}
+      {Array.isArray(equivalent) && (
+        <PlanButton name={equivalent[0]} label={text} className="link" change={equivalent[1]} />
+      )}
+      {step.command && <code className={equivalent ? "soft wide" : "soft"}>{step.command}</code>}
     </div>
   );
 }

@@ -7,10 +7,10 @@ import { Link } from "react-router";
 export interface Column<Row> {
   name: string;
   cell: (row: Row) => ReactNode;
-  /** What it is sorted by: the field that the node sorts by, or a value of the row. */
+  /** The field that the node sorts by, or a function that returns a row's sort key. */
   sort?: string | ((row: Row) => string | number);
-  /** `n`: a number; `fill`: takes the room that is left; `wide`: left out where there is little room; `mono`, `cut`. */
-  look?: string;
+  /** CSS classes: `n` for numbers, `fill` for the remaining width, `wide` to hide it on phones, `mono`, `cut`. */
+  className?: string;
 }
 
 interface Props<Row> {
@@ -18,11 +18,11 @@ interface Props<Row> {
   columns: Column<Row>[];
   rows: Row[];
   id: (row: Row) => string;
-  /** Where a row leads: its first cell is the link. */
+  /** Returns the URL of a row. Its first cell becomes the link. */
   to?: (row: Row) => string;
-  /** The id of the row that is open at the side; null: none is, but rows open there. */
+  /** The id of the row that is open in the side panel, or null if none is. */
   open?: string | null;
-  /** Where the node sorts. */
+  /** The sort state, if the node sorts the rows. */
   sorted?: { by: SortingState; set: (by: SortingState) => void };
 }
 
@@ -39,11 +39,11 @@ export function Table<Row>({ label, columns, rows, id, to, open, sorted }: Props
   const sorting = sorted?.by ?? own;
   const definitions = useMemo(
     () =>
-      columns.map(({ name, sort, look }) => ({
+      columns.map(({ name, sort, className }) => ({
         id: typeof sort === "string" ? sort : name,
         accessorFn: typeof sort === "function" ? sort : () => 0,
         enableSorting: sort !== undefined,
-        sortDescFirst: look?.split(" ").includes("n") ?? false,
+        sortDescFirst: className?.split(" ").includes("n") ?? false,
       })),
     [columns],
   );
@@ -60,16 +60,16 @@ export function Table<Row>({ label, columns, rows, id, to, open, sorted }: Props
     getSortedRowModel: getSortedRowModel(),
   });
   const shown = table.getRowModel().rows;
-  const tabStop = shown.find((row) => row.id === open) ?? shown[0]; // arrow keys lead to the others
+  const tabStop = shown.find((row) => row.id === open) ?? shown[0]; // the arrow keys reach the other rows
   return (
     <table aria-label={label}>
       <thead>
         <tr>
           {table.getAllColumns().map((column, place) => {
             const order = column.getIsSorted();
-            const { name, look } = columns[place] as Column<Row>;
+            const { name, className } = columns[place] as Column<Row>;
             return (
-              <th key={column.id} scope="col" className={look} aria-sort={order ? `${order}ending` : undefined}>
+              <th key={column.id} scope="col" className={className} aria-sort={order ? `${order}ending` : undefined}>
                 {column.getCanSort() ? (
                   <button type="button" onClick={column.getToggleSortingHandler()}>
                     {name}
@@ -85,8 +85,8 @@ export function Table<Row>({ label, columns, rows, id, to, open, sorted }: Props
       <tbody>
         {shown.map((row) => (
           <tr key={row.id} className={to && "pick"} aria-current={row.id === open || undefined} onClick={to && follow}>
-            {columns.map(({ name, cell, look }, place) => (
-              <td key={name} className={look}>
+            {columns.map(({ name, cell, className }, place) => (
+              <td key={name} className={className}>
                 {to && !place ? (
                   <Link
                     className="row"

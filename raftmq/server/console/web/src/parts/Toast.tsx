@@ -1,18 +1,18 @@
-// What became of the last deed. It outlives the page that it was done on.
+// A short message with the outcome of the last action. It survives navigation.
 
 import { createStore } from "./store";
 
 const SHOWN_MS = 8000;
-const said = createStore("");
+const message = createStore("");
 let timer: number | undefined;
 
-export function say(text: string): void {
-  said.set(text);
+export function showToast(text: string): void {
+  message.set(text);
   clearTimeout(timer);
-  timer = setTimeout(() => said.set(""), SHOWN_MS);
+  timer = setTimeout(() => message.set(""), SHOWN_MS);
 }
 
 export function Toast() {
-  const text = said.useValue();
+  const text = message.useValue();
   return <div role="status">{text && <p className="toast">{text}</p>}</div>;
 }

@@ -1,4 +1,4 @@
-// A value that components far from each other share.
+// A value that is shared between unrelated components.
 
 import { useSyncExternalStore } from "react";
 

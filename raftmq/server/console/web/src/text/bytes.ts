@@ -1,4 +1,4 @@
-// Users' bytes as text.
+// Formats users' bytes as text.
 
 import type { Header } from "../api/schema";
 
@@ -19,7 +19,7 @@ export function encode(text: string): string {
 
 const isControl = (byte: number) => byte < 9 || (byte > 13 && byte < 32);
 
-/** The text that bytes are, or null where they are none. `isCut`: they may end within a character. */
+/** Decode bytes as text, or return null if they are binary. With `isCut`, they may end within a character. */
 export function asText(data: Bytes, isCut = false): string | null {
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(data, { stream: isCut });
@@ -41,7 +41,7 @@ export function asHex(data: Bytes, width = 8): string {
   return lines.join("\n");
 }
 
-/** One line. `wholeSize`: of what `base64` is the beginning of. */
+/** Return a one-line preview. `wholeSize` is the size of the value before truncation. */
 export function brief(base64: string | undefined, wholeSize = 0): string {
   if (base64 === undefined) return "–";
   const data = decode(base64);
@@ -50,10 +50,10 @@ export function brief(base64: string | undefined, wholeSize = 0): string {
   return wholeSize > data.length ? `${text}…` : text;
 }
 
-/** For a file of JSON: text where it is some. */
+/** Return a value for a JSON export: text if possible, and base64 otherwise. */
 export const portable = (base64?: string) => (base64 === undefined ? null : (asText(decode(base64)) ?? { base64 }));
 
-/** The lines NAME=VALUE of a field, as they were typed. */
+/** Return the NAME=VALUE lines of a text field. */
 export const headerLines = (text: string) => text.split("\n").filter((line) => line.trim());
 
 export function parseHeaders(text: string): Header[] {

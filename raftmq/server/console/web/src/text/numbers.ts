@@ -1,4 +1,4 @@
-// Numbers, sizes and times as people read them.
+// Formats numbers, sizes and times.
 
 type Amount = number | string;
 
@@ -22,7 +22,7 @@ export function size(value: Amount): string {
   return `${left < 9.95 && units[0] !== "B" ? left.toFixed(1) : Math.round(left)} ${units[0]}`;
 }
 
-/** Of a duration of the API, such as "12.5s". */
+/** Parse a duration of the API, such as "12.5s". */
 export const milliseconds = (duration?: string) => 1000 * Number.parseFloat(duration ?? "0");
 
 export function span(ms: number): string {
@@ -33,12 +33,12 @@ export function span(ms: number): string {
   return `${Math.round(ms / 86400e3)} days`;
 }
 
-/** Of a timestamp of the API, or of milliseconds since 1970. */
+/** Parse a timestamp of the API, or milliseconds since the Unix epoch. */
 export const dateOf = (time: Amount) => new Date(/^\d+$/.test(String(time)) ? Number(time) : time);
 
 const padded = (value: number, length = 2) => String(value).padStart(length, "0");
 
-/** The time of day, with the date where it is not today. */
+/** Format the time of day, with the date unless it is today. */
 export function clock(time: Amount, precise = false): string {
   const date = dateOf(time);
   const day = `${date.getFullYear()}-${padded(date.getMonth() + 1)}-${padded(date.getDate())} `;
@@ -47,12 +47,12 @@ export function clock(time: Amount, precise = false): string {
   return `${isToday ? "" : day}${ofDay}${precise ? `.${padded(date.getMilliseconds(), 3)}` : ""}`;
 }
 
-/** What a field for date and time says, as a timestamp of the API. */
+/** Convert the value of a date and time field to a timestamp of the API. */
 export function timestamp(local: string): string | undefined {
   const date = new Date(local);
   return Number.isNaN(date.getTime()) ? undefined : date.toISOString();
 }
 
-/** The value of an enumeration without its prefix: "drain node". */
+/** Format an enum value without its prefix, such as "drain node". */
 export const word = (value: string, prefix: string) =>
   String(value).replace(prefix, "").replaceAll("_", " ").toLowerCase();

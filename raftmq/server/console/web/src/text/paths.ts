@@ -1,4 +1,4 @@
-// The addresses of pages.
+// The URLs of the pages.
 
 const path = (...parts: (string | number)[]) => `/${parts.map(encodeURIComponent).join("/")}`;
 
@@ -19,7 +19,7 @@ export interface Position {
   offset: string;
 }
 
-/** Of a text such as "2@1840". */
+/** Parse a position such as "2@1840". */
 export function positionOf(text = ""): Position | undefined {
   const [, partition, offset] = /^(\d+)@(\d+)$/.exec(text) ?? [];
   return offset === undefined ? undefined : { partition: Number(partition), offset };

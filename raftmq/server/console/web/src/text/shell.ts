@@ -1,4 +1,4 @@
-// Lines for a shell.
+// Builds and parses shell commands.
 
 type Word = string | number | false | undefined;
 
@@ -10,10 +10,10 @@ export const shell = (...words: Word[]) => words.filter(isGiven).map(String).map
 
 export const raftmq = (verb: string, ...words: Word[]) => shell("raftmq", ...verb.split(" "), ...words);
 
-/** The option with its value, or nothing where there is none. */
+/** Return the option and its value, or nothing if there is no value. */
 export const option = (name: string, value: Word): Word[] => (isGiven(value) ? [name, value] : []);
 
-/** The words of a line that the node has quoted. */
+/** Split a command that the node has quoted into its words. */
 export function split(line: string): string[] {
   const words = line.match(/(?:'[^']*'|"[^"]*"|[^\s'"])+/g) ?? [];
   return words.map((word) => word.replace(/'([^']*)'|"([^"]*)"/g, "$1$2"));

@@ -1,10 +1,10 @@
-// One node: how it is and why, its last hour, and draining it. As "all": why the cluster is as it is.
+// The page of a node: its diagnosis, its charts and the drain button. The id "all" shows the cluster's diagnosis.
 
 import { useNavigate, useParams } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
+import { PlanButton } from "../../parts/Confirmation";
 import { Explanation } from "../../parts/Explanation";
 import { Page } from "../../parts/Page";
-import { Ask } from "../../parts/Question";
 import { LastHour } from "../overview/LastHour";
 
 export function NodePage() {
@@ -12,7 +12,7 @@ export function NodePage() {
   return nodeId ? (
     <OneNode nodeId={nodeId} />
   ) : (
-    <Page title="The cluster" command="raftmq explain cluster">
+    <Page title="Cluster" command="raftmq explain cluster">
       <Explanation of={{}} />
     </Page>
   );
@@ -20,8 +20,8 @@ export function NodePage() {
 
 function OneNode({ nodeId }: { nodeId: number }) {
   const navigate = useNavigate();
-  const history = useAnswer("Monitoring.GetHistory", { nodeId }, { every: 20 }).data?.history;
-  const cluster = useAnswer("Cluster.DescribeCluster", { withoutTopics: true }, { every: 20 }).data;
+  const history = useApi("Monitoring.GetHistory", { nodeId }, { every: 20 }).data?.history;
+  const cluster = useApi("Cluster.DescribeCluster", { withoutTopics: true }, { every: 20 }).data;
   const node = cluster?.nodes.find(({ info }) => info?.nodeId === nodeId);
   const done = () => navigate("/operations");
   return (
@@ -34,9 +34,9 @@ function OneNode({ nodeId }: { nodeId: number }) {
       {node && (
         <div className="actions">
           {node.leaving ? (
-            <Ask name="Take back" change={{ addNode: { nodeId } }} done={done} />
+            <PlanButton name="Return to service" change={{ addNode: { nodeId } }} done={done} />
           ) : (
-            <Ask name="Drain" change={{ drainNode: { nodeId } }} done={done} />
+            <PlanButton name="Drain" change={{ drainNode: { nodeId } }} done={done} />
           )}
         </div>
       )}

@@ -1,17 +1,17 @@
-// What moves replicas: running operations with their progress, and those that are over.
+// Operations that move replicas: the running ones with their progress, and the finished ones.
 
 import { Link } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { Operation } from "../../api/schema";
+import { PlanButton } from "../../parts/Confirmation";
 import { Loaded } from "../../parts/Loaded";
-import { Empty, Page, Part, State, Time } from "../../parts/Page";
-import { Ask } from "../../parts/Question";
+import { Empty, Page, Section, State, Time } from "../../parts/Page";
 import { type Column, Table } from "../../parts/Table";
 import { count, number, rate, span, word } from "../../text/numbers";
 import { paths } from "../../text/paths";
 
 function Subject({ operation: { kind, topic, partition, nodeId, toNodeId } }: { operation: Operation }) {
-  if (!nodeId) return "Balance of the cluster";
+  if (!nodeId) return "Rebalance the cluster";
   const what = word(kind, "OPERATION_KIND_").replace(/^./, (first) => first.toUpperCase());
   if (!topic) return <Link to={paths.node(nodeId)}>{`${what} ${nodeId}`}</Link>;
   return (
@@ -35,14 +35,14 @@ function Running({ operation, now }: { operation: Operation; now: number }) {
         {number(moved)} of {count(moves, "replica")} moved in {span(elapsed)}
         {moved > 0 &&
           !isCancelled &&
-          `: ${rate((60e3 * moved) / elapsed)} a minute, about ${span((elapsed / moved) * movesLeft)} to go`}
+          `: ${rate((60e3 * moved) / elapsed)} per minute, about ${span((elapsed / moved) * movesLeft)} remaining`}
       </p>
       {reason && <p className="soft sentence">{reason}</p>}
       <div className="actions">
         {isCancelled ? (
-          <State mood="warn">is being cancelled</State>
+          <State tone="warn">cancelling</State>
         ) : (
-          <Ask name="Cancel operation" change={{ cancelOperation: { operationId } }} />
+          <PlanButton name="Cancel operation" change={{ cancelOperation: { operationId } }} />
         )}
       </div>
     </div>
@@ -50,25 +50,25 @@ function Running({ operation, now }: { operation: Operation; now: number }) {
 }
 
 const COLUMNS: Column<Operation>[] = [
-  { name: "Id", look: "n", cell: (one) => one.operationId, sort: (one) => Number(one.operationId) },
-  { name: "What", look: "fill", cell: (one) => <Subject operation={one} /> },
+  { name: "ID", className: "n", cell: (one) => one.operationId, sort: (one) => Number(one.operationId) },
+  { name: "Operation", className: "fill", cell: (one) => <Subject operation={one} /> },
   {
     name: "Result",
-    look: "text",
+    className: "text",
     cell: (one) => [word(one.state, "OPERATION_STATE_"), one.reason].filter(Boolean).join(": "),
   },
-  { name: "Began", look: "wide", cell: (one) => <Time at={one.started} /> },
-  { name: "Ended", look: "wide", cell: (one) => <Time at={one.ended} /> },
+  { name: "Started", className: "wide", cell: (one) => <Time at={one.started} /> },
+  { name: "Ended", className: "wide", cell: (one) => <Time at={one.ended} /> },
 ];
 
 export function Operations() {
-  const query = useAnswer("Cluster.ListOperations", {}, { every: 2 });
+  const query = useApi("Cluster.ListOperations", {}, { every: 2 });
   return (
-    <Page title="Operations" about="Changes of which node holds what." command="raftmq cluster operations">
+    <Page title="Operations" about="Operations move replicas between nodes." command="raftmq cluster operations">
       <Loaded query={query}>
         {({ operations }) => {
           const running = operations.filter((one) => !one.ended);
-          const over = operations.filter((one) => one.ended).reverse();
+          const finished = operations.filter((one) => one.ended).reverse();
           return (
             <>
               {running.map((one) => (
@@ -76,18 +76,18 @@ export function Operations() {
               ))}
               {!running.length && (
                 <>
-                  <Empty title="Nothing moves now">
-                    A node is drained on its page, and a replica is moved on that of its partition.
+                  <Empty title="No operations are running">
+                    To drain a node, open its page. To move a replica, open its partition.
                   </Empty>
                   <div className="actions">
-                    <Ask name="Balance the cluster" change={{ balance: {} }} />
+                    <PlanButton name="Rebalance the cluster" change={{ balance: {} }} />
                   </div>
                 </>
               )}
-              {over.length > 0 && (
-                <Part title="Finished">
-                  <Table label="Finished operations" columns={COLUMNS} rows={over} id={(one) => one.operationId} />
-                </Part>
+              {finished.length > 0 && (
+                <Section title="Finished">
+                  <Table label="Finished operations" columns={COLUMNS} rows={finished} id={(one) => one.operationId} />
+                </Section>
               )}
             </>
           );

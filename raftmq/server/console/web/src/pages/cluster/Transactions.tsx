@@ -1,11 +1,11 @@
-// Transactions that are open, and how to end one whose program does not.
+// Open transactions, with a button to abort one whose application hangs.
 
 import { Link } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { TransactionListing, TransactionState } from "../../api/schema";
+import { PlanButton } from "../../parts/Confirmation";
 import { Loaded } from "../../parts/Loaded";
 import { Empty, Page } from "../../parts/Page";
-import { Ask } from "../../parts/Question";
 import { milliseconds, number, span, word } from "../../text/numbers";
 import { paths } from "../../text/paths";
 
@@ -19,8 +19,7 @@ const NAMED = 10;
 const LONG_MS = 60e3;
 
 function Transaction({ listed: { id, state, openFor } }: { listed: TransactionListing }) {
-  const { partitions = [], groups = [] } =
-    useAnswer("Transactions.DescribeTransaction", { id }, { every: 30 }).data ?? {};
+  const { partitions = [], groups = [] } = useApi("Transactions.DescribeTransaction", { id }, { every: 30 }).data ?? {};
   const isLong = milliseconds(openFor) > LONG_MS;
   return (
     <li className="actions">
@@ -42,7 +41,7 @@ function Transaction({ listed: { id, state, openFor } }: { listed: TransactionLi
       <span className={isLong ? "warn" : "soft"}>
         {word(state, "TRANSACTION_STATE_")} {openFor && `for ${span(milliseconds(openFor))}`}
       </span>
-      {openFor && <Ask name="Abort" change={{ abortTransaction: { id } }} />}
+      {openFor && <PlanButton name="Abort" change={{ abortTransaction: { id } }} />}
     </li>
   );
 }
@@ -51,30 +50,30 @@ export function Transactions() {
   return (
     <Page
       title="Transactions"
-      about="Those that are open, the oldest first. Readers of their partitions wait for them."
+      about="Open transactions, oldest first. They block the consumers of their partitions until they end."
       command="raftmq transaction list --state open"
     >
-      <Loaded query={useAnswer("Transactions.ListTransactions", { states: STATES })}>
+      <Loaded query={useApi("Transactions.ListTransactions", { states: STATES })}>
         {({ transactions }) =>
           transactions.length ? (
             <>
-              <ul className="concerns" aria-label="Open transactions">
+              <ul className="alerts" aria-label="Open transactions">
                 {transactions.slice(0, SHOWN).map((listed) => (
                   <Transaction key={listed.id} listed={listed} />
                 ))}
               </ul>
               {transactions.length > SHOWN && (
-                <p className="soft">{number(transactions.length - SHOWN)} younger ones are left out.</p>
+                <p className="soft">{number(transactions.length - SHOWN)} newer transactions are not shown.</p>
               )}
             </>
           ) : (
             <Empty
-              title="None is open"
+              title="No open transactions"
               command={
                 'async with client.transaction("billing") as transaction:\n    await transaction.send("invoices", b"paid")'
               }
             >
-              Most last for milliseconds. A program begins one so:
+              Most transactions take only milliseconds. An application starts one like this:
             </Empty>
           )
         }

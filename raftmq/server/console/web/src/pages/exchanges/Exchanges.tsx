@@ -1,30 +1,34 @@
-// Exchanges: a picture of where records go, and each with its bindings as rows.
+// The page of exchanges: a routing diagram, and the bindings of the selected exchange.
 
 import { lazy, Suspense, useState } from "react";
 import { Link } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { Binding, ExchangeInfo, TraceRouteResponse } from "../../api/schema";
-import { useAddress } from "../../parts/address";
+import { PlanButton } from "../../parts/Confirmation";
 import { Select } from "../../parts/Fields";
 import { Loaded } from "../../parts/Loaded";
-import { Empty, Page, Part } from "../../parts/Page";
+import { Empty, Page, Section } from "../../parts/Page";
 import { FormOpener, FormPanel } from "../../parts/Panel";
-import { Ask } from "../../parts/Question";
+import { useUrl } from "../../parts/url";
 import { count } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { conditionOf, kindOf } from "./bindings";
-import { NewBinding, NewExchange } from "./Making";
+import { NewBinding, NewExchange } from "./Forms";
 import { Route } from "./Route";
 
 const Graph = lazy(() => import("./Graph"));
 
 export function Exchanges() {
-  const query = useAnswer("Exchanges.ListExchanges", {}, { every: 15 });
+  const query = useApi("Exchanges.ListExchanges", {}, { every: 15 });
   const exchanges = query.data?.exchanges ?? [];
-  const name = useAddress().get("name");
+  const name = useUrl().get("name");
   const open = exchanges.find((exchange) => exchange.name === name) ?? exchanges[0];
   return (
-    <Page title="Exchanges" about="Who gets a record is a matter of bindings." command="raftmq exchange list">
+    <Page
+      title="Exchanges"
+      about="Exchanges route records to topics according to their bindings."
+      command="raftmq exchange list"
+    >
       <Loaded query={query}>
         {() =>
           open ? (
@@ -32,12 +36,12 @@ export function Exchanges() {
           ) : (
             <>
               <Empty
-                title="There are no exchanges yet"
+                title="No exchanges yet"
                 command={
-                  "raftmq exchange declare events --kind topic\nraftmq exchange bind events --topic orders --routing-key 'order.*'"
+                  "raftmq exchange declare events --type topic\nraftmq exchange bind events --topic orders --routing-key 'order.*'"
                 }
               >
-                An exchange sends what is published to it on to topics. Declare one here, or in a terminal:
+                An exchange routes published records to topics. Declare one here, or in a terminal:
               </Empty>
               <FormOpener>New exchange</FormOpener>
             </>
@@ -53,7 +57,7 @@ export function Exchanges() {
 }
 
 function Opened({ exchanges, open }: { exchanges: ExchangeInfo[]; open: ExchangeInfo }) {
-  const address = useAddress();
+  const url = useUrl();
   const [route, setRoute] = useState<TraceRouteResponse>();
   return (
     <>
@@ -65,12 +69,12 @@ function Opened({ exchanges, open }: { exchanges: ExchangeInfo[]; open: Exchange
           label="Exchange"
           choices={exchanges.map(({ name }) => name)}
           value={open.name}
-          set={(name) => address.set({ name })}
+          set={(name) => url.set({ name })}
         />
         <FormOpener>New exchange or binding</FormOpener>
-        <Ask name="Delete exchange" look="quiet push" change={{ deleteExchange: { name: open.name } }} />
+        <PlanButton name="Delete exchange" className="quiet push" change={{ deleteExchange: { name: open.name } }} />
       </div>
-      <Part
+      <Section
         title={`Bindings of ${open.name}`}
         beside={<span className="soft">{`${kindOf(open)} exchange · ${count(open.bindings.length, "binding")}`}</span>}
       >
@@ -79,11 +83,11 @@ function Opened({ exchanges, open }: { exchanges: ExchangeInfo[]; open: Exchange
             <Bound key={JSON.stringify(binding)} exchange={open.name} binding={binding} />
           ))}
           <li className="actions">
-            <i className="soft">nothing fits</i>
-            <span>{open.alternateExchange ? <Destination exchange={open.alternateExchange} /> : "nowhere"}</span>
+            <i className="soft">no match</i>
+            <span>{open.alternateExchange ? <Destination exchange={open.alternateExchange} /> : "dropped"}</span>
           </li>
         </ul>
-      </Part>
+      </Section>
       <Route key={open.name} exchange={open} traced={setRoute} />
     </>
   );
@@ -98,10 +102,10 @@ const Destination = ({ topic, exchange = "" }: Pick<Binding, "topic" | "exchange
 
 const Bound = ({ exchange, binding }: { exchange: string; binding: Binding }) => (
   <li className="actions">
-    {conditionOf(binding) ? <code>{conditionOf(binding)}</code> : <i className="soft">everything</i>}
+    {conditionOf(binding) ? <code>{conditionOf(binding)}</code> : <i className="soft">all records</i>}
     <span>
       <Destination topic={binding.topic} exchange={binding.exchange} />
     </span>
-    <Ask name="Unbind" look="quiet" change={{ unbind: { exchange, binding } }} />
+    <PlanButton name="Unbind" className="quiet" change={{ unbind: { exchange, binding } }} />
   </li>
 );

@@ -1,4 +1,4 @@
-// Exchanges and where they lead, laid out so that no line runs behind a box and no label lies on another.
+// The routing diagram. The layout keeps lines clear of boxes, and labels clear of each other.
 
 import { Graph as Layout, layout } from "@dagrejs/dagre";
 import { useMemo } from "react";
@@ -33,18 +33,18 @@ const cut = (text: string, most: number) => (text.length > most ? `${text.slice(
 const idOf = ({ topic, exchange }: { topic?: string; exchange?: string }) =>
   topic ? `topic ${topic}` : `exchange ${exchange}`;
 
-/** The conditions on which `exchange` leads to each of its destinations. */
-function waysOf({ bindings, alternateExchange }: ExchangeInfo): Map<string, string[]> {
-  const ways = new Map<string, string[]>();
-  const add = (to: string, condition: string) => ways.set(to, [...(ways.get(to) ?? []), condition]);
+/** Return the binding conditions of an exchange, by destination. */
+function routesOf({ bindings, alternateExchange }: ExchangeInfo): Map<string, string[]> {
+  const routes = new Map<string, string[]>();
+  const add = (to: string, condition: string) => routes.set(to, [...(routes.get(to) ?? []), condition]);
   for (const binding of bindings) add(idOf(binding), conditionOf(binding));
-  if (alternateExchange) add(idOf({ exchange: alternateExchange }), "nothing fits");
-  return ways;
+  if (alternateExchange) add(idOf({ exchange: alternateExchange }), "no match");
+  return routes;
 }
 
-/** All of them where they fit, else the open one alone. */
+/** Lay out all exchanges if they fit, and otherwise only the selected one. */
 function laidOut(exchanges: ExchangeInfo[], open: string) {
-  const isAll = exchanges.reduce((lines, exchange) => lines + Math.max(1, waysOf(exchange).size), 0) <= LINES_MAX;
+  const isAll = exchanges.reduce((lines, exchange) => lines + Math.max(1, routesOf(exchange).size), 0) <= LINES_MAX;
   const graph = new Layout().setGraph({ rankdir: "LR", nodesep: 10, edgesep: 8, ranksep: 56, marginx: 2, marginy: 2 });
   const addBox = (id: string) => {
     const name = id.slice(id.indexOf(" ") + 1);
@@ -55,7 +55,7 @@ function laidOut(exchanges: ExchangeInfo[], open: string) {
   for (const exchange of exchanges.filter(({ name }) => isAll || name === open)) {
     const from = idOf({ exchange: exchange.name });
     addBox(from);
-    for (const [to, conditions] of [...waysOf(exchange)].slice(0, LINES_MAX)) {
+    for (const [to, conditions] of [...routesOf(exchange)].slice(0, LINES_MAX)) {
       const text = cut(conditions.filter(Boolean).join(", "), 24);
       addBox(to);
       graph.setEdge(from, to, { from, to, text, width: text ? 10 + 6.7 * text.length : 0, height: 18, labelpos: "c" });
@@ -67,7 +67,7 @@ function laidOut(exchanges: ExchangeInfo[], open: string) {
   return { width, height, isAll, boxes, lines: graph.edges().map((edge) => graph.edge(edge) as Line) };
 }
 
-/** From the right side of one box through the places that the layout has kept free, to the left side of the other. */
+/** Return a path from the right edge of one box, through the layout's points, to the left edge of another. */
 function curve(line: Line, boxes: Map<string, Box>): string {
   const [from, to] = [boxes.get(line.from), boxes.get(line.to)] as [Box, Box];
   if (to.x <= from.x) return `M${line.points.map(({ x, y }) => `${x} ${y}`).join("L")}`;
@@ -107,7 +107,7 @@ export default function Graph({
   const byId = new Map(boxes);
   return (
     <figure className="graph wide">
-      <svg viewBox={`0 0 ${width} ${height}`} width={width} role="group" aria-label="Exchanges and where they lead">
+      <svg viewBox={`0 0 ${width} ${height}`} width={width} role="group" aria-label="Routing diagram">
         <marker
           id="arrow"
           viewBox="0 0 8 8"
@@ -139,7 +139,7 @@ export default function Graph({
             </g>
           ))}
         {boxes.map(([id, { name, kind, x, y, width }]) => {
-          const look = [
+          const classes = [
             kind === "topic" ? "topic" : "exchange",
             id === idOf({ exchange: open }) && "open",
             taken.flat().includes(id) && "hit",
@@ -148,7 +148,7 @@ export default function Graph({
             <Link
               key={id}
               to={kind === "topic" ? paths.topic(name) : paths.exchange(name)}
-              className={look.filter(Boolean).join(" ")}
+              className={classes.filter(Boolean).join(" ")}
               preventScrollReset={kind !== "topic"}
             >
               <title>{name}</title>
@@ -165,7 +165,7 @@ export default function Graph({
       </svg>
       {!isAll && (
         <figcaption className="soft">
-          There are too many for one picture: this is {open}, with up to {LINES_MAX} of its destinations.
+          There are too many bindings for one diagram. It shows only {open}, with up to {LINES_MAX} destinations.
         </figcaption>
       )}
     </figure>

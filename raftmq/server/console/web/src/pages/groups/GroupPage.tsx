@@ -1,11 +1,11 @@
-// One consumer group: why it is behind, where, and who reads.
+// The page of a consumer group: its diagnosis, its lag by partition, and its members.
 
 import { Link, useParams } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { GroupMember, GroupPartition } from "../../api/schema";
 import { Explanation } from "../../parts/Explanation";
 import { Loaded } from "../../parts/Loaded";
-import { Page, Part, Time } from "../../parts/Page";
+import { Page, Section, Time } from "../../parts/Page";
 import { type Column, Table } from "../../parts/Table";
 import { count, milliseconds, number, span, sum } from "../../text/numbers";
 import { paths } from "../../text/paths";
@@ -13,13 +13,13 @@ import { raftmq } from "../../text/shell";
 import { LagTime } from "./Lag";
 import { Reset } from "./Reset";
 
-type Row = GroupPartition & { reader: string };
+type Row = GroupPartition & { member: string };
 
 function Committed({ topic, partition, committedOffset: offset, lag }: Row) {
   if (offset === undefined) return "–";
   if (!Number(lag)) return number(offset);
   return (
-    <Link to={paths.record(topic, partition, offset)} title="The record that comes next">
+    <Link to={paths.record(topic, partition, offset)} title="The next record to consume">
       {number(offset)}
     </Link>
   );
@@ -28,52 +28,56 @@ function Committed({ topic, partition, committedOffset: offset, lag }: Row) {
 const PARTITIONS: Column<Row>[] = [
   {
     name: "Partition",
-    look: "fill",
+    className: "fill",
     sort: (row) => `${row.topic}/${row.partition}`,
     cell: (row) => <Link to={paths.partition(row.topic, row.partition)}>{`${row.topic}/${row.partition}`}</Link>,
   },
-  { name: "Member", look: "cut wide", cell: (row) => row.reader || "–", sort: (row) => row.reader },
-  { name: "Committed", look: "n", cell: Committed },
+  { name: "Member", className: "cut wide", cell: (row) => row.member || "–", sort: (row) => row.member },
+  { name: "Committed", className: "n", cell: Committed },
   {
     name: "End offset",
-    look: "n wide",
+    className: "n wide",
     cell: (row) => (row.highWatermark === undefined ? "?" : number(row.highWatermark)),
   },
   {
     name: "Lag",
-    look: "n",
+    className: "n",
     cell: (row) => (row.lag === undefined ? "?" : number(row.lag)),
     sort: (row) => Number(row.lag ?? -1),
   },
   {
-    name: "Behind",
-    look: "n",
+    name: "Lag time",
+    className: "n",
     cell: (row) => <LagTime records={row.lag} ms={milliseconds(row.lagTime)} />,
     sort: (row) => milliseconds(row.lagTime),
   },
   {
     name: "Last commit",
-    look: "wide",
+    className: "wide",
     cell: (row) => <Time at={row.committedAt} />,
     sort: (row) => row.committedAt ?? "",
   },
 ];
 
 const MEMBERS: Column<GroupMember>[] = [
-  { name: "Client", look: "cut", cell: (member) => member.clientId || "–", sort: (member) => member.clientId },
-  { name: "Member id", look: "mono cut wide", cell: (member) => member.memberId },
+  { name: "Client", className: "cut", cell: (member) => member.clientId || "–", sort: (member) => member.clientId },
+  { name: "Member ID", className: "mono cut wide", cell: (member) => member.memberId },
   {
-    name: "Assigned",
-    look: "fill",
+    name: "Assigned partitions",
+    className: "fill",
     cell: ({ assigned }) =>
       assigned.map(({ topic, partitions }) => `${topic}: ${partitions.join(", ")}`).join("; ") || "–",
   },
-  { name: "Heard", look: "n", cell: ({ lastHeard }) => (lastHeard ? `${span(milliseconds(lastHeard))} ago` : "–") },
+  {
+    name: "Last heartbeat",
+    className: "n",
+    cell: ({ lastHeard }) => (lastHeard ? `${span(milliseconds(lastHeard))} ago` : "–"),
+  },
 ];
 
 export function GroupPage() {
   const { name: group = "" } = useParams();
-  const query = useAnswer("Groups.DescribeConsumerGroup", { group });
+  const query = useApi("Groups.DescribeConsumerGroup", { group });
   const known = query.data;
   const about =
     known &&
@@ -83,7 +87,7 @@ export function GroupPage() {
       <Loaded query={query}>
         {({ members, partitions }) => {
           const names = new Map(members.map((member) => [member.memberId, member.clientId || member.memberId]));
-          const rows = partitions.map((part) => ({ ...part, reader: names.get(part.memberId) ?? "" }));
+          const rows = partitions.map((part) => ({ ...part, member: names.get(part.memberId) ?? "" }));
           return (
             <>
               <Explanation of={{ group }} isBrief />
@@ -92,18 +96,18 @@ export function GroupPage() {
                 topics={[...new Set(partitions.map((part) => part.topic))]}
                 hasMembers={members.length > 0}
               />
-              <Part title="Partitions">
+              <Section title="Partitions">
                 <Table
                   label="Partitions"
                   columns={PARTITIONS}
                   rows={rows}
                   id={(row) => `${row.topic}/${row.partition}`}
                 />
-              </Part>
+              </Section>
               {members.length > 0 && (
-                <Part title="Members">
+                <Section title="Members">
                   <Table label="Members" columns={MEMBERS} rows={members} id={(member) => member.memberId} />
-                </Part>
+                </Section>
               )}
             </>
           );

@@ -1,31 +1,31 @@
-// Consumer groups: which keep up, which are slow, and which are stuck.
+// The list of consumer groups, with their state and lag.
 
 import type { ComponentProps } from "react";
 import { Link } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { GroupActivity, GroupProgress } from "../../api/schema";
 import { Filter } from "../../parts/Fields";
 import { Pager, useListing } from "../../parts/Listing";
-import { LeftOut, Loaded } from "../../parts/Loaded";
-import { Empty, type Mood, Page, State } from "../../parts/Page";
+import { Loaded, PartialNotice } from "../../parts/Loaded";
+import { Empty, Page, State, type Tone } from "../../parts/Page";
 import { type Column, Table } from "../../parts/Table";
 import { milliseconds, number } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { raftmq } from "../../text/shell";
 import { LagTime } from "./Lag";
 
-const PROGRESS: Record<GroupProgress, [Mood, string]> = {
+const PROGRESS: Record<GroupProgress, [Tone, string]> = {
   GROUP_PROGRESS_UNSPECIFIED: ["soft", "?"],
   GROUP_PROGRESS_IDLE: ["soft", "empty"],
-  GROUP_PROGRESS_KEEPS_UP: ["good", "keeps up"],
+  GROUP_PROGRESS_KEEPS_UP: ["good", "up to date"],
   GROUP_PROGRESS_SLOW: ["warn", "slow"],
   GROUP_PROGRESS_ABANDONED: ["warn", "no members"],
   GROUP_PROGRESS_STUCK: ["bad", "stuck"],
 };
 
 function Progress({ progress }: GroupActivity) {
-  const [mood, text] = PROGRESS[progress] ?? PROGRESS.GROUP_PROGRESS_UNSPECIFIED;
-  return <State mood={mood}>{text}</State>;
+  const [tone, text] = PROGRESS[progress] ?? PROGRESS.GROUP_PROGRESS_UNSPECIFIED;
+  return <State tone={tone}>{text}</State>;
 }
 
 const Topics = ({ topics }: GroupActivity) =>
@@ -37,14 +37,14 @@ const Topics = ({ topics }: GroupActivity) =>
   ));
 
 const COLUMNS: Column<GroupActivity>[] = [
-  { name: "Group", look: "fill", sort: "group", cell: (row) => row.group },
+  { name: "Group", className: "fill", sort: "group", cell: (row) => row.group },
   { name: "State", sort: "progress", cell: Progress },
-  { name: "Topics", look: "cut wide", cell: Topics },
-  { name: "Members", look: "n wide", sort: "members", cell: (row) => number(row.members) },
-  { name: "Lag", look: "n", sort: "lag", cell: (row) => number(row.lag) },
+  { name: "Topics", className: "cut wide", cell: Topics },
+  { name: "Members", className: "n wide", sort: "members", cell: (row) => number(row.members) },
+  { name: "Lag", className: "n", sort: "lag", cell: (row) => number(row.lag) },
   {
-    name: "Behind",
-    look: "n",
+    name: "Lag time",
+    className: "n",
     sort: "lag_time",
     cell: (row) => <LagTime records={row.lag} ms={milliseconds(row.lagTime)} />,
   },
@@ -71,8 +71,8 @@ export function GroupTable({
 }
 
 export const NoGroups = ({ topic = "orders" }) => (
-  <Empty title="Nobody reads in a group yet" command={raftmq("consume", topic, "--group", "billing", "--follow")}>
-    The members of a consumer group share partitions, and remember how far they have come. This begins one:
+  <Empty title="No consumer groups yet" command={raftmq("consume", topic, "--group", "billing", "--follow")}>
+    The members of a consumer group share a topic's partitions and commit their offsets. This command starts one:
   </Empty>
 );
 
@@ -83,12 +83,12 @@ export function Groups() {
       <div className="toolbar">
         <Filter name="name" label="Filter" resets={["skip"]} />
       </div>
-      <Loaded query={useAnswer("Monitoring.ListGroupActivity", request, { keep: true })}>
+      <Loaded query={useApi("Monitoring.ListGroupActivity", request, { keep: true })}>
         {({ groups, total, silentNodeIds }) => (
           <div className="stack">
-            <LeftOut what="node" numbers={silentNodeIds} />
+            <PartialNotice what="node" numbers={silentNodeIds} />
             {total > 0 && <GroupTable groups={groups} sorted={sorted} />}
-            {!total && (request.nameContains ? <Empty title="No group has this in its name" /> : <NoGroups />)}
+            {!total && (request.nameContains ? <Empty title="No group matches the filter" /> : <NoGroups />)}
             <Pager total={total} />
           </div>
         )}

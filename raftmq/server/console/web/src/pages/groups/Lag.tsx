@@ -1,4 +1,4 @@
-// For how long the oldest record that a group has yet to read has waited.
+// The age of the oldest record that a group has not consumed.
 
 import { span } from "../../text/numbers";
 

@@ -1,11 +1,11 @@
-// Resetting the offsets of a group, and deleting it.
+// The form that resets the offsets of a consumer group, or deletes the group.
 
 import { useNavigate } from "react-router";
+import { PlanButton } from "../../parts/Confirmation";
 import { Form, Input, Select, useFields } from "../../parts/Fields";
-import { Ask } from "../../parts/Question";
 import { timestamp } from "../../text/numbers";
 
-const PLACES: [string, string][] = [
+const TARGETS: [string, string][] = [
   ["earliest", "earliest"],
   ["latest", "latest"],
   ["time", "a time"],
@@ -16,10 +16,9 @@ const PLACES: [string, string][] = [
 export function Reset({ group, topics, hasMembers }: { group: string; topics: string[]; hasMembers: boolean }) {
   const navigate = useNavigate();
   const [values, field] = useFields({ topic: "", partition: "", to: "earliest", time: "", offset: "", shift: "" });
-  if (hasMembers)
-    return <p className="soft">To reset its offsets, stop its members first: they would go on where they are.</p>;
+  if (hasMembers) return <p className="soft">Offsets can be reset only while the group has no members.</p>;
   const { to, partition } = values;
-  const place = {
+  const target = {
     earliest: { earliest: true },
     latest: { latest: true },
     time: { appendedAt: timestamp(values.time) },
@@ -31,14 +30,18 @@ export function Reset({ group, topics, hasMembers }: { group: string; topics: st
     <Form className="toolbar">
       <Select label="Topic" choices={topics} {...field("topic")} />
       <Input label="Partition" type="number" min={0} placeholder="all" {...field("partition")} />
-      <Select label="Reset to" choices={PLACES} {...field("to")} />
+      <Select label="Reset to" choices={TARGETS} {...field("to")} />
       {to === "time" && <Input label="Time" type="datetime-local" step={1} required {...field("time")} />}
       {to === "offset" && <Input label="Offset" type="number" min={0} required {...field("offset")} />}
-      {to === "shift" && <Input label="Records; back if negative" type="number" required {...field("shift")} />}
-      <Ask name="Reset offsets" change={{ resetOffsets: { group, topic, ...place } }} disabled={!topics.length} />
-      <Ask
+      {to === "shift" && <Input label="Records (negative to rewind)" type="number" required {...field("shift")} />}
+      <PlanButton
+        name="Reset offsets"
+        change={{ resetOffsets: { group, topic, ...target } }}
+        disabled={!topics.length}
+      />
+      <PlanButton
         name="Delete group"
-        look="quiet push"
+        className="quiet push"
         change={{ deleteConsumerGroup: { group } }}
         done={() => navigate("/groups")}
       />

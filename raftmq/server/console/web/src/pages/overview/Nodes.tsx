@@ -1,12 +1,15 @@
-// The nodes, and what they use of their machines.
+// The table of nodes, with their resource usage.
 
 import type { NodeOverview, NodeUsage } from "../../api/schema";
-import { type Mood, State, Time } from "../../parts/Page";
+import { State, Time, type Tone } from "../../parts/Page";
 import { type Column, Table } from "../../parts/Table";
 import { number, percent, size } from "../../text/numbers";
 import { paths } from "../../text/paths";
 
-const MOODS: Record<string, Mood> = { up: "good", away: "bad", drained: "soft" };
+const TONES: Record<string, Tone> = { up: "good", away: "bad", drained: "soft" };
+
+/** The usual names of the API's node states. */
+const STATE_NAMES: Record<string, string> = { away: "down", unheard: "unreachable", outside: "not a member" };
 
 function Disk({ usage }: { usage?: NodeUsage }) {
   if (!Number(usage?.diskBytes)) return "–";
@@ -22,24 +25,27 @@ const COLUMNS: Column<NodeOverview>[] = [
   { name: "Node", cell: (node) => `Node ${node.nodeId}`, sort: (node) => node.nodeId },
   {
     name: "State",
-    look: "fill",
+    className: "fill",
     cell: ({ state, isController }) => (
-      <State mood={MOODS[state] ?? "warn"}>{isController ? `${state}, controller` : state}</State>
+      <State tone={TONES[state] ?? "warn"}>
+        {STATE_NAMES[state] ?? state}
+        {isController && ", controller"}
+      </State>
     ),
   },
-  { name: "Address", look: "mono wide", cell: (node) => node.address },
-  { name: "Rack", look: "wide", cell: (node) => node.rack || "–" },
-  { name: "Leads", look: "n", cell: (node) => number(node.ledPartitions), sort: (node) => node.ledPartitions },
-  { name: "Replicas", look: "n wide", cell: (node) => number(node.replicas), sort: (node) => node.replicas },
-  { name: "Disk", look: "n", cell: (node) => <Disk usage={node.usage} /> },
+  { name: "Address", className: "mono wide", cell: (node) => node.address },
+  { name: "Rack", className: "wide", cell: (node) => node.rack || "–" },
+  { name: "Leaders", className: "n", cell: (node) => number(node.ledPartitions), sort: (node) => node.ledPartitions },
+  { name: "Replicas", className: "n wide", cell: (node) => number(node.replicas), sort: (node) => node.replicas },
+  { name: "Disk", className: "n", cell: (node) => <Disk usage={node.usage} /> },
   {
     name: "Memory",
-    look: "n wide",
+    className: "n wide",
     cell: ({ usage }) => (Number(usage?.memoryBytes) ? size(usage?.memoryBytes ?? 0) : "–"),
   },
-  { name: "CPU", look: "n wide", cell: ({ usage }) => (usage ? percent(usage.cpu) : "–") },
-  { name: "Version", look: "wider", cell: (node) => node.version || "–" },
-  { name: "Up since", look: "wider", cell: (node) => <Time at={node.usage?.started} /> },
+  { name: "CPU", className: "n wide", cell: ({ usage }) => (usage ? percent(usage.cpu) : "–") },
+  { name: "Version", className: "wider", cell: (node) => node.version || "–" },
+  { name: "Up since", className: "wider", cell: (node) => <Time at={node.usage?.started} /> },
 ];
 
 export function Nodes({ nodes, usages }: { nodes: NodeOverview[]; usages: NodeUsage[] }) {

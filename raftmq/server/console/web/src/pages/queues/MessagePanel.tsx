@@ -1,21 +1,21 @@
-// One message, whole. A dead letter can be delivered again, corrected, or dropped.
+// The details of one message. A dead letter can be redriven, edited or dropped.
 
 import { useState } from "react";
 import { Link, useLocation } from "react-router";
 import { call } from "../../api/client";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { MessageState, PeekedMessage, QueueSubject, Record } from "../../api/schema";
-import { useAddress } from "../../parts/address";
+import { type Action, ConfirmButton, PlanButton, planned } from "../../parts/Confirmation";
 import { Form } from "../../parts/Fields";
 import { Loaded } from "../../parts/Loaded";
 import { Time } from "../../parts/Page";
 import { Panel } from "../../parts/Panel";
-import { Ask, type Deed, planned, Question } from "../../parts/Question";
+import { useUrl } from "../../parts/url";
 import { number, size } from "../../text/numbers";
 import { type Position, paths } from "../../text/paths";
 import { Content } from "../records/Content";
-import { Life } from "../records/Life";
 import { newMessageId, useRecordFields } from "../records/RecordFields";
+import { RecordHistory } from "../records/RecordHistory";
 
 interface Props {
   queue: QueueSubject;
@@ -31,16 +31,16 @@ const letterOf = ({ queue, position }: Props) => ({
 
 export function MessagePanel({ queue, position, state }: Props & { state: MessageState }) {
   const { partition, offset } = position;
-  const query = useAnswer(
+  const query = useApi(
     "Monitoring.ListMessages",
     { ...queue, state, partition, start: position, limit: 1 },
     { every: 0 },
   );
-  const isLetter = state === "MESSAGE_STATE_PARKED";
+  const isDeadLetter = state === "MESSAGE_STATE_PARKED";
   return (
     <Panel
-      title={`${isLetter ? "Dead letter" : "Message"} ${partition}@${offset}`}
-      closed={useAddress().changed(CLOSED)}
+      title={`${isDeadLetter ? "Dead letter" : "Message"} ${partition}@${offset}`}
+      closed={useUrl().changed(CLOSED)}
     >
       <Loaded query={query}>
         {({ messages: [first] }) =>
@@ -50,47 +50,48 @@ export function MessagePanel({ queue, position, state }: Props & { state: Messag
               queue={queue}
               position={position}
               message={first.message}
-              isLetter={isLetter}
+              isDeadLetter={isDeadLetter}
             />
           ) : (
             <p>
-              It has moved on. <Link to={paths.record(queue.topic, partition, offset)}>See its record</Link>
+              The message is no longer in this state.{" "}
+              <Link to={paths.record(queue.topic, partition, offset)}>View the record</Link>
             </p>
           )
         }
       </Loaded>
-      <Life topic={queue.topic} position={position} />
+      <RecordHistory topic={queue.topic} position={position} />
     </Panel>
   );
 }
 
-function Message({ message, isLetter, ...at }: Props & { message: PeekedMessage; isLetter: boolean }) {
-  const address = useAddress();
+function Message({ message, isDeadLetter, ...at }: Props & { message: PeekedMessage; isDeadLetter: boolean }) {
+  const url = useUrl();
   const visit = useLocation().key;
-  const [isCorrecting, setCorrecting] = useState(false);
+  const [isEditing, setEditing] = useState(false);
   const { record, reason, error } = message;
-  const done = () => address.set(CLOSED);
-  if (record && isCorrecting) return <Correction {...at} like={record} done={done} back={() => setCorrecting(false)} />;
+  const done = () => url.set(CLOSED);
+  if (record && isEditing) return <Editor {...at} like={record} done={done} back={() => setEditing(false)} />;
   return (
     <>
       {(reason || error) && <p className="failure">{[reason, error].filter(Boolean).join(": ")}</p>}
-      {isLetter && (
+      {isDeadLetter && (
         <div className="actions">
-          <Ask
-            name="Deliver again"
+          <PlanButton
+            name="Redrive"
             change={{ redrive: letterOf(at) }}
-            atOnce={address.get("ask") === "redrive" && visit}
+            autoOpen={url.get("ask") === "redrive" && visit}
             done={done}
           />
           {record && (
-            <button type="button" onClick={() => setCorrecting(true)}>
-              Correct
+            <button type="button" onClick={() => setEditing(true)}>
+              Edit
             </button>
           )}
-          <Ask
+          <PlanButton
             name="Drop"
             change={{ drop: letterOf(at) }}
-            atOnce={address.get("ask") === "drop" && visit}
+            autoOpen={url.get("ask") === "drop" && visit}
             done={done}
           />
         </div>
@@ -101,31 +102,31 @@ function Message({ message, isLetter, ...at }: Props & { message: PeekedMessage;
           record={record}
           facts={[
             ["Attempts", number(message.attempts)],
-            isLetter
-              ? ["Dead since", <Time key="time" at={message.parkedAt} />]
+            isDeadLetter
+              ? ["Dead-lettered", <Time key="time" at={message.parkedAt} />]
               : ["Appended", <Time key="time" at={message.appendTimeMs} />],
           ]}
         />
       ) : (
-        <p className="note">Its record cannot be read.</p>
+        <p className="note">The message's record cannot be read.</p>
       )}
     </>
   );
 }
 
-/** Records do not change: the corrected one is a new record, and the letter is dropped once that is safe. */
-function Correction({ like, done, back, ...at }: Props & { like: Record; done: () => void; back: () => void }) {
+/** Records are immutable, so an edit publishes a new record, and drops the dead letter once that is stored. */
+function Editor({ like, done, back, ...at }: Props & { like: Record; done: () => void; back: () => void }) {
   const { fields, record, bytes } = useRecordFields(like);
   const { queue, position } = at;
-  const [messageId] = useState(newMessageId); // a second try after an error publishes no second record
-  const prepare = async (): Promise<Deed> => {
+  const [messageId] = useState(newMessageId); // makes a retry after an error idempotent
+  const prepare = async (): Promise<Action> => {
     const drop = await planned({ drop: letterOf(at) });
     return {
-      summary: `The corrected record (${size(bytes)}) is appended to ${queue.topic}, and then this dead letter is dropped.`,
-      details: [`Everybody who reads ${queue.topic} gets the new record, not only ${queue.group}.`],
+      summary: `The edited record (${size(bytes)}) will be appended to ${queue.topic}, and then this dead letter will be dropped.`,
+      details: [`All consumers of ${queue.topic} will receive the new record, not only ${queue.group}.`],
       losesData: false,
       command: "",
-      carryOut: async () => {
+      run: async () => {
         await call("Plans.ApplyPlan", { planId: drop.planId, validateOnly: true });
         const partition = record.key === like.key ? position.partition : undefined;
         const { receipt } = await call("Broker.Produce", {
@@ -136,7 +137,7 @@ function Correction({ like, done, back, ...at }: Props & { like: Record; done: (
         });
         const published = `Published as ${queue.topic}/${receipt?.partition}@${receipt?.baseOffset}.`;
         try {
-          return `${published} ${await drop.carryOut()}`;
+          return `${published} ${await drop.run()}`;
         } catch (error) {
           throw new Error(`${published} But the dead letter could not be dropped: ${(error as Error).message}`);
         }
@@ -147,7 +148,7 @@ function Correction({ like, done, back, ...at }: Props & { like: Record; done: (
     <Form>
       {fields}
       <div className="actions">
-        <Question name="Send corrected" about={record} prepare={prepare} done={done} />
+        <ConfirmButton name="Publish edited message" about={record} prepare={prepare} done={done} />
         <button type="button" className="quiet" onClick={back}>
           Back
         </button>

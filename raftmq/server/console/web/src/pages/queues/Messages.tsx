@@ -1,12 +1,12 @@
-// The messages of a queue group that are in one state, one by one, of all partitions.
+// Lists the messages of a queue group that are in one state, across all partitions.
 
 import { Link } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { ListedMessage, MessageState, QueueSubject } from "../../api/schema";
-import { useAddress } from "../../parts/address";
-import { LeftOut, Loaded } from "../../parts/Loaded";
-import { Empty, Part, Place, Time } from "../../parts/Page";
+import { Loaded, PartialNotice } from "../../parts/Loaded";
+import { Empty, Place, Section, Time } from "../../parts/Page";
 import { type Column, Table } from "../../parts/Table";
+import { useUrl } from "../../parts/url";
 import { brief } from "../../text/bytes";
 import { milliseconds, number, span } from "../../text/numbers";
 import { positionOf } from "../../text/paths";
@@ -18,48 +18,47 @@ export const STATES = { parked: "Dead letters", ready: "Ready", leased: "Unacked
 export type Shown = keyof typeof STATES;
 
 const EMPTY: Record<Shown, string> = {
-  parked: "No dead letters here",
-  ready: "No message waits",
-  leased: "No worker has a message",
-  delayed: "No message is delayed",
+  parked: "No dead letters",
+  ready: "No messages are ready",
+  leased: "No unacknowledged messages",
+  delayed: "No delayed messages",
 };
 
 const idOf = ({ partition, message }: ListedMessage) => `${partition}@${message?.offset}`;
 
 const COMMON: Column<ListedMessage>[] = [
   { name: "Offset", cell: ({ partition, message }) => <Place partition={partition} offset={message?.offset} /> },
-  { name: "Key", look: "mono cut", cell: ({ message }) => brief(message?.record?.key) },
-  { name: "Value", look: "mono fill", cell: ({ message, valueBytes }) => brief(message?.record?.value, valueBytes) },
-  { name: "Attempts", look: "n wider", cell: ({ message }) => number(message?.attempts ?? 0) },
+  { name: "Key", className: "mono cut", cell: ({ message }) => brief(message?.record?.key) },
+  {
+    name: "Value",
+    className: "mono fill",
+    cell: ({ message, valueBytes }) => brief(message?.record?.value, valueBytes),
+  },
+  { name: "Attempts", className: "n wider", cell: ({ message }) => number(message?.attempts ?? 0) },
 ];
 const ERROR: Column<ListedMessage> = {
   name: "Last error",
-  look: "cut wide",
+  className: "cut wide",
   cell: ({ message }) => message?.error || message?.reason || "–",
 };
 const LEFT: Column<ListedMessage> = {
   name: "Time left",
-  look: "n",
+  className: "n",
   cell: ({ message }) => (message?.remaining ? span(milliseconds(message.remaining)) : "–"),
 };
 
 export function Messages({ queue, state }: { queue: QueueSubject; state: Shown }) {
-  const address = useAddress();
+  const url = useUrl();
   const filter = useLetterFilter();
-  const [open, start] = [positionOf(address.get("open")), positionOf(address.get("from"))];
+  const [open, start] = [positionOf(url.get("open")), positionOf(url.get("from"))];
   const wanted = { ...queue, state: `MESSAGE_STATE_${state.toUpperCase()}` as MessageState };
-  const query = useAnswer(
+  const query = useApi(
     "Monitoring.ListMessages",
     { ...wanted, filter, start, limit: 50, previewBytes: PREVIEW_BYTES },
     { every: 15 },
   );
-  const deed = (row: ListedMessage, name: string, text: string) => (
-    <Link
-      className="button"
-      to={address.changed({ state, open: idOf(row), ask: name })}
-      tabIndex={-1}
-      preventScrollReset
-    >
+  const action = (row: ListedMessage, name: string, text: string) => (
+    <Link className="button" to={url.changed({ state, open: idOf(row), ask: name })} tabIndex={-1} preventScrollReset>
       {text} …
     </Link>
   );
@@ -67,45 +66,45 @@ export function Messages({ queue, state }: { queue: QueueSubject; state: Shown }
     parked: [
       ERROR,
       {
-        name: "This one",
-        look: "deeds wider",
+        name: "Actions",
+        className: "row-actions wider",
         cell: (row) => (
           <>
-            {deed(row, "redrive", "Deliver again")} {deed(row, "drop", "Drop")}
+            {action(row, "redrive", "Redrive")} {action(row, "drop", "Drop")}
           </>
         ),
       },
     ],
-    ready: [{ name: "Appended", look: "wide", cell: ({ message }) => <Time at={message?.appendTimeMs} /> }],
-    leased: [{ name: "Worker", look: "cut wide", cell: ({ message }) => message?.worker || "–" }, LEFT],
+    ready: [{ name: "Appended", className: "wide", cell: ({ message }) => <Time at={message?.appendTimeMs} /> }],
+    leased: [{ name: "Consumer", className: "cut wide", cell: ({ message }) => message?.worker || "–" }, LEFT],
     delayed: [ERROR, LEFT],
   };
   return (
-    <Part title="Messages">
+    <Section title="Messages">
       <Loaded query={query}>
         {({ messages, next, silentPartitions }) => (
           <div className="stack">
-            <LeftOut what="partition" numbers={silentPartitions} />
+            <PartialNotice what="partition" numbers={silentPartitions} />
             {messages.length ? (
               <Table
                 label="Messages"
                 columns={[...COMMON, ...own[state]]}
                 rows={messages}
                 id={idOf}
-                to={(row) => address.changed({ state, open: idOf(row), ask: undefined })}
-                open={address.get("open") ?? null}
+                to={(row) => url.changed({ state, open: idOf(row), ask: undefined })}
+                open={url.get("open") ?? null}
               />
             ) : (
               <Empty title={EMPTY[state]} />
             )}
             <div className="actions">
               {start && (
-                <Link className="button" to={address.changed({ from: undefined })}>
+                <Link className="button" to={url.changed({ from: undefined })}>
                   First
                 </Link>
               )}
               {next && (
-                <Link className="button" to={address.changed({ state, from: `${next.partition}@${next.offset}` })}>
+                <Link className="button" to={url.changed({ state, from: `${next.partition}@${next.offset}` })}>
                   Next
                 </Link>
               )}
@@ -114,6 +113,6 @@ export function Messages({ queue, state }: { queue: QueueSubject; state: Shown }
         )}
       </Loaded>
       {open && <MessagePanel queue={queue} state={wanted.state} position={open} />}
-    </Part>
+    </Section>
   );
 }

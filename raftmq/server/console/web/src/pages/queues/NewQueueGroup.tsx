@@ -1,10 +1,10 @@
-// A new queue group, of a topic that is given or chosen.
+// The form for a new queue group.
 
 import { useState } from "react";
 import { useNavigate } from "react-router";
+import { PlanButton } from "../../parts/Confirmation";
 import { Form, Input, useFields } from "../../parts/Fields";
 import { FormPanel } from "../../parts/Panel";
-import { Ask } from "../../parts/Question";
 import { type Edits, FoldedSettings, wordsOf } from "../../parts/Settings";
 import { paths } from "../../text/paths";
 import { TopicInput } from "../topics/TopicInput";
@@ -20,7 +20,7 @@ export function NewQueueGroup({ topic: given = "" }) {
         <Input label="Name" required {...field("group")} />
         <FoldedSettings of={{ ofQueueGroups: true }} edits={edits} set={setEdits} />
         <div className="actions">
-          <Ask
+          <PlanButton
             name="Create"
             change={{ createQueueGroup: { topic, group, settings: wordsOf(edits) } }}
             done={() => navigate(paths.queue(topic, group))}

@@ -1,16 +1,16 @@
-// One queue group: how it is and why, its dead letters and other messages, and its settings.
+// The page of a queue group: its diagnosis, messages and settings.
 
 import { useState } from "react";
 import { Link, useNavigate, useParams } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { DescribeGroupResponse, QueueSubject } from "../../api/schema";
-import { useAddress } from "../../parts/address";
+import { PlanButton } from "../../parts/Confirmation";
 import { Explanation } from "../../parts/Explanation";
 import { Form } from "../../parts/Fields";
 import { Loaded } from "../../parts/Loaded";
-import { Page, Part, Tabs } from "../../parts/Page";
-import { Ask } from "../../parts/Question";
+import { Page, Section, Tabs } from "../../parts/Page";
 import { type Edits, Settings, wordsOf } from "../../parts/Settings";
+import { useUrl } from "../../parts/url";
 import { number, sum } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { raftmq } from "../../text/shell";
@@ -19,16 +19,12 @@ import { Messages, type Shown, STATES } from "./Messages";
 
 export function QueuePage() {
   const { topic = "", group = "", tab } = useParams();
-  const query = useAnswer("Queue.DescribeGroup", { topic, group });
-  const listed = useAnswer(
-    "Monitoring.ListTopicActivity",
-    { topics: [topic] },
-    { every: 0, enabled: group === "amqp" },
-  );
+  const query = useApi("Queue.DescribeGroup", { topic, group });
+  const listed = useApi("Monitoring.ListTopicActivity", { topics: [topic] }, { every: 0, enabled: group === "amqp" });
   const about = (
     <>
       Queue group of <Link to={paths.topic(topic)}>{topic}</Link>
-      {query.data && ` · ${number(sum(query.data.partitions, (part) => part.done))} done`}
+      {query.data && ` · ${number(sum(query.data.partitions, (part) => part.done))} completed`}
     </>
   );
   return (
@@ -63,9 +59,9 @@ function Queue({
     delayed: sum(partitions, (part) => part.delayed),
   };
   const states = Object.keys(STATES) as Shown[];
-  const [usual] = useState(states.find((state) => counts[state]) ?? "ready");
-  const asked = useAddress().get("state");
-  const state = states.find((one) => one === asked) ?? usual;
+  const [initial] = useState(states.find((state) => counts[state]) ?? "ready");
+  const asked = useUrl().get("state");
+  const state = states.find((one) => one === asked) ?? initial;
   const isPaused = Boolean(described.group?.settings?.paused);
   const page = paths.queue(queue.topic, queue.group);
   return (
@@ -73,7 +69,7 @@ function Queue({
       <Explanation of={{ queue }} isBrief />
       <div className="actions tabbed">
         <Tabs
-          label="Of this queue group"
+          label="Queue sections"
           tabs={[
             ...states.map((one) => ({
               name: `${STATES[one]} ${number(counts[one])}`,
@@ -84,9 +80,9 @@ function Queue({
           ]}
         />
         {partitions.some((part) => part.breakerOpenUntil || part.breakerTrying) && (
-          <Ask name="Close breaker" change={{ closeBreaker: queue }} />
+          <PlanButton name="Close circuit breaker" change={{ closeBreaker: queue }} />
         )}
-        <Ask
+        <PlanButton
           name={isPaused ? "Resume" : "Pause"}
           change={{ alterQueueGroup: { ...queue, settings: [`paused=${!isPaused}`] } }}
         />
@@ -107,7 +103,7 @@ function QueueSettings({ queue }: { queue: QueueSubject }) {
       <Form>
         <Settings of={{ ...queue, ofQueueGroups: true }} edits={edits} set={setEdits} />
         <div className="actions saving">
-          <Ask
+          <PlanButton
             name="Save"
             change={{ alterQueueGroup: { ...queue, settings } }}
             disabled={!settings.length}
@@ -115,12 +111,12 @@ function QueueSettings({ queue }: { queue: QueueSubject }) {
           />
         </div>
       </Form>
-      <Part title="Purge or delete">
+      <Section title="Purge or delete">
         <div className="actions">
-          <Ask name="Purge" change={{ purge: queue }} />
-          <Ask name="Delete" change={{ deleteQueueGroup: queue }} done={() => navigate("/queues")} />
+          <PlanButton name="Purge" change={{ purge: queue }} />
+          <PlanButton name="Delete" change={{ deleteQueueGroup: queue }} done={() => navigate("/queues")} />
         </div>
-      </Part>
+      </Section>
     </>
   );
 }

@@ -1,11 +1,11 @@
-// Queue groups, and how many of their messages are in which state.
+// The list of queues, with their message counts by state.
 
 import type { ComponentProps } from "react";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { QueueActivity } from "../../api/schema";
 import { Filter } from "../../parts/Fields";
 import { Pager, useListing } from "../../parts/Listing";
-import { LeftOut, Loaded } from "../../parts/Loaded";
+import { Loaded, PartialNotice } from "../../parts/Loaded";
 import { Empty, Page, State } from "../../parts/Page";
 import { FormOpener } from "../../parts/Panel";
 import { type Column, Table } from "../../parts/Table";
@@ -16,21 +16,21 @@ import { NewQueueGroup } from "./NewQueueGroup";
 
 const Name = ({ declaredName, group, paused, openBreakers }: QueueActivity) => (
   <>
-    {declaredName || group} {paused && <State mood="warn">paused</State>}
-    {!paused && openBreakers > 0 && <State mood="bad">breaker open</State>}
+    {declaredName || group} {paused && <State tone="warn">paused</State>}
+    {!paused && openBreakers > 0 && <State tone="bad">circuit breaker open</State>}
   </>
 );
 
 const COLUMNS: Column<QueueActivity>[] = [
-  { name: "Queue group", look: "fill", sort: "group", cell: Name },
-  { name: "Topic", look: "cut wide", sort: "topic", cell: (row) => row.topic },
-  { name: "Ready", look: "n", sort: "ready", cell: (row) => number(Number(row.ready) + Number(row.unseen)) },
-  { name: "Unacked", look: "n wide", sort: "leased", cell: (row) => number(row.leased) },
-  { name: "Delayed", look: "n wide", sort: "delayed", cell: (row) => number(row.delayed) },
-  { name: "Behind their key", look: "n wider", sort: "waiting", cell: (row) => number(row.waiting) },
+  { name: "Queue group", className: "fill", sort: "group", cell: Name },
+  { name: "Topic", className: "cut wide", sort: "topic", cell: (row) => row.topic },
+  { name: "Ready", className: "n", sort: "ready", cell: (row) => number(Number(row.ready) + Number(row.unseen)) },
+  { name: "Unacked", className: "n wide", sort: "leased", cell: (row) => number(row.leased) },
+  { name: "Delayed", className: "n wide", sort: "delayed", cell: (row) => number(row.delayed) },
+  { name: "Blocked by key", className: "n wider", sort: "waiting", cell: (row) => number(row.waiting) },
   {
     name: "Dead letters",
-    look: "n",
+    className: "n",
     sort: "parked",
     cell: ({ parked }) => (Number(parked) ? <b className="bad">{number(parked)}</b> : "0"),
   },
@@ -57,9 +57,9 @@ export function QueueTable({
 }
 
 export const NoQueues = ({ topic = "orders" }) => (
-  <Empty title="No queue group yet" command={raftmq("queue receive", topic, "packing")}>
-    A queue group hands a topic's records to its workers one by one, until each is acknowledged. The first worker makes
-    it:
+  <Empty title="No queues yet" command={raftmq("queue create", topic, "packing")}>
+    A queue group delivers each record of a topic to one consumer, and retries it until it is acknowledged. Create one
+    here, or in a terminal:
   </Empty>
 );
 
@@ -71,12 +71,12 @@ export function Queues() {
         <Filter name="name" label="Filter" resets={["skip"]} />
         <FormOpener>New queue group</FormOpener>
       </div>
-      <Loaded query={useAnswer("Monitoring.ListQueueActivity", request, { keep: true })}>
+      <Loaded query={useApi("Monitoring.ListQueueActivity", request, { keep: true })}>
         {({ queues, total, silentNodeIds }) => (
           <div className="stack">
-            <LeftOut what="node" numbers={silentNodeIds} />
+            <PartialNotice what="node" numbers={silentNodeIds} />
             {total > 0 && <QueueTable queues={queues} sorted={sorted} />}
-            {!total && (request.nameContains ? <Empty title="No queue has this in its name" /> : <NoQueues />)}
+            {!total && (request.nameContains ? <Empty title="No queue matches the filter" /> : <NoQueues />)}
             <Pager total={total} />
           </div>
         )}

@@ -1,29 +1,29 @@
-// What a record has in it: key, headers, and its value as JSON, text or bytes.
+// The content of a record: its key, its headers, and its value as JSON, text or bytes.
 
 import { type ReactNode, useMemo, useState } from "react";
 import type { Record } from "../../api/schema";
 import { Facts } from "../../parts/Page";
-import { say } from "../../parts/Toast";
+import { showToast } from "../../parts/Toast";
 import { asHex, asText, brief, decode } from "../../text/bytes";
-import { copy, download } from "../../text/handing";
 import { number, size } from "../../text/numbers";
+import { copy, download } from "../../text/saving";
 import { JsonView, parseJson } from "./JsonView";
 
 const CHARACTERS = 20_000;
 const BYTES = 2048;
 
-/** The id by which tracing tools know the work that the record belongs to: https://www.w3.org/TR/trace-context/ */
+/** Return the record's trace id: https://www.w3.org/TR/trace-context/ */
 function traceOf({ headers }: Record): string | undefined {
   const parent = brief(headers.find(({ name }) => name === "traceparent")?.value);
   return /^[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-/.exec(parent)?.[1];
 }
 
 interface Props {
-  /** Of the file that it is downloaded as. */
+  /** The file name for downloads. */
   name: string;
   record: Record;
   facts: [string, ReactNode][];
-  /** More buttons. */
+  /** Additional buttons. */
   children?: ReactNode;
 }
 
@@ -46,7 +46,7 @@ export function Content({ name, record, facts, children }: Props) {
         of={[
           ["Key", code(brief(record.key))],
           ...facts,
-          ["Size", record.value === undefined ? "no value" : size(data.length)],
+          ["Size", record.value === undefined ? "no value (tombstone)" : size(data.length)],
           ...record.headers.map((header): [ReactNode, ReactNode] => [code(header.name), code(brief(header.value))]),
           ...(trace ? [["Trace", code(trace)] as [string, ReactNode]] : []),
         ]}
@@ -66,7 +66,7 @@ export function Content({ name, record, facts, children }: Props) {
                 type="button"
                 className="quiet push"
                 onClick={async () =>
-                  say((await copy(text)) ? "The value is copied." : "The browser did not copy it: download it.")
+                  showToast((await copy(text)) ? "Copied the value." : "Copying failed. Download the value instead.")
                 }
               >
                 Copy
@@ -90,7 +90,7 @@ export function Content({ name, record, facts, children }: Props) {
           )}
           {left > 0 && (
             <button type="button" className="link" onClick={() => setParts(4 * parts)}>
-              {number(left)} more {form === "Text" ? "characters" : "bytes"}: show more
+              Show more ({number(left)} {form === "Text" ? "characters" : "bytes"} left)
             </button>
           )}
         </>

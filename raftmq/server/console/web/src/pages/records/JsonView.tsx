@@ -1,8 +1,8 @@
-// JSON that folds, sorts and can be searched. Numbers and strings stay as they were written.
+// A JSON viewer with folding, sorting and search. Numbers and strings are shown exactly as they were written.
 
 import { type Node, parseTree } from "jsonc-parser";
 import { useState } from "react";
-import { useSettled } from "../../parts/Fields";
+import { useDebounced } from "../../parts/Fields";
 import { count, number } from "../../text/numbers";
 
 const AT_ONCE = 50;
@@ -10,7 +10,7 @@ const OPEN_DEPTH = 2;
 const OPEN_DEPTH_MAX = 30;
 const CHARACTERS = 2000;
 
-/** Undefined: it is none, or nested too deeply. */
+/** Return undefined if the text is not JSON, or is nested too deeply. */
 export function parseJson(text: string): Node | undefined {
   try {
     JSON.parse(text);
@@ -22,7 +22,7 @@ export function parseJson(text: string): Node | undefined {
 
 interface View {
   source: string;
-  /** In small letters. Only what has it is shown. */
+  /** The search text in lower case. Only matching entries are shown. */
   wanted: string;
   isSorted: boolean;
 }
@@ -34,7 +34,7 @@ const nameOf = (property: Node) => String(property.children?.[0]?.value);
 export function JsonView({ root, source }: { root: Node; source: string }) {
   const [typed, setTyped] = useState("");
   const [isSorted, setSorted] = useState(false);
-  const view = { source, wanted: useSettled(typed).toLowerCase(), isSorted };
+  const view = { source, wanted: useDebounced(typed).toLowerCase(), isSorted };
   return (
     <>
       <div className="actions">
@@ -52,18 +52,18 @@ export function JsonView({ root, source }: { root: Node; source: string }) {
       </div>
       {/* biome-ignore lint/a11y/noNoninteractiveTabindex: it scrolls */}
       <pre className="value json" tabIndex={0}>
-        {has(root, view) ? <Entry key={view.wanted} node={root} view={view} depth={0} /> : "It is not in the value."}
+        {has(root, view) ? <Entry key={view.wanted} node={root} view={view} depth={0} /> : "No matches."}
       </pre>
     </>
   );
 }
 
-function Leaf({ node, view, look }: { node: Node; view: View; look: string }) {
+function Leaf({ node, view, className }: { node: Node; view: View; className: string }) {
   const [isWhole, setWhole] = useState(false);
   const text = written(node, view);
   const shown = isWhole ? text : text.slice(0, CHARACTERS);
   return (
-    <span className={look}>
+    <span className={className}>
       {view.wanted && has(node, view) ? <mark>{shown}</mark> : shown}
       {shown.length < text.length && (
         <button type="button" onClick={() => setWhole(true)}>
@@ -74,7 +74,7 @@ function Leaf({ node, view, look }: { node: Node; view: View; look: string }) {
   );
 }
 
-/** A value, or a property with its name. `isPlain`: folded at first, as one of many. */
+/** A value or a property. With `isPlain`, it starts folded because it has many siblings. */
 function Entry({ node, view, depth, isPlain }: { node: Node; view: View; depth: number; isPlain?: boolean }) {
   const [name, value = node] = node.type === "property" ? (node.children ?? []) : [];
   const isNamed = Boolean(name && view.wanted && has(name, view));
@@ -86,7 +86,7 @@ function Entry({ node, view, depth, isPlain }: { node: Node; view: View; depth: 
   const [most, setMost] = useState(AT_ONCE);
   const label = name && (
     <>
-      <Leaf node={name} view={view} look="name" />:{" "}
+      <Leaf node={name} view={view} className="name" />:{" "}
     </>
   );
   const all = value.children ?? [];
@@ -94,7 +94,7 @@ function Entry({ node, view, depth, isPlain }: { node: Node; view: View; depth: 
     return (
       <span className="line">
         {label}
-        <Leaf node={value} view={inner} look={value.type} />
+        <Leaf node={value} view={inner} className={value.type} />
       </span>
     );
   }
@@ -120,7 +120,7 @@ function Entry({ node, view, depth, isPlain }: { node: Node; view: View; depth: 
               </button>
             )}
             {fitting.length < all.length && (
-              <span className="line soft">{number(all.length - fitting.length)} without it</span>
+              <span className="line soft">{number(all.length - fitting.length)} hidden by the search</span>
             )}
           </span>
           {end}

@@ -1,4 +1,4 @@
-// A record that somebody types, or changes.
+// The fields for entering or editing a record.
 
 import type { Input as Partly } from "../../api/client";
 import type { Record } from "../../api/schema";
@@ -8,7 +8,7 @@ import { shell } from "../../text/shell";
 
 const textOf = (base64 = "") => asText(decode(base64));
 
-/** The fields, the record that they make, and a command that sends it. What is not touched stays as in `like`, to the byte. */
+/** Return the fields, their record and an equivalent command. Unedited parts keep the exact bytes of `like`. */
 export function useRecordFields(like?: Record) {
   const isLine = (value: string) => textOf(value)?.includes("\n") === false;
   const first = {
@@ -32,13 +32,11 @@ export function useRecordFields(like?: Record) {
     <>
       <Input label="Key" placeholder="none" {...field("key")} />
       <TextArea label="Value" rows={8} {...field("value")} />
-      <TextArea label="Headers" rows={2} placeholder="name=value, a line each" {...field("headers")} />
-      {hasBytes && (
-        <p className="note">What is no text is not shown here, and is sent as it was unless you type in its place.</p>
-      )}
+      <TextArea label="Headers" rows={2} placeholder="name=value, one per line" {...field("headers")} />
+      {hasBytes && <p className="note">Binary data is not shown. It is sent unchanged unless you replace it.</p>}
     </>
   );
-  /** Empty where the record is no line of text. */
+  /** Return an empty string if the record is not a single line of text. */
   const piped = (program: string) => {
     if (hasBytes || !value || /[\n\r]/.test(value) || key.includes("\t") || value.length > 2000) return "";
     const options = [
@@ -50,5 +48,5 @@ export function useRecordFields(like?: Record) {
   return { fields, record, piped, bytes: decode(record.value ?? "").length };
 }
 
-/** Makes a retry of one deed append nothing twice. (Pages by plain HTTP have no randomUUID.) */
+/** Return an id that makes retries idempotent. Pages served over plain HTTP have no randomUUID. */
 export const newMessageId = () => `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;

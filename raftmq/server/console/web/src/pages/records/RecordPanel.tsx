@@ -1,15 +1,15 @@
-// One record, whole: it is fetched only now.
+// The side panel that fetches and shows a complete record.
 
 import { useState } from "react";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { TopicInfo } from "../../api/schema";
 import { Loaded } from "../../parts/Loaded";
 import { Time } from "../../parts/Page";
 import { Panel } from "../../parts/Panel";
 import type { Position } from "../../text/paths";
 import { Content } from "./Content";
-import { Life } from "./Life";
 import { Publish } from "./Publish";
+import { RecordHistory } from "./RecordHistory";
 
 interface Props {
   topic: TopicInfo;
@@ -31,7 +31,7 @@ function Opened({ topic, position }: Omit<Props, "closed">) {
   const [isCopying, setCopying] = useState(false);
   const ranges = [{ partition, first: offset, end: String(BigInt(offset) + 1n) }];
   return (
-    <Loaded query={useAnswer("Monitoring.SearchRecords", { topic: topic.name, ranges, limit: 1 }, { every: 0 })}>
+    <Loaded query={useApi("Monitoring.SearchRecords", { topic: topic.name, ranges, limit: 1 }, { every: 0 })}>
       {({ records: [found] }) => {
         const record = found?.record?.record;
         if (record && isCopying) return <Publish topic={topic} like={record} close={() => setCopying(false)} />;
@@ -44,11 +44,11 @@ function Opened({ topic, position }: Omit<Props, "closed">) {
                 facts={[["Appended", <Time key="time" at={found.record?.appendTimeMs} precise />]]}
               >
                 <button type="button" onClick={() => setCopying(true)}>
-                  Publish again, changed
+                  Edit and republish
                 </button>
               </Content>
             )}
-            <Life topic={topic.name} position={position} />
+            <RecordHistory topic={topic.name} position={position} />
           </>
         );
       }}

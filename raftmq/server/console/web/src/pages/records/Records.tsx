@@ -1,13 +1,13 @@
-// The records of a topic: a table that stays in view beside the opened one.
+// The table of a topic's records, which stays visible beside an open record.
 
 import { useMutation } from "@tanstack/react-query";
 import { call, type Request } from "../../api/client";
 import type { FoundRecord, SearchRecordsResponse, TopicInfo } from "../../api/schema";
-import { useAddress } from "../../parts/address";
-import { Failure, LeftOut, Loaded } from "../../parts/Loaded";
+import { Failure, Loaded, PartialNotice } from "../../parts/Loaded";
 import { Empty, Place, Time } from "../../parts/Page";
 import { FormOpener, FormPanel } from "../../parts/Panel";
 import { type Column, Table } from "../../parts/Table";
+import { useUrl } from "../../parts/url";
 import { brief } from "../../text/bytes";
 import { count, size, sum } from "../../text/numbers";
 import { type Position, paths } from "../../text/paths";
@@ -22,36 +22,36 @@ const idOf = (found: FoundRecord) => `${found.partition}@${found.record?.offset}
 
 const RECORD_COLUMNS: Column<FoundRecord>[] = [
   { name: "Offset", cell: (found) => <Place partition={found.partition} offset={found.record?.offset} /> },
-  { name: "Appended", look: "wide", cell: (found) => <Time at={found.record?.appendTimeMs} /> },
-  { name: "Size", look: "n wider", cell: (found) => size(found.valueBytes) },
-  { name: "Key", look: "mono cut", cell: (found) => brief(found.record?.record?.key) },
-  { name: "Value", look: "mono fill", cell: (found) => brief(found.record?.record?.value, found.valueBytes) },
+  { name: "Appended", className: "wide", cell: (found) => <Time at={found.record?.appendTimeMs} /> },
+  { name: "Size", className: "n wider", cell: (found) => size(found.valueBytes) },
+  { name: "Key", className: "mono cut", cell: (found) => brief(found.record?.record?.key) },
+  { name: "Value", className: "mono fill", cell: (found) => brief(found.record?.record?.value, found.valueBytes) },
 ];
 
 async function* wholeRecords(request: Request<"Monitoring.SearchRecords">) {
   let ranges = request.ranges;
   do {
-    const answer = await call("Monitoring.SearchRecords", { ...request, ranges, previewBytes: 0, limit: 200 });
-    if (answer.silentPartitions.length)
-      throw new Error(`No answer from partitions ${answer.silentPartitions.join(", ")}.`);
-    yield answer.records.map(({ partition, record }) => ({ partition, ...lineOf(record) }));
-    ranges = answer.rest;
+    const response = await call("Monitoring.SearchRecords", { ...request, ranges, previewBytes: 0, limit: 200 });
+    if (response.silentPartitions.length)
+      throw new Error(`No response from partitions ${response.silentPartitions.join(", ")}.`);
+    yield response.records.map(({ partition, record }) => ({ partition, ...lineOf(record) }));
+    ranges = response.rest;
   } while (ranges.length);
 }
 
 export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) {
-  const address = useAddress();
-  const search = searchOf(address.get);
+  const url = useUrl();
+  const search = searchOf(url.get);
   const request = requestOf(topic.name, search);
   const pages = usePages(request);
   const canFollow = search.by !== "time" && search.by !== "offset";
-  const isFollowing = canFollow && address.get("follow") !== undefined;
+  const isFollowing = canFollow && url.get("follow") !== undefined;
   const followed = useFollowed(request, pages.data?.pages[0]?.coming, isFollowing);
   const saving = useMutation({ mutationFn: () => exportLines(`${topic.name}.jsonl`, wholeRecords(request)) });
   return (
     <>
       <section className="stack">
-        <h2 className="unseen">Records</h2>
+        <h2 className="visually-hidden">Records</h2>
         <div className="toolbar">
           <SearchForm key={JSON.stringify(search)} topic={topic} search={search} again={pages.refetch} />
           <div className="actions push">
@@ -59,7 +59,7 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
               <button
                 type="button"
                 aria-pressed={isFollowing}
-                onClick={() => address.set({ follow: isFollowing ? undefined : "live" })}
+                onClick={() => url.set({ follow: isFollowing ? undefined : "live" })}
               >
                 Follow live
               </button>
@@ -72,16 +72,16 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
         </div>
         <Failure error={saving.error ?? followed.error} />
         {followed.data?.hasGaps && (
-          <p className="note">Records come faster than they are shown: some are left out between these.</p>
+          <p className="note">Records are arriving too fast to show all of them, so some are skipped.</p>
         )}
         <Loaded query={pages}>
-          {({ pages: answers }) => {
-            const rows = [...(followed.data?.records ?? []), ...answers.flatMap((answer) => answer.records)];
+          {({ pages: responses }) => {
+            const rows = [...(followed.data?.records ?? []), ...responses.flatMap((response) => response.records)];
             return (
               <div className="stack">
-                <LeftOut
+                <PartialNotice
                   what="partition"
-                  numbers={[...new Set(answers.flatMap((answer) => answer.silentPartitions))]}
+                  numbers={[...new Set(responses.flatMap((response) => response.silentPartitions))]}
                 />
                 {rows.length > 0 && (
                   <Table
@@ -89,9 +89,7 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
                     columns={RECORD_COLUMNS}
                     rows={rows}
                     id={idOf}
-                    to={(found) =>
-                      paths.record(topic.name, found.partition, found.record?.offset ?? "0") + address.search
-                    }
+                    to={(found) => paths.record(topic.name, found.partition, found.record?.offset ?? "0") + url.search}
                     open={open ? `${open.partition}@${open.offset}` : null}
                   />
                 )}
@@ -99,7 +97,7 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
                   <Empty title={pages.hasNextPage ? "Nothing found so far" : "Nothing found"} />
                 )}
                 {!rows.length && !search.by && (
-                  <Empty title="No records here" command={`echo hello | ${raftmq("produce", topic.name)}`}>
+                  <Empty title="No records" command={`echo hello | ${raftmq("produce", topic.name)}`}>
                     Publish one here, or in a terminal:
                   </Empty>
                 )}
@@ -109,13 +107,13 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
                       {request.oldestFirst ? "Load newer" : "Load older"}
                     </button>
                   )}
-                  {search.by && <Extent answers={answers} isSearch={canFollow} />}
+                  {search.by && <Extent responses={responses} isSearch={canFollow} />}
                 </div>
               </div>
             );
           }}
         </Loaded>
-        {open && <RecordPanel topic={topic} position={open} closed={paths.topic(topic.name) + address.search} />}
+        {open && <RecordPanel topic={topic} position={open} closed={paths.topic(topic.name) + url.search} />}
       </section>
       {!open && (
         <FormPanel title="Publish a record">
@@ -126,15 +124,17 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
   );
 }
 
-/** How far the node has looked. */
-function Extent({ answers, isSearch }: { answers: SearchRecordsResponse[]; isSearch: boolean }) {
-  const rest = answers.at(-1)?.rest ?? [];
+/** Report how much of the topic was searched. */
+function Extent({ responses, isSearch }: { responses: SearchRecordsResponse[]; isSearch: boolean }) {
+  const rest = responses.at(-1)?.rest ?? [];
   const left = sum(rest, ({ first, end }) => Number(end) - Number(first));
-  const searched = sum(answers, (answer) => answer.searched);
+  const searched = sum(responses, (response) => response.searched);
   return (
     <p className="soft">
-      {isSearch && `Looked through ${count(searched, "record")}. `}
-      {left ? `Left: up to ${count(left, "record")} in ${count(rest.length, "partition")}.` : "That is all."}
+      {isSearch && `Searched ${count(searched, "record")}. `}
+      {left
+        ? `Not yet searched: up to ${count(left, "record")} in ${count(rest.length, "partition")}.`
+        : "There are no more records."}
     </p>
   );
 }

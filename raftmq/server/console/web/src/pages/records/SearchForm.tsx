@@ -1,11 +1,11 @@
-// Which records are shown.
+// The form that selects which records are shown.
 
 import type { TopicInfo } from "../../api/schema";
-import { useAddress } from "../../parts/address";
 import { Input, Select, useFields } from "../../parts/Fields";
+import { useUrl } from "../../parts/url";
 import type { Search } from "./search";
 
-const WAYS: [string, string][] = [
+const MODES: [string, string][] = [
   ["", "Newest"],
   ["key", "By key"],
   ["text", "By text"],
@@ -14,9 +14,9 @@ const WAYS: [string, string][] = [
 ];
 const USED: Record<string, string[]> = { key: ["key"], text: ["text"], time: ["since", "until"], offset: ["offset"] };
 
-/** `again`: asks anew for what is shown. */
+/** `again` repeats the current search. */
 export function SearchForm({ topic, search, again }: { topic: TopicInfo; search: Search; again: () => void }) {
-  const address = useAddress();
+  const url = useUrl();
   const [values, field] = useFields(search);
   const { by } = values;
   const numbers = topic.partitions.map((part) => part.partition);
@@ -25,8 +25,8 @@ export function SearchForm({ topic, search, again }: { topic: TopicInfo; search:
     const wanted = Object.entries(values).map(
       ([name, value]) => [name, (used.includes(name) && value) || undefined] as const,
     );
-    if (wanted.every(([name, value]) => address.get(name) === value)) again();
-    else address.set(Object.fromEntries(wanted));
+    if (wanted.every(([name, value]) => url.get(name) === value)) again();
+    else url.set(Object.fromEntries(wanted));
   };
   return (
     <form
@@ -36,7 +36,7 @@ export function SearchForm({ topic, search, again }: { topic: TopicInfo; search:
         submit();
       }}
     >
-      <Select label="Show" choices={WAYS} {...field("by")} />
+      <Select label="Show" choices={MODES} {...field("by")} />
       {by === "key" && <Input label="Key" required {...field("key")} />}
       {by === "text" && <Input label="Text" required {...field("text")} />}
       {by === "time" && <Input label="Appended since" type="datetime-local" step={1} {...field("since")} />}
@@ -47,7 +47,7 @@ export function SearchForm({ topic, search, again }: { topic: TopicInfo; search:
         {...field("partition")}
       />
       {by === "offset" && <Input label="From offset" type="number" min={0} required {...field("offset")} />}
-      <button type="submit">Look up</button>
+      <button type="submit">Search</button>
     </form>
   );
 }

@@ -1,10 +1,10 @@
-// Records and messages as a file with a JSON object a line.
+// Exports records and messages as a JSON Lines file.
 
 import type { StoredRecord } from "../../api/schema";
-import { say } from "../../parts/Toast";
+import { showToast } from "../../parts/Toast";
 import { portable } from "../../text/bytes";
-import { download } from "../../text/handing";
 import { count } from "../../text/numbers";
+import { download } from "../../text/saving";
 
 const LINES_MAX = 10_000;
 const CHARACTERS_MAX = 50e6;
@@ -18,7 +18,7 @@ export const lineOf = (stored?: StoredRecord) => ({
   headers: stored?.record?.headers.map(({ name, value }) => [name, portable(value)]),
 });
 
-/** As far as the limits allow; says whether that was all. */
+/** Export up to the limits, and report whether the file is complete. */
 export async function exportLines(name: string, pages: AsyncIterable<object[]>): Promise<void> {
   const lines: string[] = [];
   const until = Date.now() + TIME_MAX_MS;
@@ -33,7 +33,7 @@ export async function exportLines(name: string, pages: AsyncIterable<object[]>):
     }
   }
   download(name, lines);
-  say(
-    `${name} has ${count(lines.length, "line")}${isWhole ? "." : ": the first ones. The command line has no such limit."}`,
+  showToast(
+    `Exported ${count(lines.length, "line")} to ${name}.${isWhole ? "" : " The export limit was reached. Use the command line to export more."}`,
   );
 }

@@ -1,4 +1,4 @@
-// Which records the address asks for: as a request, as a command, and in pages.
+// Converts the search in the URL to a request or a command, and fetches its pages.
 
 import { useInfiniteQuery, useQuery } from "@tanstack/react-query";
 import { call, type Request } from "../../api/client";
@@ -56,23 +56,23 @@ export function usePages(request: Wanted) {
 interface Followed {
   records: FoundRecord[];
   coming: OffsetRange[];
-  /** More came than is shown. */
+  /** Whether more records arrived than are shown. */
   hasGaps: boolean;
 }
 
-/** The records that have come since `start`, the newest first. */
+/** Poll the records that have arrived since `start`, newest first. */
 export function useFollowed(request: Wanted, start: OffsetRange[] | undefined, isOn: boolean) {
   const queryKey = ["followed", request, start];
   return useQuery({
     queryKey,
     queryFn: async ({ signal }): Promise<Followed> => {
       const before = queries.getQueryData<Followed>(queryKey) ?? { records: [], coming: start ?? [], hasGaps: false };
-      const answer = await call("Monitoring.SearchRecords", { ...request, ranges: before.coming }, signal);
-      const records = [...answer.records, ...before.records];
+      const response = await call("Monitoring.SearchRecords", { ...request, ranges: before.coming }, signal);
+      const records = [...response.records, ...before.records];
       return {
         records: records.slice(0, FOLLOWED),
-        coming: before.coming.map((was) => answer.coming.find((now) => now.partition === was.partition) ?? was),
-        hasGaps: before.hasGaps || answer.rest.length > 0 || records.length > FOLLOWED,
+        coming: before.coming.map((was) => response.coming.find((now) => now.partition === was.partition) ?? was),
+        hasGaps: before.hasGaps || response.rest.length > 0 || records.length > FOLLOWED,
       };
     },
     enabled: isOn && Boolean(start?.length),

@@ -1,15 +1,15 @@
-// The partitions of a topic; of an opened one, why it is as it is, and moving it.
+// The partitions of a topic. The side panel diagnoses one, and moves its leader or replicas.
 
 import { Link, useNavigate } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { PartitionInfo, PartitionOffsets, TopicInfo } from "../../api/schema";
-import { useAddress } from "../../parts/address";
+import { PlanButton } from "../../parts/Confirmation";
 import { Explanation } from "../../parts/Explanation";
 import { Form, Select, useFields } from "../../parts/Fields";
 import { State } from "../../parts/Page";
 import { Panel } from "../../parts/Panel";
-import { Ask } from "../../parts/Question";
 import { type Column, Table } from "../../parts/Table";
+import { useUrl } from "../../parts/url";
 import { number } from "../../text/numbers";
 import { paths } from "../../text/paths";
 
@@ -19,29 +19,33 @@ const records = ({ offsets }: Row) => (offsets ? Number(offsets.highWatermark) -
 
 function InSync({ inSync, replicas }: Row) {
   if (!inSync.length) return "?";
-  return inSync.length < replicas.length ? <State mood="warn">{inSync.join(", ")}</State> : inSync.join(", ");
+  return inSync.length < replicas.length ? <State tone="warn">{inSync.join(", ")}</State> : inSync.join(", ");
 }
 
 const COLUMNS: Column<Row>[] = [
   { name: "Partition", cell: (row) => row.partition, sort: (row) => row.partition },
-  { name: "Records", look: "n", cell: (row) => (row.offsets ? number(records(row)) : "?"), sort: records },
-  { name: "First offset", look: "n wide", cell: ({ offsets }) => (offsets ? number(offsets.logStartOffset) : "?") },
-  { name: "Next offset", look: "n wide", cell: ({ offsets }) => (offsets ? number(offsets.highWatermark) : "?") },
+  { name: "Records", className: "n", cell: (row) => (row.offsets ? number(records(row)) : "?"), sort: records },
+  {
+    name: "First offset",
+    className: "n wide",
+    cell: ({ offsets }) => (offsets ? number(offsets.logStartOffset) : "?"),
+  },
+  { name: "Next offset", className: "n wide", cell: ({ offsets }) => (offsets ? number(offsets.highWatermark) : "?") },
   {
     name: "Leader",
     sort: (row) => row.leaderNodeId,
     cell: ({ leaderNodeId: node }) =>
-      node ? <Link to={paths.node(node)}>node {node}</Link> : <State mood="bad">none</State>,
+      node ? <Link to={paths.node(node)}>node {node}</Link> : <State tone="bad">none</State>,
   },
-  { name: "Replicas", look: "wide", cell: (row) => row.replicas.join(", ") },
-  { name: "In sync", look: "fill", cell: InSync },
+  { name: "Replicas", className: "wide", cell: (row) => row.replicas.join(", ") },
+  { name: "In sync", className: "fill", cell: InSync },
 ];
 
 export function Partitions({ topic }: { topic: TopicInfo }) {
-  const address = useAddress();
-  const bounds = useAnswer("Broker.ListOffsets", { topic: topic.name, asFarAsKnown: true });
+  const url = useUrl();
+  const bounds = useApi("Broker.ListOffsets", { topic: topic.name, asFarAsKnown: true });
   const offsets = new Map(bounds.error ? [] : bounds.data?.partitions.map((part) => [part.partition, part]));
-  const open = topic.partitions.find(({ partition }) => String(partition) === address.get("open"));
+  const open = topic.partitions.find(({ partition }) => String(partition) === url.get("open"));
   return (
     <>
       <Table
@@ -49,13 +53,13 @@ export function Partitions({ topic }: { topic: TopicInfo }) {
         columns={COLUMNS}
         rows={topic.partitions.map((part) => ({ ...part, offsets: offsets.get(part.partition) }))}
         id={(row) => String(row.partition)}
-        to={(row) => address.changed({ open: row.partition })}
-        open={address.get("open") ?? null}
+        to={(row) => url.changed({ open: row.partition })}
+        open={url.get("open") ?? null}
       />
       {open && (
-        <Panel title={`${topic.name}/${open.partition}`} closed={address.changed({ open: undefined })}>
+        <Panel title={`${topic.name}/${open.partition}`} closed={url.changed({ open: undefined })}>
           <Explanation of={{ partition: { topic: topic.name, partition: open.partition } }} />
-          <Link to={`${paths.topic(topic.name)}?partition=${open.partition}`}>Its records</Link>
+          <Link to={`${paths.topic(topic.name)}?partition=${open.partition}`}>View records</Link>
           <Moves key={open.partition} topic={topic.name} info={open} />
         </Panel>
       )}
@@ -65,7 +69,7 @@ export function Partitions({ topic }: { topic: TopicInfo }) {
 
 function Moves({ topic, info: { partition, replicas, leaderNodeId } }: { topic: string; info: PartitionInfo }) {
   const navigate = useNavigate();
-  const nodes = useAnswer("Broker.GetMetadata", { topics: [topic] }, { every: 0 }).data?.nodes ?? [];
+  const nodes = useApi("Broker.GetMetadata", { topics: [topic] }, { every: 0 }).data?.nodes ?? [];
   const free = nodes.map((node) => node.nodeId).filter((node) => !replicas.includes(node));
   const followers = replicas.filter((node) => node !== leaderNodeId);
   const [{ from, to, leader }, field] = useFields({ from: "", to: "", leader: "" });
@@ -75,8 +79,8 @@ function Moves({ topic, info: { partition, replicas, leaderNodeId } }: { topic: 
       {followers.length > 0 && (
         <Form className="toolbar">
           <Select label="New leader" choices={followers} {...field("leader")} />
-          <Ask
-            name="Move leadership"
+          <PlanButton
+            name="Transfer leadership"
             change={{ transferLeader: { topic, partition, toNodeId: Number(leader) || followers[0] } }}
           />
         </Form>
@@ -85,10 +89,10 @@ function Moves({ topic, info: { partition, replicas, leaderNodeId } }: { topic: 
         <Form className="toolbar">
           <Select label="From node" choices={replicas} {...field("from")} />
           <Select label="To node" choices={free} {...field("to")} />
-          <Ask name="Move replica" change={{ moveReplica }} done={() => navigate("/operations")} />
+          <PlanButton name="Move replica" change={{ moveReplica }} done={() => navigate("/operations")} />
         </Form>
       ) : (
-        nodes.length > 0 && <p className="soft">Every node has a replica: there is none to move one to.</p>
+        nodes.length > 0 && <p className="soft">Replicas cannot be moved, because every node already has one.</p>
       )}
     </>
   );

@@ -1,14 +1,14 @@
-// A field for the name of a topic, which suggests those that there are.
+// A field for a topic name that suggests existing topics.
 
 import { useId } from "react";
-import { useAnswer } from "../../api/queries";
-import { Input, useSettled } from "../../parts/Fields";
+import { useApi } from "../../api/queries";
+import { Input, useDebounced } from "../../parts/Fields";
 
 export function TopicInput({ label, value, set }: { label: string; value: string; set: (value: string) => void }) {
   const id = useId();
-  const found = useAnswer(
+  const found = useApi(
     "Monitoring.ListTopicActivity",
-    { nameContains: useSettled(value), limit: 20 },
+    { nameContains: useDebounced(value), limit: 20 },
     { every: 0, keep: true },
   );
   return (

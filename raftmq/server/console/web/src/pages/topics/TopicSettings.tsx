@@ -1,11 +1,11 @@
-// All settings of a topic, more partitions, and deleting it.
+// The forms that change a topic's settings, add partitions and delete it.
 
 import { useState } from "react";
 import { useNavigate } from "react-router";
 import type { TopicInfo } from "../../api/schema";
+import { PlanButton } from "../../parts/Confirmation";
 import { Form, Input } from "../../parts/Fields";
-import { Part } from "../../parts/Page";
-import { Ask } from "../../parts/Question";
+import { Section } from "../../parts/Page";
 import { type Edits, Settings, wordsOf } from "../../parts/Settings";
 
 export function TopicSettings({ topic: { name, partitions } }: { topic: TopicInfo }) {
@@ -19,7 +19,7 @@ export function TopicSettings({ topic: { name, partitions } }: { topic: TopicInf
       <Form>
         <Settings of={{ topic: name }} edits={edits} set={setEdits} />
         <div className="actions saving">
-          <Ask
+          <PlanButton
             name="Save"
             change={{ alterTopic: { name, settings } }}
             disabled={!settings.length}
@@ -27,34 +27,34 @@ export function TopicSettings({ topic: { name, partitions } }: { topic: TopicInf
           />
         </div>
       </Form>
-      <Part title="More partitions">
+      <Section title="Partitions">
         <Form className="toolbar">
           <Input
-            label="Partitions in all"
+            label="New partition count"
             type="number"
             required
             min={partitions.length + 1}
             value={more}
             set={setMore}
           />
-          <Ask
+          <PlanButton
             name="Add partitions"
             change={{ alterTopic: { name, partitions: Number(more) } }}
             done={() => setMore("")}
           />
         </Form>
-      </Part>
-      <Part title="Delete this topic">
+      </Section>
+      <Section title="Delete this topic">
         <Form className="toolbar">
-          <Input label="Type its name" value={typed} set={setTyped} />
-          <Ask
+          <Input label="Type the topic's name to confirm" value={typed} set={setTyped} />
+          <PlanButton
             name="Delete"
             change={{ deleteTopic: name }}
             disabled={typed !== name}
             done={() => navigate("/topics")}
           />
         </Form>
-      </Part>
+      </Section>
     </>
   );
 }

@@ -1,22 +1,22 @@
-// The list of topics, and a new one.
+// The list of topics, and the form for a new one.
 
 import { useState } from "react";
 import { Link, useNavigate } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { TopicActivity } from "../../api/schema";
+import { PlanButton } from "../../parts/Confirmation";
 import { Filter, Form, Input, useFields } from "../../parts/Fields";
 import { Pager, useListing } from "../../parts/Listing";
-import { LeftOut, Loaded } from "../../parts/Loaded";
+import { Loaded, PartialNotice } from "../../parts/Loaded";
 import { Empty, Page, State } from "../../parts/Page";
 import { FormOpener, FormPanel } from "../../parts/Panel";
-import { Ask } from "../../parts/Question";
 import { type Edits, FoldedSettings, wordsOf } from "../../parts/Settings";
 import { type Column, Table } from "../../parts/Table";
 import { milliseconds, number, rate, size } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { LagTime } from "../groups/Lag";
 
-/** What is not known is no number. */
+/** Mark a total as a lower bound, or as unknown, if some partitions did not report. */
 function known(topic: TopicActivity, text: string): string {
   if (topic.countedPartitions >= topic.partitions) return text;
   return topic.countedPartitions ? `≥ ${text}` : "?";
@@ -26,39 +26,39 @@ function Name({ topic }: { topic: TopicActivity }) {
   return (
     <>
       {topic.declaredName || topic.topic}{" "}
-      {topic.leaderless > 0 && <State mood="bad">{topic.leaderless} without a leader</State>}
+      {topic.leaderless > 0 && <State tone="bad">{topic.leaderless} without a leader</State>}
       {!topic.leaderless && topic.underReplicated > 0 && (
-        <State mood="warn">{topic.underReplicated} under-replicated</State>
+        <State tone="warn">{topic.underReplicated} under-replicated</State>
       )}
     </>
   );
 }
 
 const COLUMNS: Column<TopicActivity>[] = [
-  { name: "Topic", look: "fill", sort: "topic", cell: (topic) => <Name topic={topic} /> },
-  { name: "Partitions", look: "n wide", sort: "partitions", cell: (topic) => number(topic.partitions) },
-  { name: "Records", look: "n", sort: "records", cell: (topic) => known(topic, number(topic.records)) },
-  { name: "Size", look: "n wide", sort: "stored_bytes", cell: (topic) => known(topic, size(topic.storedBytes)) },
+  { name: "Topic", className: "fill", sort: "topic", cell: (topic) => <Name topic={topic} /> },
+  { name: "Partitions", className: "n wide", sort: "partitions", cell: (topic) => number(topic.partitions) },
+  { name: "Records", className: "n", sort: "records", cell: (topic) => known(topic, number(topic.records)) },
+  { name: "Size", className: "n wide", sort: "stored_bytes", cell: (topic) => known(topic, size(topic.storedBytes)) },
   {
     name: "In/s",
-    look: "n",
+    className: "n",
     sort: "records_in_per_s",
     cell: (topic) => <span title={`${size(topic.bytesInPerS)}/s`}>{known(topic, rate(topic.recordsInPerS))}</span>,
   },
   {
     name: "Out/s",
-    look: "n wide",
+    className: "n wide",
     sort: "records_out_per_s",
     cell: (topic) => <span title={`${size(topic.bytesOutPerS)}/s`}>{known(topic, rate(topic.recordsOutPerS))}</span>,
   },
   {
     name: "Slowest group",
-    look: "cut wide",
+    className: "cut wide",
     cell: ({ slowestGroup }) => slowestGroup && <Link to={paths.group(slowestGroup)}>{slowestGroup}</Link>,
   },
   {
-    name: "Behind",
-    look: "n",
+    name: "Lag time",
+    className: "n",
     sort: "lag_time",
     cell: (topic) => <LagTime records={topic.lag} ms={milliseconds(topic.lagTime)} />,
   },
@@ -66,7 +66,7 @@ const COLUMNS: Column<TopicActivity>[] = [
 
 export function Topics() {
   const { request, sorted } = useListing("topic");
-  const query = useAnswer("Monitoring.ListTopicActivity", request, { every: 10, keep: true });
+  const query = useApi("Monitoring.ListTopicActivity", request, { every: 10, keep: true });
   return (
     <Page title="Topics" command="raftmq topic list">
       <div className="toolbar">
@@ -76,7 +76,7 @@ export function Topics() {
       <Loaded query={query}>
         {({ topics, total, silentNodeIds }) => (
           <div className="stack">
-            <LeftOut what="node" numbers={silentNodeIds} />
+            <PartialNotice what="node" numbers={silentNodeIds} />
             {total > 0 && (
               <Table
                 label="Topics"
@@ -87,13 +87,10 @@ export function Topics() {
                 to={(row) => paths.topic(row.topic)}
               />
             )}
-            {!total && request.nameContains && <Empty title="No topic has this in its name" />}
+            {!total && request.nameContains && <Empty title="No topic matches the filter" />}
             {!total && !request.nameContains && (
-              <Empty
-                title="There are no topics yet"
-                command={"raftmq topic create orders\necho hello | raftmq produce orders"}
-              >
-                A topic keeps records in order. Create one here, or in a terminal:
+              <Empty title="No topics yet" command={"raftmq topic create orders\necho hello | raftmq produce orders"}>
+                A topic is a partitioned log of records. Create one here, or in a terminal:
               </Empty>
             )}
             <Pager total={total} />
@@ -121,11 +118,11 @@ function NewTopic() {
         <Input label="Name" required {...field("name")} />
         <div className="pair">
           <Input label="Partitions" type="number" min={1} placeholder="default" {...field("partitions")} />
-          <Input label="Replicas" type="number" min={1} placeholder="default" {...field("replicas")} />
+          <Input label="Replication factor" type="number" min={1} placeholder="default" {...field("replicas")} />
         </div>
         <FoldedSettings of={{}} edits={edits} set={setEdits} />
         <div className="actions">
-          <Ask name="Create" change={{ createTopic }} done={() => navigate(paths.topic(name))} />
+          <PlanButton name="Create" change={{ createTopic }} done={() => navigate(paths.topic(name))} />
         </div>
       </Form>
     </FormPanel>

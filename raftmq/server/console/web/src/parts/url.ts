@@ -1,14 +1,14 @@
-// What a page shows stands in its address: back, reload and a copied link bring it back.
+// The state of a page is kept in its URL, so that the back button, reloading and copied links restore it.
 
 import { useLocation, useNavigate } from "react-router";
 
 type Changes = Record<string, string | number | undefined>;
 
-export function useAddress() {
+export function useUrl() {
   const { pathname, search } = useLocation();
   const navigate = useNavigate();
   const given = new URLSearchParams(search);
-  /** This address, with other values; undefined takes one out. */
+  /** Return the current URL with changed parameters. A value of undefined removes one. */
   const changed = (changes: Changes) => {
     const next = new URLSearchParams(search);
     for (const [name, value] of Object.entries(changes)) {

@@ -1,9 +1,9 @@
-// A new exchange, and a new binding.
+// The forms for a new exchange and a new binding.
 
 import { useNavigate } from "react-router";
 import type { ExchangeInfo, ExchangeKind, HeaderMatch } from "../../api/schema";
+import { PlanButton } from "../../parts/Confirmation";
 import { Form, Input, Select, TextArea, useFields } from "../../parts/Fields";
-import { Ask } from "../../parts/Question";
 import { parseHeaders } from "../../text/bytes";
 import { paths } from "../../text/paths";
 import { TopicInput } from "../topics/TopicInput";
@@ -25,7 +25,7 @@ export function NewExchange({ exchanges }: { exchanges: ExchangeInfo[] }) {
         />
       </div>
       <div className="actions">
-        <Ask name="Declare" change={{ declareExchange }} done={() => navigate(paths.exchange(name))} />
+        <PlanButton name="Declare" change={{ declareExchange }} done={() => navigate(paths.exchange(name))} />
       </div>
     </Form>
   );
@@ -50,9 +50,9 @@ export function NewBinding({ exchanges, from }: { exchanges: ExchangeInfo[]; fro
   };
   return (
     <Form>
-      <h2>New binding of {from.name}</h2>
+      <h2>New binding from {from.name}</h2>
       <div className="pair">
-        <Select label="To a" choices={others.length ? ["topic", "exchange"] : ["topic"]} {...field("to")} />
+        <Select label="Destination type" choices={others.length ? ["topic", "exchange"] : ["topic"]} {...field("to")} />
         {values.to === "topic" ? (
           <TopicInput label="Destination" {...field("topic")} />
         ) : (
@@ -64,12 +64,12 @@ export function NewBinding({ exchanges, from }: { exchanges: ExchangeInfo[]; fro
       )}
       {kind === "headers" && (
         <>
-          <TextArea label="Headers to match" rows={2} placeholder="name=value, a line each" {...field("headers")} />
+          <TextArea label="Headers to match" rows={2} placeholder="name=value, one per line" {...field("headers")} />
           <Select label="Match" choices={["all", "any"]} {...field("match")} />
         </>
       )}
       <div className="actions">
-        <Ask name="Bind" change={{ bind: { exchange: from.name, binding } }} />
+        <PlanButton name="Bind" change={{ bind: { exchange: from.name, binding } }} />
       </div>
     </Form>
   );

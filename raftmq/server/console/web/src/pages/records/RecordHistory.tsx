@@ -1,27 +1,27 @@
-// What became of a record.
+// The history of a record: its append, deliveries, failures and acknowledgements.
 
 import { Link } from "react-router";
-import { useAnswer } from "../../api/queries";
+import { useApi } from "../../api/queries";
 import type { RecordEvent } from "../../api/schema";
 import { Loaded } from "../../parts/Loaded";
 import { Time } from "../../parts/Page";
 import { word } from "../../text/numbers";
 import { type Position, paths } from "../../text/paths";
 
-const MOODS: Record<string, string> = {
+const TONES: Record<string, string> = {
   read: "good",
   acknowledged: "good",
   failed: "bad",
   parked: "bad",
   cancelled: "warn",
 };
-const WORDS: Record<string, string> = { parked: "dead-lettered", redriven: "delivered again", state: "now" };
+const WORDS: Record<string, string> = { parked: "dead-lettered", state: "current state" };
 
 function Event({ topic, event }: { topic: string; event: RecordEvent }) {
   const { group, worker, detail, dropped, timeIsUnknown } = event;
   const kind = word(event.kind, "RECORD_EVENT_KIND_");
   return (
-    <li className={`is-${MOODS[kind] ?? "plain"}`}>
+    <li className={`is-${TONES[kind] ?? "plain"}`}>
       <p>
         {group && (
           <>
@@ -37,22 +37,22 @@ function Event({ topic, event }: { topic: string; event: RecordEvent }) {
   );
 }
 
-export function Life({ topic, position }: { topic: string; position: Position }) {
+export function RecordHistory({ topic, position }: { topic: string; position: Position }) {
   return (
     <div className="stack">
-      <h3>What became of it</h3>
-      <Loaded query={useAnswer("Monitoring.TraceRecord", { topic, ...position }, { every: 0 })}>
+      <h3>History</h3>
+      <Loaded query={useApi("Monitoring.TraceRecord", { topic, ...position }, { every: 0 })}>
         {({ events, incompleteAfter }) => (
           <>
-            <ol className="life">
+            <ol className="history">
               {events.map((event, place) => (
-                // biome-ignore lint/suspicious/noArrayIndexKey: events have nothing else to be told apart by
+                // biome-ignore lint/suspicious/noArrayIndexKey: events have no id
                 <Event key={place} topic={topic} event={event} />
               ))}
             </ol>
             {incompleteAfter && (
               <p className="note">
-                There was too much to look through: deliveries after <Time at={incompleteAfter} /> are missing.
+                The search limit was reached, so deliveries after <Time at={incompleteAfter} /> are not shown.
               </p>
             )}
           </>

@@ -1,13 +1,13 @@
-// What needs somebody: each a link to its cause, with the button that mends it.
+// The list of alerts. Each links to its cause, and has a button for the fix if there is one.
 
 import { useState } from "react";
 import { Link } from "react-router";
 import type { Concern } from "../../api/schema";
-import { Ask, type Change } from "../../parts/Question";
+import { type Change, PlanButton } from "../../parts/Confirmation";
 import { milliseconds, number, span } from "../../text/numbers";
 import { paths } from "../../text/paths";
 
-const AT_FIRST = 8;
+const INITIAL_ROWS = 8;
 
 function causeOf({ partition, group, queue, nodeId, transaction, topic }: Concern): string {
   if (partition) return paths.partition(partition.topic, partition.partition);
@@ -23,9 +23,9 @@ function remedyOf({ remedy, queue, transaction }: Concern): [string, Change] | u
     case "REMEDY_RESUME":
       return ["Resume", { alterQueueGroup: { ...queue, settings: ["paused=false"] } }];
     case "REMEDY_CLOSE_BREAKER":
-      return ["Close breaker", { closeBreaker: queue }];
+      return ["Close circuit breaker", { closeBreaker: queue }];
     case "REMEDY_REDRIVE":
-      return ["Deliver again", { redrive: queue }];
+      return ["Redrive", { redrive: queue }];
     case "REMEDY_ABORT_TRANSACTION":
       return ["Abort", { abortTransaction: { id: transaction } }];
     default:
@@ -33,18 +33,18 @@ function remedyOf({ remedy, queue, transaction }: Concern): [string, Change] | u
   }
 }
 
-/** The same while its numbers change, so that an open question stays. */
-const idOf = (concern: Concern) =>
-  `${causeOf(concern)} ${concern.transaction} ${concern.remedy} ${remedyOf(concern) ? "" : concern.title}`;
+/** The key stays the same while the alert's numbers change, so that an open confirmation stays open. */
+const idOf = (alert: Concern) =>
+  `${causeOf(alert)} ${alert.transaction} ${alert.remedy} ${remedyOf(alert) ? "" : alert.title}`;
 
-export function Concerns({ concerns, total }: { concerns: Concern[]; total: number }) {
+export function Alerts({ concerns, total }: { concerns: Concern[]; total: number }) {
   const [isAll, setAll] = useState(false);
-  const shown = isAll ? concerns : concerns.slice(0, AT_FIRST);
+  const shown = isAll ? concerns : concerns.slice(0, INITIAL_ROWS);
   return (
     <div className="stack">
-      <ul className="concerns" aria-label="What needs somebody">
-        {shown.map((concern) => (
-          <Line key={idOf(concern)} concern={concern} />
+      <ul className="alerts" aria-label="Alerts">
+        {shown.map((alert) => (
+          <Line key={idOf(alert)} alert={alert} />
         ))}
       </ul>
       {shown.length < concerns.length && (
@@ -53,28 +53,28 @@ export function Concerns({ concerns, total }: { concerns: Concern[]; total: numb
         </button>
       )}
       {isAll && total > concerns.length && (
-        <p className="soft">{number(total - concerns.length)} lesser ones are left out.</p>
+        <p className="soft">{number(total - concerns.length)} less urgent alerts are not shown.</p>
       )}
     </div>
   );
 }
 
-function Line({ concern }: { concern: Concern }) {
-  const remedy = remedyOf(concern);
-  const isUrgent = concern.urgency === "URGENCY_NOW";
+function Line({ alert }: { alert: Concern }) {
+  const remedy = remedyOf(alert);
+  const isUrgent = alert.urgency === "URGENCY_NOW";
   return (
     <li className="actions">
-      <span className={isUrgent ? "mark now" : "mark soon"} role="img" aria-label={isUrgent ? "Urgent" : "Soon"} />
+      <span className={isUrgent ? "mark now" : "mark soon"} role="img" aria-label={isUrgent ? "Critical" : "Warning"} />
       <div className="what">
-        <Link to={causeOf(concern)}>{concern.title}</Link>
-        <p className="soft">{concern.detail}</p>
+        <Link to={causeOf(alert)}>{alert.title}</Link>
+        <p className="soft">{alert.detail}</p>
       </div>
-      {concern.lasting && <span className="soft">for {span(milliseconds(concern.lasting))}</span>}
+      {alert.lasting && <span className="soft">for {span(milliseconds(alert.lasting))}</span>}
       {remedy ? (
-        <Ask name={remedy[0]} change={remedy[1]} />
+        <PlanButton name={remedy[0]} change={remedy[1]} />
       ) : (
-        <Link className="button" to={causeOf(concern)} tabIndex={-1}>
-          See why
+        <Link className="button" to={causeOf(alert)} tabIndex={-1}>
+          Details
         </Link>
       )}
     </li>

@@ -1,13 +1,13 @@
-// What leaves the page: to the clipboard, or as a file.
+// Copies text to the clipboard, and saves files.
 
-/** Whether it was copied. Over plain HTTP browsers give pages no clipboard, but they copy what is selected. */
+/** Copy text, and return whether that worked. Plain HTTP has no clipboard API, so it falls back to a selection. */
 export async function copy(text: string): Promise<boolean> {
   try {
     await navigator.clipboard.writeText(text);
     return true;
   } catch {
     const focused = document.activeElement;
-    const field = Object.assign(document.createElement("textarea"), { value: text, className: "unseen" });
+    const field = Object.assign(document.createElement("textarea"), { value: text, className: "visually-hidden" });
     document.body.append(field);
     field.select();
     const isCopied = document.execCommand("copy");
