@@ -76,7 +76,7 @@ async def test_what_runs_is_not_stopped_for_what_does_not(raftmq_command: Comman
         shutil.rmtree(cluster_file.parent / "data/n3")
         again = await raftmq_command("up", "-d")
         assert (again.code, "run 'raftmq cluster repair-node 3'" in again.err) == (1, True), again.err
-        assert again.out.startswith("degraded: node 3 away")
+        assert again.out.startswith("degraded: node 3 down")
         assert (await raftmq_command("cluster", "repair-node", "3")).code == 0
         assert "all nodes are already running" in (await raftmq_command("up", "-d")).err
     finally:

@@ -114,7 +114,7 @@ def test_a_cluster_without_topics_is_healthy() -> None:
             with_partition(partition(0, in_sync=(1, 2))),
             "degraded: 1 partition with a replica out of sync on node 3: orders/0",
         ),
-        (replace(GOOD, replicas={**GOOD.replicas, 3: None}), "degraded: node 3 away"),
+        (replace(GOOD, replicas={**GOOD.replicas, 3: None}), "degraded: node 3 down"),
         (
             replace(GOOD, cluster=replace(CLUSTER, nodes=(node(1), node(2, fenced=True), node(3)))),
             "degraded: node 2 fenced: the controller has not received its heartbeats",
@@ -125,7 +125,7 @@ def test_a_cluster_without_topics_is_healthy() -> None:
         ),
         (
             replace(GOOD, cluster=replace(CLUSTER, nodes=(node(1, disk="full"), node(2, disk="low"), node(3)))),
-            "degraded: low disk space on node 1, 2: it accepts no records",
+            "degraded: low disk space on node 1, 2: it rejects writes",
         ),
     ],
 )
@@ -180,7 +180,7 @@ def test_a_cut_link_is_named_and_nobody_is_called_away(cut: Sequence[tuple[int, 
 
 def test_who_holds_producers_back_is_named_and_what_runs_on_each_node() -> None:
     told = surveyed(1, 2, 3, restraints=(Restraint("orders", (0,), "consumer group audit is behind", "audit"),))
-    assert str(status.health(told)) == "degraded: producers of orders are held back: consumer group audit is behind"
+    assert str(status.health(told)) == "degraded: producers of orders are throttled: consumer group audit is behind"
     assert picture(told).count("9.8.7") == 3
 
 
@@ -207,8 +207,8 @@ def test_an_open_cluster_is_called_open() -> None:
     "days, words",
     [
         (30, None),
-        (10.5, "the certificate of node 1 ends in 10 days"),
-        (0.97, "the certificate of node 1 ends in 23 h"),
+        (10.5, "the certificate of node 1 expires in 10 days"),
+        (0.97, "the certificate of node 1 expires in 23 h"),
         (-1, "the certificate of node 1 has expired"),
     ],
 )

@@ -26,8 +26,8 @@ from raftmq.common.health.types import (
 class Level(Enum):
     """How much of the cluster works.
 
-    HEALTHY: no problem is known. DEGRADED: the cluster serves, with less in reserve: a replica is out of sync, for
-    example. UNAVAILABLE: the controller has no leader, or a partition cannot be read or written.
+    HEALTHY: no problem is known. DEGRADED: the cluster is available with reduced redundancy, such as a replica out of
+    sync. UNAVAILABLE: the controller has no leader, or a partition cannot be read or written.
     """
 
     HEALTHY = "healthy"
@@ -195,7 +195,7 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
 def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
     cluster, down = snapshot.cluster, snapshot.away
     if down:
-        yield Finding(f"{name_nodes(down)} away", down[0], is_urgent=True)
+        yield Finding(f"{name_nodes(down)} down", down[0], is_urgent=True)
     yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
     for node, why in snapshot.silent.items():
         if node not in down:
@@ -204,10 +204,10 @@ def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
             )
     yield from _outside(snapshot)
     yield from _expiring(snapshot)
-    yield from _restrained(snapshot)
+    yield from _throttled(snapshot)
     short = [n.info.node_id for n in cluster.nodes if n.disk in ("low", "full")]
     if short:
-        text = f"low disk space on node {numbers(short, ', ')}: it accepts no records"
+        text = f"low disk space on node {numbers(short, ', ')}: it rejects writes"
         yield Finding(text, short[0], is_urgent=True)
     for node, view in sorted(snapshot.views.items()):
         if view.slow_sync_ms:
@@ -255,8 +255,8 @@ def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
             continue
         left = view.certificate_expires - snapshot.taken
         left_ms = left // timedelta(milliseconds=1)
-        when = f"ends in {duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
-        text = f"the certificate of node {node} {when}. 'raftmq certs renew' makes new ones"
+        when = f"expires in {duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
+        text = f"the certificate of node {node} {when}. Renew it with 'raftmq certs renew'"
         yield Finding(text, node, is_urgent=left < timedelta(days=1))
 
 
@@ -275,7 +275,7 @@ def _clocks(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def duration(milliseconds: int) -> str:
-    """A length of time for people: "4 s", "3 min", "2 h", "5 days"."""
+    """Format a duration, such as "4 s", "3 min", "2 h" or "5 days"."""
     for unit, size in (("days", 172_800_000), ("h", 7_200_000), ("min", 120_000)):
         if milliseconds >= size:
             return f"{milliseconds // (size // 2)} {unit}"
@@ -297,16 +297,16 @@ def _outside(snapshot: Snapshot) -> Iterator[Finding]:
             yield Finding(f"node {node} fenced: the controller has not received its heartbeats", node)
 
 
-def _restrained(snapshot: Snapshot) -> Iterator[Finding]:
+def _throttled(snapshot: Snapshot) -> Iterator[Finding]:
     for view in snapshot.views.values():
         for throttle in view.restraints:
             whose = f"producers of {throttle.topic}" if throttle.topic else "producers"
-            text = f"{whose} {'are' if throttle.refuses else 'may soon be'} held back: {throttle.cause}"
+            text = f"{whose} {'are' if throttle.refuses else 'may soon be'} throttled: {throttle.cause}"
             yield Finding(text, topic=throttle.topic, is_urgent=throttle.refuses)
 
 
 def openness(snapshot: Snapshot) -> list[str]:
-    """Say to whom the cluster is open, if it is: a line, or none."""
+    """Return a warning if the cluster lacks authentication or ACLs, or an empty list."""
     cluster, views = snapshot.cluster, snapshot.views
     if open_nodes := sorted(node for node, view in views.items() if view.open):
         which = "" if len(open_nodes) == len(cluster.nodes) else f" at {name_nodes(open_nodes)}"

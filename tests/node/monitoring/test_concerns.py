@@ -45,13 +45,13 @@ def test_the_worst_comes_first() -> None:
         *alerts.of_nodes(snapshot(2)),
     ])  # fmt: skip
     assert [(one.title, one.WhichOneof("subject"), wire.Remedy.Name(one.remedy)[7:]) for one in found] == [
-        ("Node 2 away", "node_id", "UNSPECIFIED"),
-        ("Transaction hangs does not end", "transaction", "ABORT_TRANSACTION"),
+        ("Node 2 down", "node_id", "UNSPECIFIED"),
+        ("Transaction hangs is hanging", "transaction", "ABORT_TRANSACTION"),
         ("Group billing is stuck", "group", "UNSPECIFIED"),
         ("1,400 dead letters in mail out", "queue", "REDRIVE"),
         ("The circuit breaker of broken (t) is open", "queue", "CLOSE_BREAKER"),
         ("Group slow is 80 min behind", "group", "UNSPECIFIED"),
-        ("Queue left (t) has no workers", "queue", "UNSPECIFIED"),
+        ("Queue left (t) has no active consumers", "queue", "UNSPECIFIED"),
         ("Queue paused (t) is paused", "queue", "RESUME"),
         ("1 dead letter in paused (t)", "queue", "REDRIVE"),
     ]
@@ -65,7 +65,7 @@ def test_certificates_and_disks_lead_to_their_node() -> None:
     views[3] = replace(views[3], view=replace(well.views[3], slow_sync_ms=2500, certificate_expires=well.taken + LONG))
     found = alerts.of_nodes(replace(well, survey=replace(well.survey, views=views)))
     assert [(one.title, one.node_id, one.urgency) for one in found] == [
-        ("The certificate of node 3 ends in 40 min", 3, wire.URGENCY_NOW),
+        ("The certificate of node 3 expires in 40 min", 3, wire.URGENCY_NOW),
         ("The disk of node 3 is slow", 3, wire.URGENCY_SOON),
     ]
 

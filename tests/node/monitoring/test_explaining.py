@@ -36,12 +36,12 @@ def commands(found: Explanation) -> str:
 @pytest.mark.parametrize(
     ("seen", "level", "cause", "command"),
     [
-        (snapshot(), Level.HEALTHY, "node 1 leads it", ""),
+        (snapshot(), Level.HEALTHY, "node 1 is the leader", ""),
         (snapshot(2, 3, topic=LOST), Level.UNAVAILABLE, "its replicas are down: nodes 2, 3", "cluster recover"),
         (snapshot(topic=LOST), Level.UNAVAILABLE, "an election is in progress", "explain partition orders 0"),
-        (snapshot(2, 3, topic=partition(in_sync=(1,))), Level.UNAVAILABLE, "takes no records", "explain node 2"),
+        (snapshot(2, 3, topic=partition(in_sync=(1,))), Level.UNAVAILABLE, "rejects writes", "explain node 2"),
         (snapshot(2, topic=partition(in_sync=(1, 3))), Level.DEGRADED, "node 2 not in sync", "explain node 2"),
-        (snapshot(restraints=(BEHIND,)), Level.DEGRADED, "held back: billing", "group describe billing"),
+        (snapshot(restraints=(BEHIND,)), Level.DEGRADED, "throttled: billing", "group describe billing"),
         (snapshot(topic=partition(leader=2), disk="full"), Level.UNAVAILABLE, "disk of its leader", "orders -p 0"),
     ],
 )
@@ -54,12 +54,12 @@ def test_partitions(seen: Snapshot, level: Level, cause: str, command: str) -> N
 @pytest.mark.parametrize(
     ("seen", "cause", "command"),
     [
-        (snapshot(), "it works", ""),
-        (snapshot(2), "down, or cut off", "raftmq serve --node 2"),
-        (snapshot(2, heard=True), "other nodes hear it", ""),
+        (snapshot(), "is healthy", ""),
+        (snapshot(2), "down or unreachable", "raftmq serve --node 2"),
+        (snapshot(2, heard=True), "other nodes can reach it", ""),
         (snapshot(disk="low"), "nearly full", "retention"),
         (snapshot(leaving=True), "drained", "cluster remove-node 2"),
-        (snapshot(replicas=0), "holds no replicas", "cluster balance"),
+        (snapshot(replicas=0), "has no replicas", "cluster balance"),
     ],
 )
 def test_nodes(seen: Snapshot, cause: str, command: str) -> None:
@@ -78,7 +78,7 @@ def test_a_process_that_hangs_is_ended_first() -> None:
     assert found is not None
     assert "hangs" in found.cause
     assert commands(found).startswith("kill -9 PID | systemctl start raftmq")
-    assert "nearly full when it was heard last" in found.evidence[0]
+    assert "nearly full when it last reported" in found.evidence[0]
 
 
 def seeing(**changes: object) -> Snapshot:
@@ -96,7 +96,7 @@ def test_a_slow_disk_is_named() -> None:
     seen = seeing(slow_sync_ms=1_500)
     found = explaining.explain_node(seen, 2)
     assert found is not None
-    assert "its disk is slow: a sync takes 1.5 s" in found.cause
+    assert "the node's disk is slow: a sync takes 1.5 s" in found.cause
     assert explaining.explain_cluster(seen).cause == "the disk of node 2 is slow: a sync takes 1.5 s"
 
 
@@ -124,7 +124,7 @@ def test_operations() -> None:
         7, "drain_node", "running", 2, "", 0, 0, 5, 2, "waits for orders/0", NOW - 5_000, None
     )
     found = explaining.explain_operation(running, NOW)
-    assert (found.cause, found.evidence[1]) == ("it is running: waits for orders/0", "3 of 5 replicas moved")
+    assert (found.cause, found.evidence[1]) == ("the operation is running: waits for orders/0", "3 of 5 replicas moved")
     assert "operations cancel 7" in commands(found)
     assert explaining.explain_operation(replace(running, state="done", ended_ms=NOW), NOW).level is Level.HEALTHY
 
@@ -152,14 +152,14 @@ def member(heard_ms: int = 100, **fields: object) -> groups_pb2.GroupMember:
 @pytest.mark.parametrize(
     ("seen", "cause"),
     [
-        (group(), "nothing to read"),
-        (group(lag=5, waits_ms=60_000), "it has no members"),
-        (group(member(), lag=5, waits_ms=500, committed_ms=100), "it keeps up"),
-        (group(member(20_000), lag=5, waits_ms=60_000), "biller was not heard for 20 s"),
-        (group(member(revoking=[groups_pb2.TopicPartitions(topic="orders")]), lag=5), "partitions move"),
+        (group(), "no members and no lag"),
+        (group(lag=5, waits_ms=60_000), "no members, and records are waiting"),
+        (group(member(), lag=5, waits_ms=500, committed_ms=100), "up to date"),
+        (group(member(20_000), lag=5, waits_ms=60_000), "biller has sent no heartbeat for 20 s"),
+        (group(member(revoking=[groups_pb2.TopicPartitions(topic="orders")]), lag=5), "is rebalancing"),
         (group(member(), lag=5, waits_ms=600_000), "biller reads orders/1, and has committed nothing yet"),
         (group(member(), lag=5, waits_ms=600_000, committed_ms=500_000), "committed nothing for 8 min"),
-        (group(member(), lag=5, waits_ms=600_000, committed_ms=100), "read more slowly than records come"),
+        (group(member(), lag=5, waits_ms=600_000, committed_ms=100), "more slowly than records arrive"),
     ],
 )
 def test_consumer_groups(seen: groups_pb2.DescribeConsumerGroupResponse, cause: str) -> None:
@@ -171,17 +171,17 @@ def test_consumer_groups(seen: groups_pb2.DescribeConsumerGroupResponse, cause: 
 @pytest.mark.parametrize(
     ("counts", "settings", "cause", "command"),
     [
-        ({}, {}, "nothing waits", ""),
-        ({"ready": 5}, {"paused": True}, "paused", "paused=false"),
+        ({}, {}, "is healthy", ""),
+        ({"ready": 5}, {"paused": True}, "paused", "queue resume orders packing"),
         (
             {"ready": 5, "breaker_trying": True},
             {"breaker_failures": 3},
             "circuit breaker",
             "queue resume orders packing",
         ),
-        ({"unseen": 5}, {}, "nobody takes messages", "queue receive orders packing"),
-        ({"parked": 2}, {}, "2 messages failed too often", "queue redrive orders packing"),
-        ({"waiting": 50, "leased": 1}, {}, "an earlier one of their key", "--state leased"),
+        ({"unseen": 5}, {}, "no consumer is receiving them", "queue receive orders packing"),
+        ({"parked": 2}, {}, "has 2 dead letters", "queue redrive orders packing"),
+        ({"waiting": 50, "leased": 1}, {}, "with the same key", "--state leased"),
         ({"ready": 500, "leased": 2}, {}, "may be too few", ""),
     ],
 )

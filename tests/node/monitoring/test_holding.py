@@ -67,7 +67,7 @@ async def test_the_open_transaction_is_named() -> None:
     explained = found.explain(["3 members"])
     assert explained.level is Level.DEGRADED
     assert explained.cause == (
-        "readers of orders/2 stand still at offset 40: transaction bill ing is open for 50 s"
+        "consumers of orders/2 are blocked at offset 40: transaction bill ing has been open for 50 s"
     )  # fmt: skip
     assert [command for _, command in explained.steps] == [
         "raftmq transaction describe 'bill ing'",

@@ -19,7 +19,7 @@ def test_an_acknowledgement_that_may_not_count_is_told_as_one() -> None:
     partition.ask(Configure(GROUP, QueueSettings(lease_ms=50), Offset(0)))
     partition.introduce(0, 1)
     partition.reserve(partition.grant().lease, 0, elapsed=5)
-    assert state_of(partition.machine, GROUP, 0, partition.now) == "with worker w, until its transaction ends"
+    assert state_of(partition.machine, GROUP, 0, partition.now) == "leased to w, until its transaction ends"
     partition.end()
     assert state_of(partition.machine, GROUP, 0, partition.now) == "done"
     trace = RecordTrace(0, {GROUP: 50})

@@ -98,7 +98,7 @@ async def test_a_plan_drops_the_letters_that_it_has_counted_or_none(cluster: Loc
     dropping, redriving = await plan(api, drop=MAILER), await plan(api, redrive=MAILER)
     await api.park("mails", "mailer", "TEMPLATE", "")
     outcomes = await asyncio.gather(*(apply(Api(cluster, node), dropping) for node in (1, 2, 3)))
-    assert outcomes == ["2 dead letters are dropped."] * 3
+    assert outcomes == ["Dropped 2 dead letters."] * 3
     with pytest.raises(Refused, match="PLAN_OUTDATED"):
         await apply(api, redriving)
     *_, dropped, state = (await api("Monitoring.TraceRecord", topic="mails", partition=0, offset=0))["events"]
@@ -140,7 +140,7 @@ async def test_plans_are_refused_when_things_have_changed(api: Api) -> None:
             await apply(api, outdated)
     described = (await api("Monitoring.DescribeSettings", ofQueueGroups=True, **queue))["settings"]
     assert QUEUE_GROUP_SETTINGS.parse(f"{one['name']}={one['value']}" for one in described)["paused"] is True
-    assert await apply(api, await plan(api, purge=queue)) == "3 messages are purged."
+    assert await apply(api, await plan(api, purge=queue)) == "Purged 3 messages."
     for change in ({"closeBreaker": queue}, {"transferLeader": {"topic": "-mails", "toNodeId": 2}}, {"balance": {}}):
         await plan(api, **change)
 
@@ -151,11 +151,11 @@ async def test_a_dry_run_is_carried_out_by_its_id(cluster: LocalCluster, api: Ap
     await api.park("mails", "mailer", "TEMPLATE", "")
     await api.park("mails", "mailer", "ADDRESS", "", 2)
     for words, outcome in {
-        "queue drop mails mailer --reason ADDRESS": "2 dead letters are dropped.",
-        "queue redrive mails mailer --parked-after 1h": "1 dead letter is delivered again.",
-        "group reset billing --topic mails --to 1h": "The offsets are reset.",
-        "topic alter mails retention=7d": "The settings hold.",
-        "queue set mails mailer paused=true": "mailer is paused.",
+        "queue drop mails mailer --reason ADDRESS": "Dropped 2 dead letters.",
+        "queue redrive mails mailer --parked-after 1h": "Redrove 1 dead letter.",
+        "group reset billing --topic mails --to 1h": "Reset the offsets.",
+        "topic alter mails retention=7d": "Saved the settings.",
+        "queue set mails mailer paused=true": "Paused mailer.",
     }.items():
         offered = re.search(r"'raftmq (apply \S+)'", (await command(*words.split(), "--dry-run")).err)
         assert offered is not None, words

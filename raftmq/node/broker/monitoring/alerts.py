@@ -19,14 +19,14 @@ def worst_first(concerns: Iterable[Concern]) -> list[Concern]:
     """Sort by urgency, then cluster alerts before application alerts, then longest-lasting first."""
 
     def rank(concern: Concern) -> tuple[int, bool, int]:
-        is_of_a_program = concern.WhichOneof("subject") in ("group", "queue", "transaction")
-        return concern.urgency, is_of_a_program, -concern.lasting.ToMilliseconds()
+        is_application = concern.WhichOneof("subject") in ("group", "queue", "transaction")
+        return concern.urgency, is_application, -concern.lasting.ToMilliseconds()
 
     return sorted(concerns, key=rank)
 
 
 def of_nodes(snapshot: Snapshot) -> Iterator[Concern]:
-    """All that ``raftmq cluster status`` says of the controller and the nodes."""
+    """Yield the problems that ``raftmq cluster status`` reports for the controller and the nodes."""
     for finding in findings(snapshot):
         title, detail = _split(finding.text)
         concern = Concern(urgency=URGENCY_NOW if finding.is_urgent else URGENCY_SOON, title=title, detail=detail)
@@ -35,7 +35,7 @@ def of_nodes(snapshot: Snapshot) -> Iterator[Concern]:
         elif finding.node:
             concern.node_id = finding.node
         if finding.node in snapshot.away and not detail:
-            concern.detail = "No other node hears it. Its partitions have one replica less."
+            concern.detail = "No other node can reach it. Its partitions have one replica fewer."
         yield concern
 
 
@@ -58,8 +58,8 @@ def of_partitions(
 ) -> Iterator[Concern]:
     """Yield partition alerts. `short` has each node's report on the partitions that it leads."""
     kinds = (
-        ([leaderless], URGENCY_NOW, "without a leader", "cannot be read or written"),
-        ([part.unwritable for part in short], URGENCY_NOW, "with too few replicas in sync", "cannot be written to"),
+        ([leaderless], URGENCY_NOW, "without a leader", "reads and writes fail"),
+        ([part.unwritable for part in short], URGENCY_NOW, "with too few in-sync replicas", "writes are rejected"),
         ([part.under_replicated for part in short], URGENCY_SOON, "under-replicated", "a replica is out of sync"),
     )
     for parts, urgency, what, means in kinds:
@@ -79,18 +79,22 @@ def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concer
         lag_ms = group.lag_time.ToMilliseconds()
         if not group.lag or lag_ms < GRACE_PERIOD_MS:
             continue
-        waiting = f"{count(group.lag, 'record')} to read"
+        waiting = f"Its lag is {count(group.lag, 'record')}."
         match group.progress:
             case monitoring_pb2.GROUP_PROGRESS_STUCK:
-                urgency, what, why = URGENCY_NOW, "is stuck", "It has members, and commits nothing in a partition"
+                urgency, what, why = (
+                    URGENCY_NOW,
+                    "is stuck",
+                    "It has members, but has stopped committing in a partition",
+                )
             case monitoring_pb2.GROUP_PROGRESS_ABANDONED:
-                urgency, what, why = URGENCY_SOON, "has no members", "Nobody reads"
+                urgency, what, why = URGENCY_SOON, "has no members", "No consumer is running"
             case _:
-                urgency, what, why = URGENCY_SOON, f"is {duration(lag_ms)} behind", "It reads too slowly"
+                urgency, what, why = URGENCY_SOON, f"is {duration(lag_ms)} behind", "It consumes too slowly"
         yield Concern(
             urgency=urgency,
             title=f"Group {group.group} {what}",
-            detail=f"{why}: {waiting}.",
+            detail=f"{why}. {waiting}",
             group=group.group,
             lasting=group.lag_time,
         )
@@ -105,7 +109,7 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
             yield Concern(
                 urgency=URGENCY_SOON,
                 title=f"Queue {name} is paused",
-                detail=f"Workers get nothing: {ready}.",
+                detail=f"No messages are delivered: {ready}.",
                 remedy=monitoring_pb2.REMEDY_RESUME,
                 **about,
             )
@@ -113,24 +117,24 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
             yield Concern(
                 urgency=URGENCY_NOW,
                 title=f"The circuit breaker of {name} is open",
-                detail=f"Too many failures in a row, in {count(queue.open_breakers, 'partition')}: {ready}.",
+                detail=f"Too many consecutive failures in {count(queue.open_breakers, 'partition')}: {ready}.",
                 remedy=monitoring_pb2.REMEDY_CLOSE_BREAKER,
                 **about,
             )
         elif queue.unattended_for.ToMilliseconds() >= GRACE_PERIOD_MS:
             yield Concern(
                 urgency=URGENCY_SOON,
-                title=f"Queue {name} has no workers",
-                detail=f"Nobody takes any: {ready}.",
+                title=f"Queue {name} has no active consumers",
+                detail=f"No consumer is receiving messages: {ready}.",
                 lasting=queue.unattended_for,
                 **about,
             )
         if queue.parked:
-            growth = f"Grown by {queue.parked_lately:,}" if queue.parked_lately else "Not grown"
+            growth = f"{queue.parked_lately:,} new" if queue.parked_lately else "None new"
             yield Concern(
                 urgency=URGENCY_NOW if queue.parked_lately else URGENCY_SOON,
                 title=f"{count(queue.parked, 'dead letter')} in {name}",
-                detail=f"{growth} within ten minutes.",
+                detail=f"{growth} in the last ten minutes.",
                 remedy=monitoring_pb2.REMEDY_REDRIVE,
                 **about,
             )
@@ -141,9 +145,9 @@ def of_transactions(transactions: Iterable[transactions_pb2.TransactionListing])
         if (open_ms := one.open_for.ToMilliseconds()) >= GRACE_PERIOD_MS:
             yield Concern(
                 urgency=URGENCY_NOW,
-                title=f"Transaction {one.id} does not end",
+                title=f"Transaction {one.id} is hanging",
                 lasting=milliseconds(open_ms),
-                detail="Readers of its partitions wait for it.",
+                detail="It blocks the consumers of its partitions.",
                 transaction=one.id,
                 remedy=monitoring_pb2.REMEDY_ABORT_TRANSACTION,
             )

@@ -118,7 +118,7 @@ class DeadLetterMethods:
 
     def _list_target(self, request: Listing) -> Responders:
         if request.state not in STATES:
-            raise InvalidArgument(f"{request.state} is no state to look at", field="state")
+            raise InvalidArgument(f"{request.state} is not a state that can be listed", field="state")
         expect_at_most(LIMIT_MAX, request.limit, "limit")
         expect_at_most(OFFSET_MAX, request.start.offset, "start.offset")
         partitions = self._partitions(request)

@@ -43,7 +43,7 @@ class Position:
 
 @frozen
 class HangingTransaction:
-    """A transaction that keeps readers from going on."""
+    """A transaction that blocks consumers."""
 
     at: Position
     """The position of its first record in the partition."""
@@ -55,21 +55,24 @@ class HangingTransaction:
     def explain(self, evidence: Sequence[str]) -> Explanation:
         """Return the diagnosis, with `evidence` about the readers or the partition."""
         where = f"{self.at.topic}/{self.at.partition}"
-        stand = f"readers of {where} stand still at offset {self.at.offset}"
+        blocked = f"consumers of {where} are blocked at offset {self.at.offset}"
         if not self.transaction:
-            cause = f"{stand}: a transaction is open there that no coordinator knows (any more)"
+            cause = f"{blocked}: an open transaction is unknown to all coordinators"
             end = (
-                "end it by the command of Kafka's tools: with --bootstrap-server and a node's port for Kafka",
+                "abort it with Kafka's tools (add --bootstrap-server), which discards its uncommitted records",
                 f"kafka-transactions.sh abort --topic {self.at.topic} --partition {self.at.partition} "
                 f"--start-offset {self.at.offset}",
             )
             return Explanation(Level.DEGRADED, cause, list(evidence), [end])
         name = quote(self.transaction)
         steps = [
-            ("see when it times out, and what belongs to it", f"raftmq transaction describe {name}"),
-            ("or abort it now, if its program hangs: that gets an error", f"raftmq transaction abort {name}"),
+            ("show its partitions and when it times out", f"raftmq transaction describe {name}"),
+            (
+                "if its application hangs, abort it, which discards its uncommitted records",
+                f"raftmq transaction abort {name}",
+            ),
         ]
-        cause = f"{stand}: transaction {self.transaction} is open for {duration(self.open_ms)}"
+        cause = f"{blocked}: transaction {self.transaction} has been open for {duration(self.open_ms)}"
         return Explanation(Level.DEGRADED, cause, list(evidence), steps)
 
 

@@ -72,7 +72,7 @@ class ClusterSnapshots:
         return snapshot
 
     async def _describe(self, node: NodeId) -> cluster_pb2.DescribeClusterResponse | str:
-        """The answer of a node, or why there is none."""
+        """Return a node's response, or the reason why there is none."""
         request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
         context = CallContext.starting(ASK_WITHIN_MS, NODE, wait_for_leader=False)
         try:
@@ -83,7 +83,7 @@ class ClusterSnapshots:
             return error.message
         if self._without_topics:
             del answer.topics[:]  # as nodes of earlier releases send them
-        return answer if answer.header.node_id == node else "the node that reaches it is too old to ask it"
+        return answer if answer.header.node_id == node else "the node that forwards the request runs too old a release"
 
 
 def _joined(
@@ -104,7 +104,7 @@ def _joined(
 
 
 def overview(snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage]) -> monitoring_pb2.GetOverviewResponse:
-    """The response without header, history and what groups are behind."""
+    """Build the response, without its header, history and consumer lag."""
     state, cluster = health(snapshot), snapshot.cluster
     topics = [topic for topic in cluster.topics if not is_own(topic.name)]
     return monitoring_pb2.GetOverviewResponse(
@@ -125,7 +125,7 @@ def notices(snapshot: Snapshot) -> list[str]:
 def node_overviews(
     snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage] = ()
 ) -> list[monitoring_pb2.NodeOverview]:
-    """The cluster's nodes, then those that do not belong to it yet."""
+    """Describe the cluster's nodes, followed by those that are not members yet."""
     by_node, nodes = {usage.node_id: usage for usage in usages}, snapshot.cluster.nodes
     outside = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in nodes})
     return [_node(snapshot, node, by_node.get(node.info.node_id)) for node in nodes] + [

@@ -175,7 +175,7 @@ class MonitoringService:
         return response
 
     async def _of_nodes(self) -> tuple[Snapshot, monitoring_pb2.PartitionCount]:
-        """A snapshot without topics, with the leaders that this node knows of; and the partitions that have none."""
+        """Return a snapshot without topics but with the known leaders, and the partitions that have no leader."""
         snapshot = await self._node_snapshots.get()
         leaderless, led, down = monitoring_pb2.PartitionCount(), Counter[int](), snapshot.away
         for group, place in self._view.controller.image.groups.items():
@@ -355,7 +355,7 @@ class MonitoringService:
                         state = explaining.explain_partition(snapshot, topic, topic.partitions[wanted.partition])
                         at = Position(wanted.topic, wanted.partition)
                         return await self._unless_held(state, [at], own) if state.level is Level.HEALTHY else state
-                raise UnknownTopic(f"{wanted.topic} was created a moment ago: look again", field="partition.topic")
+                raise UnknownTopic(f"{wanted.topic} was just created: try again", field="partition.topic")
             case "group":
                 asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group)
                 group = await dispatcher.call(full_name("Groups.DescribeConsumerGroup"), asked, own)
@@ -382,7 +382,7 @@ class MonitoringService:
     async def _unless_held(
         self, state: Explanation, positions: Sequence[Position], context: CallContext
     ) -> Explanation:
-        """`state`, unless an open transaction keeps readers from going on at one of `positions`."""
+        """Return `state`, unless an open transaction blocks consumers at one of `positions`."""
         holding = await find_holding(self._dispatcher, context, positions)
         return state if holding is None else holding.explain(state.evidence)
 
@@ -408,7 +408,7 @@ class MonitoringService:
         row = tracing.found_row(fetched.batches, offset, fetched.bounds)
         replica = local_partitions.replicas.group(partition.group)
         if replica is None or not isinstance(replica.machine, PartitionMachine):
-            raise UnknownPartition(f"{topic.name}/{partition.partition} has just moved: look again", field="partition")
+            raise UnknownPartition(f"{topic.name}/{partition.partition} has just moved: try again", field="partition")
         queues = {
             queue: group
             for queue, group in self._view.controller.image.queue_groups.items()
@@ -421,9 +421,9 @@ class MonitoringService:
             is_complete = await tracing.scan(
                 self._copies, partition.group, LogIndex(row.index + 1), replica.machine, trace
             )
-        appended = f"in term {row.term}, and committed: on the disks of most of its replicas"
+        appended = f"in term {row.term}, and committed on a majority of its replicas"
         if row.span:
-            appended = "committed, and the newest record of its key when the partition was compacted"
+            appended = "committed, and the latest record of its key when the partition was compacted"
         events = [tracing.event(row.wall_ms, monitoring_pb2.RECORD_EVENT_KIND_APPENDED, detail=appended)]
         events += [
             tracing.event(at, kind, queues[queue].name, worker, detail)
@@ -466,12 +466,12 @@ class MonitoringService:
         try:
             listed = await dispatcher.call(full_name("Groups.ListConsumerGroups"), listing, own)
         except RaftmqError:
-            return ()  # the coordinators do not answer: the rest of the answer is worth having
+            return ()  # the trace is still useful without the coordinators
         names = [group.group for group in listed.groups[:GROUPS_ASKED]]
         found = zip(names, await asyncio.gather(*map(committed, names)), strict=True)
         kind = monitoring_pb2.RECORD_EVENT_KIND_READ
         events = [
-            tracing.event(appended_ms, kind, name, detail=f"has committed offset {part.offset} by now")
+            tracing.event(appended_ms, kind, name, detail=f"has since committed offset {part.offset}")
             for name, offsets in found
             for part in offsets
             if part.offset > request.offset

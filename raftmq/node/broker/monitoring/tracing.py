@@ -49,7 +49,7 @@ SCAN_BYTES = 1024 * 1024
 
 DROPPED = "dropped from the dead letters"
 MOVED = "dropped from the dead letters, or moved to their topic"
-IN_TRANSACTION = "in a transaction: if that is aborted, it is delivered again"
+IN_TRANSACTION = "in a transaction, and will be redelivered if that is aborted"
 
 Kind: TypeAlias = "monitoring_pb2.RecordEventKind.ValueType"
 _KINDS: Mapping[SettleKind, Kind] = {
@@ -171,7 +171,7 @@ def found_row(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchR
         if row.base_offset <= offset < row.next_offset and (not row.span or offset in _offsets(row)):
             return row
     if offset < bounds.log_start_offset:
-        why = "it was removed, by the topic's retention say"
+        why = "it was removed, for example by the topic's retention"
     elif offset < bounds.last_stable_offset:
         why = "it was replaced by a newer record of its key, or its transaction was aborted"
     else:
@@ -191,9 +191,9 @@ def state_of(machine: PartitionMachine, queue: QueueId, offset: int, now: tuple[
     if group is None:
         return ""
     if offset < group.start:
-        return "not for this group: it began later"
+        return "skipped, because the group started at a later offset"
     if offset >= group.frontier:
-        return "ready: no worker has asked for it yet"
+        return "ready: no consumer has received it yet"
     state = next((state for state in OPEN_STATES if next(group.offsets_in(state, offset), None) == offset), None)
     return "done" if state is None else _described(group, state, offset, now)
 
@@ -205,11 +205,11 @@ def _described(group: QueueGroup, state: RecordState, offset: int, now: tuple[in
     match state:
         case RecordState.LEASED:
             until = "until its transaction ends" if peeked.remaining_ms is None else f"for {left_s} s more"
-            return f"with worker {peeked.worker or 'without a name'}, {until}{tried}"
+            return f"leased to {peeked.worker or 'an unnamed consumer'}, {until}{tried}"
         case RecordState.PARKED:
             return f"parked: {': '.join(filter(None, (peeked.reason, peeked.error)))}{tried}"
         case RecordState.WAITING:
-            return f"waits for an earlier message of its key{tried}"
+            return f"blocked by an earlier message with the same key{tried}"
         case RecordState.DELAYED:
             return f"delayed{f' for {left_s} s more' if left_s else ''}{tried}"
         case _:

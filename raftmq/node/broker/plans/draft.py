@@ -100,7 +100,7 @@ class Draft:
 
 
 def outdated(why: str) -> PlanOutdated:
-    return PlanOutdated(f"nothing was changed, as the plan does not hold any more: {why}", field="plan_id")
+    return PlanOutdated(f"nothing was changed, because the plan is out of date: {why}", field="plan_id")
 
 
 def unless_changed(

@@ -13,12 +13,12 @@ async def declare_exchange(planning: PlanContext, request: exchanges_pb2.Declare
     await planning.validate(rpc.DECLARE_EXCHANGE, request)
     kind = exchanges_pb2.ExchangeKind.Name(request.kind).removeprefix("EXCHANGE_KIND_").lower()
     return Draft(
-        f"The {kind} exchange {request.name} is declared.",
+        f"The {kind} exchange {request.name} will be declared.",
         rpc.DECLARE_EXCHANGE,
         [request],
-        f"Exchange {request.name} is declared.",
-        command("exchange declare", request.name, kind=kind, alternate=request.alternate_exchange),
-        [f"What no binding fits goes to {request.alternate_exchange or 'nobody'}."],
+        f"Declared exchange {request.name}.",
+        command("exchange declare", request.name, type=kind, alternate=request.alternate_exchange),
+        [f"Alternate exchange for unroutable records: {request.alternate_exchange or 'none'}."],
     )
 
 
@@ -34,14 +34,14 @@ async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteEx
 
     exchange = await look(planning)
     return Draft(
-        f"Exchange {request.name} is deleted, with {count(len(exchange.bindings), 'binding')}.",
+        f"Exchange {request.name} will be deleted, with {count(len(exchange.bindings), 'binding')}.",
         rpc.DELETE_EXCHANGE,
         [request],
-        f"Exchange {request.name} is deleted.",
+        f"Deleted exchange {request.name}.",
         command("exchange delete", request.name, force=request.force),
         [
-            "Topics and their records stay. Whoever publishes to it gets an error.",
-            *["Bindings of other exchanges that lead to it end, too."] * request.force,
+            "Topics and their records are kept. Publishing to the exchange will fail.",
+            *["Bindings from other exchanges to it will be removed too."] * request.force,
         ],
         guard=unless_changed(look, exchange, "its bindings have changed"),
     )
@@ -50,10 +50,10 @@ async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteEx
 async def bind(planning: PlanContext, request: exchanges_pb2.BindRequest) -> Draft:
     await planning.validate(rpc.BIND, request)
     return Draft(
-        f"{_records(request)} go to {_destination(request.binding)} from then on.",
+        f"{_records(request)} will be routed to {_destination(request.binding)}.",
         rpc.BIND,
         [request],
-        "The binding is added.",
+        "Added the binding.",
         _command("bind", request),
     )
 
@@ -61,10 +61,10 @@ async def bind(planning: PlanContext, request: exchanges_pb2.BindRequest) -> Dra
 async def unbind(planning: PlanContext, request: exchanges_pb2.UnbindRequest) -> Draft:
     await planning.authorize(rpc.UNBIND, request)
     return Draft(
-        f"{_records(request)} no longer go to {_destination(request.binding)} by this binding.",
+        f"{_records(request)} will no longer be routed to {_destination(request.binding)} by this binding.",
         rpc.UNBIND,
         [request],
-        "The binding is removed.",
+        "Removed the binding.",
         _command("unbind", request),
     )
 
@@ -81,7 +81,7 @@ def _records(request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -
     binding = request.binding
     joint = " or " if binding.match == exchanges_pb2.HEADER_MATCH_ANY else " and "
     fitting = binding.routing_key or joint.join(_headers(binding))
-    return f"Records of {request.exchange}" + (f" that fit {fitting}" if fitting else "")
+    return f"Records of {request.exchange}" + (f" that match {fitting}" if fitting else "")
 
 
 def _command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 from raftmq.common.health.health import count, duration
 from raftmq.errors import GroupNotEmpty, PreconditionFailed
 from raftmq.node.broker import rpc
-from raftmq.node.broker.plans.draft import Draft, PlanContext, are, command, unless_changed
+from raftmq.node.broker.plans.draft import Draft, PlanContext, command, unless_changed
 from raftmq.v1 import groups_pb2, transactions_pb2
 
 PARTITIONS_SHOWN = 8
@@ -36,9 +36,9 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
     known = [one for one in offsets if one.HasField("before")]
     again = sum(max(0, one.before - one.after) for one in known)
     skipped = sum(max(0, one.after - one.before) for one in known)
-    effects = [f"{are(again, 'record')} read again"] * (again > 0) + [f"{are(skipped, 'record')} skipped"] * (
-        skipped > 0
-    )
+    effects = [f"{count(again, 'record')} will be read again"] * (again > 0) + [
+        f"{count(skipped, 'record')} will be skipped"
+    ] * (skipped > 0)
     lines = [
         f"partition {one.partition}: {f'{one.before:,}' if one.HasField('before') else 'none'} → {one.after:,}"
         for one in offsets[:PARTITIONS_SHOWN]
@@ -46,15 +46,15 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
     if len(offsets) > len(lines):
         lines.append(f"and {count(len(offsets) - len(lines), 'other partition')}")
     return Draft(
-        f"The offsets of {request.group} in {request.topic.topic} are reset"
+        f"The offsets of {request.group} in {request.topic.topic} will be reset"
         + (f": {', '.join(effects)}." if effects else "."),
         rpc.RESET_OFFSETS,
         _pinned(request, offsets) if to == "latest" else [request],
-        "The offsets are reset.",
+        "Reset the offsets.",
         _reset_command(request),
         lines,
         skipped > 0,
-        unless_changed(look, facts(offsets), "the group has committed, or the records there are others"),
+        unless_changed(look, facts(offsets), "the group's offsets or the topic's records have changed"),
     )
 
 
@@ -106,12 +106,12 @@ async def delete_consumer_group(planning: PlanContext, request: groups_pb2.Delet
         return [(part.topic, part.partition, part.committed_offset) for part in group.partitions]
 
     return Draft(
-        f"Group {request.group} is deleted, with its committed offsets.",
+        f"Group {request.group} will be deleted, with its committed offsets.",
         rpc.DELETE_CONSUMER_GROUP,
         [request],
-        f"Group {request.group} is deleted.",
+        f"Deleted group {request.group}.",
         command("group delete", request.group),
-        ["Records stay. A consumer that joins it again starts without offsets."],
+        ["The records are kept. A consumer that joins the group again starts without offsets."],
         loses_data=True,
         guard=unless_changed(look, await look(planning), "the group has committed"),
     )
@@ -132,12 +132,12 @@ async def abort_transaction(planning: PlanContext, request: transactions_pb2.Abo
     if described.transaction.state != transactions_pb2.TRANSACTION_STATE_OPEN:
         raise PreconditionFailed(f"transaction {request.id} is not open", field="id")
     return Draft(
-        f"Transaction {request.id}, open for {duration(described.transaction.open_for.ToMilliseconds())}, is aborted.",
+        f"Transaction {request.id} will be aborted after {duration(described.transaction.open_for.ToMilliseconds())}.",
         rpc.ABORT_TRANSACTION,
         [request],
-        lambda answers: "It is aborted." if answers[0].was_open else "It had ended already.",
+        lambda answers: "Aborted the transaction." if answers[0].was_open else "The transaction had already ended.",
         command("transaction abort", request.id),
-        ["Nothing of it counts, readers go on, and its program gets an error."],
+        ["Its writes will be discarded, blocked consumers will continue, and its application will get an error."],
         loses_data=True,
         guard=unless_changed(look, which(described), "that transaction has ended"),
     )

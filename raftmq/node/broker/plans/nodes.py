@@ -9,27 +9,27 @@ from typing import Any
 from raftmq.common.health.health import count, duration
 from raftmq.errors import PreconditionFailed
 from raftmq.node.broker import rpc
-from raftmq.node.broker.plans.draft import Draft, PlanContext, are, command, unless_changed
+from raftmq.node.broker.plans.draft import Draft, PlanContext, command, unless_changed
 from raftmq.node.broker.rpc import RequestT, Rpc
 from raftmq.v1 import cluster_pb2
 
 
 async def drain_node(planning: PlanContext, request: cluster_pb2.DrainNodeRequest) -> Draft:
-    summary = f"Node {request.node_id} is drained, and gets nothing new until it is taken back."
+    summary = f"Node {request.node_id} will be drained, and gets no new replicas until it is returned to service."
     return await _operation(planning, rpc.DRAIN_NODE, request, summary, command("cluster drain", request.node_id))
 
 
 async def add_node(planning: PlanContext, request: cluster_pb2.AddNodeRequest) -> Draft:
     peer = f"{request.peer_host}:{request.peer_port}" if request.peer_host else ""
-    summary = f"Node {request.node_id} may hold replicas and lead partitions."
+    summary = f"Node {request.node_id} will be able to hold replicas and lead partitions."
     line = command("cluster add-node", request.node_id, peer=peer)
     return await _operation(planning, rpc.ADD_NODE, request, summary, line)
 
 
 async def move_replica(planning: PlanContext, request: cluster_pb2.MoveReplicaRequest) -> Draft:
     summary = (
-        f"Node {request.to_node_id} takes the place of node {request.from_node_id} in "
-        f"{request.topic}/{request.partition}. Records stay available meanwhile."
+        f"Node {request.to_node_id} will replace node {request.from_node_id} as a replica of "
+        f"{request.topic}/{request.partition}. The partition stays available."
     )
     line = command(
         "cluster move-replica", request.topic, request.partition, from_=request.from_node_id, to=request.to_node_id
@@ -38,7 +38,7 @@ async def move_replica(planning: PlanContext, request: cluster_pb2.MoveReplicaRe
 
 
 async def balance(planning: PlanContext, request: cluster_pb2.BalanceRequest) -> Draft:
-    summary = "Replicas and leaderships move until every node has its share."
+    summary = "Replicas and leaderships will be spread evenly over the nodes."
     return await _operation(planning, rpc.BALANCE, request, summary, command("cluster balance"))
 
 
@@ -54,21 +54,22 @@ async def _operation(
 
     plan = (await planning.validate(method, request)).operation.plan
     size, time_ms = sum(move.bytes for move in plan.moves), plan.duration.ToMilliseconds()
-    lines = [f"{are(len(plan.moves), 'replica')} moved: {size / 1e6:,.1f} MB, in about {duration(max(1000, time_ms))}."]
-    lines = lines if plan.moves else ["No replica moves."]
+    cost = f"{size / 1e6:,.1f} MB, in about {duration(max(1000, time_ms))}"
+    lines = [f"{count(len(plan.moves), 'replica')} will be moved: {cost}."]
+    lines = lines if plan.moves else ["No replicas will be moved."]
     lines += [
         f"node {share.node_id}: {share.replicas} → {count(share.replicas_after, 'replica')}, "
         f"leads {share.leaders} → {share.leaders_after}"
         for share in plan.shares
         if (share.replicas, share.leaders) != (share.replicas_after, share.leaders_after)
     ]
-    guard = unless_changed(look, moved(plan), "other replicas would move by now")
+    guard = unless_changed(look, moved(plan), "different replicas would be moved now")
     return Draft(summary, method, [request], _begun, line, lines, guard=guard)
 
 
 def _begun(answers: Sequence[Any]) -> str:
     number = answers[0].operation.operation_id
-    return f"Operation {number} has begun." if number else "There was nothing to do."
+    return f"Operation {number} has started." if number else "There was nothing to do."
 
 
 async def transfer_leader(planning: PlanContext, request: cluster_pb2.TransferLeaderRequest) -> Draft:
@@ -76,17 +77,17 @@ async def transfer_leader(planning: PlanContext, request: cluster_pb2.TransferLe
     what = f"{request.topic}/{request.partition}" if request.topic else "the controller"
     who = f"Node {request.to_node_id}" if request.to_node_id else "Another node"
     return Draft(
-        f"{who} leads {what} from then on.",
+        f"{who} will become the leader of {what}.",
         rpc.TRANSFER_LEADER,
         [request],
-        "Leadership is being handed over.",
+        "The leadership is being transferred.",
         command(
             "cluster transfer-leader",
             *filter(None, [request.topic]),
             partition=request.partition if request.topic else None,
             to=request.to_node_id or None,
         ),
-        ["Clients wait for a moment. A partition goes back to its first replica when that is well."],
+        ["Clients pause briefly. A partition's leadership returns to its preferred replica when that is healthy."],
     )
 
 
@@ -100,13 +101,13 @@ async def cancel_operation(planning: PlanContext, request: cluster_pb2.CancelOpe
         return bool(answer.operation.state == cluster_pb2.OPERATION_STATE_RUNNING)
 
     if not await runs(planning):
-        raise PreconditionFailed(f"operation {number} does not run", field="operation_id")
+        raise PreconditionFailed(f"operation {number} is not running", field="operation_id")
     return Draft(
-        f"Operation {number} begins no further step, and takes back those in progress where that is possible.",
+        f"Operation {number} will stop, and the moves in progress will be reverted where possible.",
         rpc.CANCEL_OPERATION,
         [request],
         f"Operation {number} is being cancelled.",
         command("cluster operations cancel", number),
-        ["What has moved stays where it is."],
-        guard=unless_changed(runs, True, "the operation is over, or is being cancelled"),
+        ["Completed moves are not reverted."],
+        guard=unless_changed(runs, True, "the operation has ended, or is being cancelled"),
     )

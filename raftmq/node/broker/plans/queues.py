@@ -41,17 +41,17 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
     look = partial(_identity, change.topic, change.group)
     if await look(planning) is not None:
         raise AlreadyExists(f"topic {change.topic} has a queue group {change.group} already", field="group")
-    begin = "with the first record" if settings.start == "earliest" else "with the records that come from now on"
+    begin = "at the first record" if settings.start == "earliest" else "with new records"
     losses = _losses(QueueSettings(), settings)
     return Draft(
-        f"Topic {change.topic} gets the queue group {change.group}, which begins {begin}.",
+        f"Queue group {change.group} will be created on topic {change.topic}, starting {begin}.",
         rpc.SET_GROUP,
         [request],
-        f"Queue group {change.group} is created.",
+        f"Created queue group {change.group}.",
         _set_command(change, values),
         [*setting_lines(QUEUE_GROUP_SETTINGS, values), *losses],
         bool(losses),
-        unless_changed(look, None, "somebody else has created the group"),
+        unless_changed(look, None, "the group has been created in the meantime"),
     )
 
 
@@ -66,12 +66,15 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     request.settings.CopyFrom(settings_to_proto(after))
     request.expected_version = group.version
     await planning.validate(rpc.SET_GROUP, request)
-    summary, outcome = f"Queue group {group.name} is altered while it is in use.", "The settings hold."
+    summary, outcome = (
+        f"Queue group {group.name} will be changed without interrupting its consumers.",
+        "Saved the settings.",
+    )
     if values == {"paused": True}:
-        summary = f"Workers of {group.name} get no further messages. They may finish what they have."
-        outcome = f"{group.name} is paused."
+        summary = f"Delivery to {group.name} will pause. Consumers can still settle the messages that they hold."
+        outcome = f"Paused {group.name}."
     elif values == {"paused": False}:
-        summary, outcome = f"Workers of {group.name} get messages again.", f"{group.name} is resumed."
+        summary, outcome = f"Delivery to {group.name} will resume.", f"Resumed {group.name}."
     losses = _losses(group.settings, after)
     return Draft(
         summary,
@@ -88,14 +91,14 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
 def _losses(before: QueueSettings, after: QueueSettings) -> list[str]:
     losses = []
     if after.retention not in ("log", before.retention):
-        losses.append("Records that groups are done with are removed from the topic.")
+        losses.append("Acknowledged records will be deleted from the topic.")
     if after.at_end == "drop" != before.at_end:
-        losses.append("Messages that fail too often are dropped, and become no dead letters.")
+        losses.append("Messages that fail too often will be dropped instead of dead-lettered.")
     is_new = (after.message_ttl_ms, after.at_expiry) != (before.message_ttl_ms, before.at_expiry)
     if is_new and after.message_ttl_ms and after.at_expiry == "drop":
-        losses.append("Messages that wait for longer than message_ttl_ms are dropped, also those that are there.")
+        losses.append("Messages older than message_ttl_ms will be dropped, including existing ones.")
     if after.at_overflow == "drop" and after.depth and not after.depth.holds_back and after.depth != before.depth:
-        losses.append("Messages beyond the depth are dropped.")
+        losses.append("Messages beyond the depth limit will be dropped.")
     return losses
 
 
@@ -108,10 +111,10 @@ async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueS
     await planning.authorize(rpc.DELETE_GROUP, request)
     group = _group(planning, queue.topic, queue.group)
     return Draft(
-        f"Queue group {group.name} is deleted: what it has done, and its dead letters, are forgotten.",
+        f"Queue group {group.name} will be deleted, with its delivery state and its dead letters.",
         rpc.DELETE_GROUP,
         [request],
-        f"Queue group {group.name} is deleted.",
+        f"Deleted queue group {group.name}.",
         command("queue delete", queue.topic, queue.group),
         ["The records stay in the topic. Workers that keep running recreate the group, with the default settings."],
         loses_data=True,
@@ -126,10 +129,10 @@ async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupReq
     def outcome(answers: Sequence[queue_pb2.ResumeGroupResponse]) -> str:
         for failure in answers[0].failures:
             raise grpc_status.from_message(failure.error)
-        return "The circuit breaker is closed."
+        return "Closed the circuit breaker."
 
     return Draft(
-        f"Workers of {group.name} get messages again at once, before the breaker's pause is over.",
+        f"Delivery to {group.name} will resume immediately, without waiting for the circuit breaker.",
         rpc.RESUME_GROUP,
         [request],
         outcome,
@@ -144,12 +147,12 @@ async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft
     parts = (await planning.read_as_node(rpc.DESCRIBE_GROUP, asked)).partitions
     waiting = sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
     return Draft(
-        f"All messages that wait for {group.name} are purged: {waiting:,} now, and those that come until then.",
+        f"All waiting messages of {group.name} will be purged: {waiting:,} now, plus any that arrive meanwhile.",
         rpc.PURGE,
         [request],
-        lambda answers: f"{are(answers[0].purged, 'message')} purged.",
+        lambda answers: f"Purged {count(answers[0].purged, 'message')}.",
         command("queue purge", request.topic, request.group, partition=list(request.partitions)),
-        ["Dead letters stay, and what workers have. Other groups notice nothing."],
+        ["Dead letters and unacknowledged messages are kept. Other groups are not affected."],
         loses_data=True,
         guard=_the_same(request.topic, group),
     )
@@ -179,12 +182,12 @@ async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Dra
     number = sum(request.max_messages for request in requests)
     details = _details(counted, counted.total - counted.looping - number)
     if counted.looping:
-        details.append(f"{are(counted.looping, 'other')} left: delivered again as often as redrives_max allows.")
+        details.append(f"{counted.looping:,} more will stay, because they have reached redrives_max.")
     return Draft(
-        f"{are(number, 'dead letter')} delivered again to {change.group}, with new attempts.",
+        f"{count(number, 'dead letter')} will be redriven to {change.group}, with a new set of attempts.",
         rpc.REDRIVE,
         requests,
-        partial(_outcome, "redriven", "delivered again", number),
+        partial(_outcome, "redriven", "Redrove", number),
         _command("redrive", change, counted),
         details,
         guard=partial(_still_parked, requests),
@@ -197,10 +200,10 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
     requests = _pinned(queue_pb2.DropParkedRequest, change, counted)
     number = sum(request.max_messages for request in requests)
     return Draft(
-        f"{are(number, 'dead letter')} dropped from {change.group}, for good. Other groups notice nothing.",
+        f"{count(number, 'dead letter')} will be dropped permanently from {change.group}.",
         rpc.DROP_PARKED,
         requests,
-        partial(_outcome, "dropped", "dropped", number),
+        partial(_outcome, "dropped", "Dropped", number),
         _command("drop", change, counted),
         _details(counted, counted.total - number),
         loses_data=True,
@@ -221,10 +224,12 @@ async def _counted(
     )
     counted: monitoring_pb2.CountDeadLettersResponse = await planning.read_as_node(rpc.COUNT_DEAD_LETTERS, request)
     if counted.silent_partitions:
-        raise Unavailable(f"partitions {numbers(counted.silent_partitions, ', ')} do not answer: choose one that does")
+        raise Unavailable(
+            f"partitions {numbers(counted.silent_partitions, ', ')} are not responding: select another partition"
+        )
     if not counted.chosen:
         looping = f": {are(counted.looping, 'dead letter')} at the group's redrives_max" * (counted.looping > 0)
-        raise PreconditionFailed(f"there is no dead letter to do that with{looping}", field="filter")
+        raise PreconditionFailed(f"no dead letter matches{looping}", field="filter")
     if not planning.may(rpc.COUNT_DEAD_LETTERS, request):
         del counted.causes[:]  # errors may quote records
     return counted
@@ -260,7 +265,7 @@ async def _still_parked(requests: Sequence[Any], planning: PlanContext) -> None:
         )
         gone += request.max_messages - (await planning.read_as_node(rpc.COUNT_DEAD_LETTERS, asked)).total
     if gone:
-        raise outdated(f"somebody has delivered again, or dropped, {count(gone, 'dead letter')} of it")
+        raise outdated(f"{gone:,} of its dead letters have been redriven or dropped")
 
 
 def _details(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> list[str]:
@@ -270,8 +275,8 @@ def _details(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> l
         f"{cause.count:,} × {cause.reason or 'no reason'}: {cause.error[:200] or 'no error text'}" for cause in shown
     ]
     if shown and (others := counted.total - sum(cause.count for cause in shown)):
-        lines.append(f"{others:,} of other causes")
-    return [*lines, f"{are(beyond, 'other')} left for another plan."] if beyond else lines
+        lines.append(f"{others:,} with other causes")
+    return [*lines, f"{beyond:,} more will need another plan."] if beyond else lines
 
 
 def _outcome(column: str, done: str, planned: int, answers: Sequence[Any]) -> str:
@@ -282,8 +287,8 @@ def _outcome(column: str, done: str, planned: int, answers: Sequence[Any]) -> st
             error = grpc_status.from_message(part.error)
             error.outcome = Outcome.UNKNOWN
             raise error
-    fewer = f" The other {planned - number:,} changed meanwhile." * (number < planned)
-    return f"{are(number, 'dead letter')} {done}.{fewer}"
+    fewer = f" The other {planned - number:,} changed in the meantime." * (number < planned)
+    return f"{done} {count(number, 'dead letter')}.{fewer}"
 
 
 def _command(verb: str, change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse) -> str:

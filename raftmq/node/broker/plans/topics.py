@@ -24,11 +24,11 @@ async def create_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> 
     topic = (await planning.validate(rpc.CREATE_TOPIC, request)).topic
     request.partitions = len(topic.partitions)
     return Draft(
-        f"Topic {topic.name} gets {count(len(topic.partitions), 'partition')} of "
+        f"Topic {topic.name} will be created with {count(len(topic.partitions), 'partition')} of "
         f"{count(topic.replication_factor, 'replica')}.",
         rpc.CREATE_TOPIC,
         [request],
-        f"Topic {topic.name} is created.",
+        f"Created topic {topic.name}.",
         command(
             "topic create",
             change.name,
@@ -60,10 +60,10 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
         if replace(before, **values).compacts:
             lines.append("Tombstones no longer expire, because the values that they hide may be in other partitions.")
     return Draft(
-        f"Topic {topic.name} is altered while it is in use.",
+        f"Topic {topic.name} will be changed without interrupting its clients.",
         rpc.ALTER_TOPIC,
         [request],
-        "The settings hold.",
+        "Saved the settings.",
         command("topic alter", change.name, *TOPIC_SETTINGS.words(values), partitions=change.partitions or None),
         [*lines, *losses],
         bool(losses),
@@ -77,13 +77,13 @@ def _losses(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
         return bool(now) and (not was or now < was)
 
     if is_narrower("retention_ms") or is_narrower("retention_bytes"):
-        yield "Older records are removed, and nothing brings them back."
+        yield "Older records will be deleted permanently."
     if after.compacts and not before.compacts:
-        yield "Records that a newer one of their key has replaced are removed, and nothing brings them back."
+        yield "Log compaction will permanently delete all but the latest record of each key."
     if after.unused_ms not in (0, before.unused_ms):
-        yield "The topic is deleted, with its records, once nobody has read it for unused_ms."
+        yield "The topic and its records will be deleted once it has had no consumers for unused_ms."
     if after.depth and not after.depth.holds_back and after.depth != before.depth:
-        yield "Records beyond the depth are dropped."
+        yield "Records beyond the depth limit will be dropped."
 
 
 async def delete_topic(planning: PlanContext, name: str) -> Draft:
@@ -99,15 +99,15 @@ async def delete_topic(planning: PlanContext, name: str) -> Draft:
         if group.topic_id == topic.topic_id and planning.sees(Resource.GROUP, group.name)
     )
     return Draft(
-        f"Topic {name} is deleted on every node, with all its records.",
+        f"Topic {name} and all its records will be deleted permanently.",
         rpc.DELETE_TOPIC,
         [request],
-        f"Topic {name} is deleted.",
+        f"Deleted topic {name}.",
         command("topic delete", name),
         [
             f"It has {count(records, 'record')} now, in {count(len(bounds), 'partition')}"
-            + (" that answer." if len(bounds) < len(topic.partitions) else "."),
-            *([f"Its queue groups end with it: {', '.join(groups)}."] if groups else []),
+            + (" that respond." if len(bounds) < len(topic.partitions) else "."),
+            *([f"Its queue groups will be deleted too: {', '.join(groups)}."] if groups else []),
         ],
         loses_data=True,
         guard=_the_same(topic),
