@@ -37,7 +37,7 @@ from typing import (
 )
 
 from raftmq.client._blocking.parts import BlockingMessage, Facade, WaitingParts, named, waited
-from raftmq.client._blocking.parts import Inner as Inner  # a name of former versions
+from raftmq.client._blocking.parts import Inner as Inner  # kept for compatibility
 from raftmq.client._blocking.table import BlockingTable, WithTables
 from raftmq.client._blocking.transactions import BlockingTransaction
 from raftmq.client._consume.commits import RebalanceCallback
@@ -68,7 +68,7 @@ POSTED_BYTES_MAX = 64 * 1024 * 1024
 def _made(
     method: Callable[Concatenate[Client, P], Any], facade: Callable[[LoopThread, Any], Made]
 ) -> Callable[Concatenate[BlockingClient, P], Made]:
-    """A method that calls `method` of the client, and returns the new object behind a facade."""
+    """Return a blocking method that calls the client's `method` and wraps the new object in `facade`."""
 
     @wraps(method)
     def call(client: BlockingClient, /, *args: P.args, **kwargs: P.kwargs) -> Made:
@@ -167,7 +167,7 @@ class BlockingProducer(Facade[Producer]):
         try:
             if self._client_thread.is_here:
                 self.flush()
-        except SystemExit:  # of a callback: the other records are still delivered
+        except SystemExit:  # raised by a callback; the other records are still delivered
             self.flush()
             raise
         finally:
@@ -432,7 +432,7 @@ _CALLBACKS: tuple[Literal["on_assigned", "on_revoked", "on_lost"], ...] = ("on_a
 
 
 def _aside(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback:
-    """Runs `callback` on a thread of its own; coroutine functions, and awaitables that it returns, on the client's."""
+    """Wrap `callback` to run on its own thread. Coroutine functions and returned awaitables run on the client's."""
 
     async def call(partitions: Sequence[Partition]) -> None:
         result = callback(partitions) if is_async(callback) else await thread.aside(partial(callback, partitions))

@@ -93,15 +93,15 @@ class QueueWorker:
         self._calls = ReceiveCalls(router, self, settings)
         self._ready: deque[QueueMessage] = deque()
         self._runs: dict[KeyRun, None] = {}
-        """Those with messages that wait for an earlier one, and are not in `_ready`."""
+        """The key runs with messages that wait for an earlier one, and so are not in `_ready`."""
         self._demand = Demand(settings.prefetch)
         self._capacity = self._demand.most
-        # Invariant: room + reserved room + messages held = the most that are held.
+        # Invariant: free capacity + reserved capacity + messages held = the prefetch limit.
         self._reserved = 0
         self._changed = asyncio.Event()
         self._wants_messages = asyncio.Event()
         self._polls: dict[int, asyncio.Task[None]] = {}
-        """By partition."""
+        """The poll tasks, keyed by partition."""
         self._waiting: set[asyncio.Task[int]] = set()
         """Polls that wait for new messages."""
         self._releases: set[asyncio.Task[None]] = set()
@@ -111,7 +111,7 @@ class QueueWorker:
         self._error: RaftmqError | None = None
         self._is_closing = False
         self._has_warned = False
-        """The warning that the program drops messages without settling them has been logged."""
+        """Whether the warning about messages that the application drops without settling them has been logged."""
         self._affinity = LoopAffinity("the worker")
         self._loop: asyncio.AbstractEventLoop
         self._leases: Leases
@@ -133,7 +133,7 @@ class QueueWorker:
         return messages[0]
 
     def _give(self, messages: Sequence[QueueMessage]) -> None:
-        """The program gets `messages` now."""
+        """Record that `messages` are being handed to the application."""
         now = self._loop.time()
         for message in messages:
             message.delivery.taken = now
@@ -237,7 +237,7 @@ class QueueWorker:
         await MessageHandler(_WorkerSource(self), handle, concurrency).run(stop)
 
     def _around(self, handle: AsyncHandle) -> AsyncHandle:
-        """What `run` calls for each message."""
+        """Return the function that `run` calls for each message. A traced worker wraps `handle` in a span."""
         return handle
 
     async def ack_and_publish(
@@ -315,7 +315,7 @@ class QueueWorker:
     # -- for messages ------------------------------------------------------------------------------------------------
 
     def _settler(self, partition: int) -> Settler:
-        """Settles the messages of a partition."""
+        """Return the `Settler` of a partition, creating it on first use."""
         settler = self._settlers.get(partition)
         if settler is None:
             settler = self._settlers[partition] = Settler(
@@ -324,11 +324,11 @@ class QueueWorker:
         return settler
 
     def _forget(self, delivery: Delivery) -> None:
-        """The message is settled, or another process will settle it."""
+        """Stop tracking a message that is settled, or that another process will settle."""
         self._leases.forget(delivery)
 
     def _abandoned(self, delivery: Delivery) -> None:
-        """The program has dropped the message without settling it. Any thread may call this."""
+        """Handle a message that the application dropped without settling it. Any thread may call this."""
         if not self._is_closing:
             with contextlib.suppress(RuntimeError):  # the event loop has ended
                 self._loop.call_soon_threadsafe(self._abandon, delivery)
@@ -355,7 +355,7 @@ class QueueWorker:
     # -- polling -----------------------------------------------------------------------------------------------------
 
     def _wanted(self) -> int:
-        """How many more messages to ask for."""
+        """Return how many more messages to request."""
         return min(self._capacity, self._demand.wanted(len(self._ready) + self._reserved))
 
     def _is_due(self) -> bool:
@@ -374,7 +374,7 @@ class QueueWorker:
                 while not is_due:
                     self._wants_messages.clear()
                     await self._wants_messages.wait()
-                    is_due = self._wanted() > 0  # polls that were woken at the same time may have reserved all room
+                    is_due = self._wanted() > 0  # polls that were woken together may have reserved all capacity
                 count = max(1, self._wanted() // len(self._polls))
                 reserved = _Reservation(self, count)
                 try:
@@ -402,8 +402,10 @@ class QueueWorker:
         self._changed.set()
 
     async def _wait_at(self, partition: int, count: int) -> int:
-        """Poll until there are messages. Returns their number; 0 also if the program no longer asks for any: other
-        workers are to get the next messages."""
+        """Poll until there are messages, and return their number.
+
+        Returns 0 if the application no longer asks for any, so that other workers get the next messages.
+        """
         poll = asyncio.create_task(self._receive(partition, count, None), name=f"raftmq-queue-wait-{partition}")
         self._waiting.add(poll)
         try:
@@ -431,7 +433,9 @@ class QueueWorker:
         return len(messages)
 
     def _add(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
-        """Add the messages of an answer to this worker's. Returns the surplus, which the program will not need soon."""
+        """Add the messages of a response to the buffer, and return the surplus that the application will not
+        need soon.
+        """
         if not messages:
             return messages
         fitting = self._capacity if self._demand.is_ahead else self._wanted()
@@ -447,7 +451,7 @@ class QueueWorker:
         return messages[len(kept) :]
 
     def _schedule_idle_check(self) -> None:
-        """Release messages that the program does not ask for soon, so that other workers get them."""
+        """Release messages that the application does not ask for soon, so that other workers get them."""
         due = self._demand.idle_at(self._lease_s)
         if self._idle is not None:
             if self._idle_due <= due:
@@ -471,8 +475,11 @@ class QueueWorker:
             poll.cancel()
 
     async def _poll_while_paused(self, request: queue_pb2.ReceiveRequest) -> list[QueueMessage]:
-        """The messages of one poll. A pause of the group is no failure, and does not count towards
-        ``unavailable_timeout_ms``. The poll is repeated under the same id: it gets what was lost with an answer."""
+        """Poll once, waiting for as long as the group is paused, and return the messages.
+
+        A pause does not count towards ``unavailable_timeout_ms``. Retries reuse the attempt id, so they recover the
+        messages of a lost response.
+        """
         while True:
             try:
                 return await past_quotas(
@@ -498,7 +505,7 @@ class QueueWorker:
         if surplus := self._add(messages):
             self._release(surplus)
 
-    if not TYPE_CHECKING:  # names of former versions, which no editor is to suggest
+    if not TYPE_CHECKING:  # deprecated names, hidden from editors
         asked, settler, freed = polled, _settler, _freed
         forget = let_go = _forget
         abandoned = passed_over = _abandoned
@@ -522,7 +529,7 @@ class ReceiveCalls:
         """Whether the group has a single active worker, and may consider this one for that role."""
 
     def request(self, partition: int, count: int, wait_ms: int) -> queue_pb2.ReceiveRequest:
-        """A call for at most `count` messages, under an id of its own."""
+        """Build a Receive request for at most `count` messages, with a new attempt id."""
         settings = self._settings
         request = queue_pb2.ReceiveRequest(
             topic=self._worker.topic,
@@ -541,7 +548,10 @@ class ReceiveCalls:
         return request
 
     async def leave(self, partitions: Iterable[int], timeout_ms: int) -> None:
-        """Where only one worker is active, let the next take over now. If that fails, it does so some seconds later."""
+        """Let the next worker take over now if the group has a single active worker.
+
+        If this fails, the next worker takes over a few seconds later.
+        """
 
         async def leave_one(partition: int) -> None:
             request = self.request(partition, 1, 0)
@@ -557,15 +567,17 @@ class ReceiveCalls:
     async def ask(
         self, request: queue_pb2.ReceiveRequest, may_retry: RetryCheck, timeout_ms: int
     ) -> list[QueueMessage]:
-        """The messages of one call. If the answer is lost, and `may_retry` allows, the call is repeated and returns the
-        same messages."""
+        """Send a Receive request, and return its messages.
+
+        If the response is lost and `may_retry` allows, the request is repeated and returns the same messages.
+        """
         loop = asyncio.get_running_loop()
         settler = self._worker._settler(request.partition)
 
         async def attempt() -> tuple[queue_pb2.ReceiveResponse, float]:
             sent = loop.time()
             wait_ms = request.max_wait.ToMilliseconds()
-            acks = [] if wait_ms else settler.take_acks()  # one that waits would keep them waiting for their answers
+            acks = [] if wait_ms else settler.take_acks()  # a long poll would delay the acknowledgements' results
             request.acks[:] = [message.token for message in acks]
             try:
                 response = await self._router.to_partition(
@@ -583,7 +595,7 @@ class ReceiveCalls:
             return response, sent + response.waited.ToMilliseconds() / 1000
 
         def judge(error: RaftmqError) -> bool:
-            """A node may have yet to hear of a new partition."""
+            """Return whether to retry, which includes the case of a node that does not know a new partition yet."""
             return may_retry(error) or (
                 isinstance(error, UnknownPartition)
                 and self._router.metadata.image.has_partition(self._worker.topic, request.partition)

@@ -139,7 +139,7 @@ class QueueMessage:
         self._is_in_transaction = False
         """Whether an open transaction will acknowledge the message."""
         self._processing: contextlib.AbstractContextManager[object] | None = None
-        """The ``async with`` block that the program is in."""
+        """The ``async with`` block that the application is in."""
         self.delivery = Delivery(self.topic, self.partition, self.offset, self.token, lease)
         """The worker's internal state for the message."""
         self.is_settled = False
@@ -149,7 +149,7 @@ class QueueMessage:
         return f"<QueueMessage {self.delivery} attempt {self.attempt}>"
 
     def __del__(self) -> None:
-        """The program has dropped the message, and can no longer settle it."""
+        """Tell the worker if the application drops the message without settling it."""
         if not getattr(self, "is_settled", True):
             self._worker._abandoned(self.delivery)
 
@@ -253,7 +253,7 @@ class QueueMessage:
             self._worker._leases.watch(self.delivery)
 
     async def _give_back(self) -> None:
-        """Release the message, which the program has not seen: that counts as no delivery."""
+        """Release a message that the application has not seen, which does not count as a delivery."""
         self._leave_key()
         try:
             await self._worker._settler(self.partition).give_back(self.token)
@@ -375,7 +375,7 @@ class QueueMessage:
         """
         await self._find_settle_error()
         if error is self._settle_error and isinstance(error, Unavailable):
-            self.settled()  # nobody has taken the verdict for long: the message comes again when its lease has run out
+            self.settled()  # no node accepted the settlement in time; it is redelivered when the lease expires
         if self.is_settled:
             return True
         is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_cancelled()
@@ -390,7 +390,7 @@ class QueueMessage:
 async def ack_and_publish(
     messages: Sequence[QueueMessage], records: Sequence[NewRecord], processed_keys: Sequence[bytes], acks: Acks
 ) -> AckReceipt:
-    """See `QueueWorker.ack_and_publish`. The worker forgets messages that are settled or may be delivered again."""
+    """Implement `QueueWorker.ack_and_publish`. The worker forgets messages that are settled or may be redelivered."""
     check_loop("the message", messages[0].delivery.lease.loop)
     settler = messages[0]._worker._settler(messages[0].partition)
     records = with_work(records)

@@ -51,6 +51,8 @@ MESSAGE_OVERHEAD_BYTES = 64 * KIB
 """Space that a request may need in addition to its batch: for names, header and framing."""
 MESSAGE_BYTES_MAX = 64 * MIB
 """The highest allowed ``limits.max_message_bytes``."""
+TRANSACTION_TIMEOUT_MAX_MS = 2**31 - 1
+"""The longest transaction timeout that Kafka's protocol can express, almost 25 days."""
 
 
 def _check_name(name: str) -> str:
@@ -63,7 +65,7 @@ def _check_name(name: str) -> str:
 
 
 def _beside_the_file(value: Path, info: ValidationInfo) -> Path:
-    """Relative paths are relative to the file."""
+    """Resolve a relative path against the directory of the configuration file."""
     base: Path = (info.context or {}).get("base", Path.cwd())
     return base / value.expanduser()
 
@@ -160,6 +162,8 @@ class Timeouts(Model):
     """A node that is silent for this long gets no new replicas or leaders. It must span two election timeouts."""
     produce_timeout_ms: Milliseconds = 30_000
     """The default timeout of a produce request."""
+    transaction_timeout_max_ms: Annotated[int, Field(ge=60_000, le=TRANSACTION_TIMEOUT_MAX_MS)] = 3_600_000
+    """The longest timeout that a transaction may ask for, by default one hour."""
     offsets_retention_ms: Annotated[int, Field(ge=0)] = 7 * 86_400_000
     """An empty consumer group expires after this long without commits, by default 7 days. 0 means never."""
     downgrade_window_ms: Annotated[int, Field(ge=0, le=2**53)] = 3 * 86_400_000
@@ -173,7 +177,9 @@ class Limits(Model):
     max_batch_bytes: Annotated[int, Field(ge=KIB, le=8 * MIB)] = MIB
     """The default batch size limit of topics."""
     max_message_bytes: Annotated[int, Field(ge=64 * KIB, le=MESSAGE_BYTES_MAX)] = 16 * MIB
-    """The largest client request."""
+    """The largest gRPC request or AMQP message."""
+    kafka_request_bytes: Annotated[int, Field(ge=64 * KIB, lt=2**31)] = 100 * MIB
+    """The largest request of a Kafka client, by default as in Kafka. A larger one closes its connection."""
     memory_bytes: Annotated[int, Field(ge=0)] = 0
     """The memory of a node's process. Requests that would exceed it fail with `MEMORY_PRESSURE`. 0 means no limit."""
     produce_memory_bytes: Annotated[int, Field(ge=MIB)] = 256 * MIB
@@ -306,8 +312,10 @@ class ClusterConfig(Model):
     @field_validator("defaults", "timeouts", "limits", "tls", "permissions", mode="before")
     @classmethod
     def _accept_empty_section(cls, value: object) -> object:
-        """In YAML, a section is null if all its lines are commented out. An empty ``tls`` or ``permissions`` section
-        enables it with the default settings."""
+        """Treat a null ``tls`` or ``permissions`` section as enabled with the default settings.
+
+        In YAML, a section is null if all its lines are commented out.
+        """
         return {} if value is None else value
 
     @model_validator(mode="after")
@@ -378,7 +386,7 @@ class ClusterConfig(Model):
         return hashlib.sha256(text.encode("ascii")).digest()
 
     def node(self, node_id: int) -> NodeConfig:
-        """The configuration of a node. Raises ConfigError if the file has no such node."""
+        """Return the configuration of a node. Raises ConfigError if the file has no such node."""
         for entry in self.nodes:
             if entry.id == node_id:
                 return NodeConfig(self, entry)
@@ -455,12 +463,15 @@ class NodeConfig:
         return Address(self.entry.host, self.entry.peer_port)
 
     def dial(self, node_id: NodeId) -> Address:
-        """The address at which this node connects to `node_id`. Raises ConfigError if the file has no such node."""
+        """Return the address at which this node connects to `node_id`.
+
+        Raises ConfigError if the file has no such node.
+        """
         peer = self.cluster.node(node_id)
         return self.entry.peer_overrides.get(node_id, peer.peer_address)
 
     def kafka_address(self, node_id: NodeId) -> tuple[str, int] | None:
-        """The address at which Kafka's clients reach a node, as the file says; None: it does not."""
+        """Return the address at which Kafka clients reach a node, or None if the file configures none."""
         entry = next((node for node in self.cluster.nodes if node.id == node_id), None)
         if entry is None or entry.kafka_port is None:
             return None
@@ -500,7 +511,7 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
 
 
 def _duplicates(nodes: Sequence[NodeEntry]) -> Iterator[str]:
-    """Node ids must be unique. Ports and directories must be unique among the nodes of a host only."""
+    """Report duplicates. Node ids must be unique in the cluster, and ports and directories on each host."""
     ids: set[int] = set()
     first_uses: dict[tuple[str, int | Path], tuple[int, str]] = {}
     for position, node in enumerate(nodes):

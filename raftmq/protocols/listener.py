@@ -72,7 +72,7 @@ class ConnectionRegistry(Generic[ConnectionT]):
         self.limit = limit
         self._open: dict[ConnectionT, None] = {}
         self._idle: dict[ConnectionT, None] = {}
-        """In the order in which they became idle."""
+        """The idle connections, in the order in which they became idle."""
         self._log_limiter = LogLimiter()
 
     def __len__(self) -> int:
@@ -82,9 +82,13 @@ class ConnectionRegistry(Generic[ConnectionT]):
         """Iterate over a copy, so that connections can be closed in the loop."""
         return iter(tuple(self._open))
 
+    @property
+    def is_full(self) -> bool:
+        return len(self._open) >= self.limit
+
     def admit(self, connection: ConnectionT, host: str) -> bool:
         """Register a new connection from `host`, or abort it and return False."""
-        if len(self._open) >= self.limit:
+        if self.is_full:
             if not self._idle:
                 self.log_rejection(host)
                 connection.abort()

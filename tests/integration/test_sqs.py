@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
+import json
 import sys
 from collections.abc import AsyncIterator
 from functools import partial
+from urllib.parse import urlsplit
 
 import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.common.ids import NodeId
+from raftmq.core.records.batch import partition_for_key
 from tests.protocols.amqp.client import connected, until
 from tests.protocols.sqs.speaker import Json, Speaker, arn, entries, metric, redrive, refused, speaking
 from tests.support.integration.exchanges import EXAMPLES
@@ -90,6 +93,7 @@ async def test_the_largest_message_gets_through_and_to_its_dead_letter_queue(sqs
     queue, body = await sqs.create("work", RedrivePolicy=redrive(await sqs.create("dead"), 1)), "ä" * 2**19
     await other.send(queue, body)
     assert bodies(await other.receive(queue, VisibilityTimeout=0)) == [body]
+    assert await other.receive(queue) == []
     assert bodies(await sqs.receive("dead", wait=20)) == [body]
     assert await refused(sqs.ask("SendMessage", queue, MessageBody=body + "x")) == "InvalidParameterValue"
     assert await refused(sqs.send(queue, body, "x")) == "BatchRequestTooLong"
@@ -109,7 +113,11 @@ async def test_each_message_is_hidden_for_its_own_time(sqs: Speaker, other: Spea
     first = "ApproximateFirstReceiveTimestamp"
     assert again["Attributes"][first] == b["Attributes"][first]
     await sqs.delete(queue, b)  # too late: it succeeds, and does nothing
-    assert await refused(sqs.hide(queue, b, 5)) == "MessageNotInflight"
+    await sqs.hide(queue, b, 0)  # so does a late nack
+    assert await refused(sqs.hide(queue, b, 5)) == "InvalidParameterValue"
+    late = entries([{"ReceiptHandle": b["ReceiptHandle"], "VisibilityTimeout": seconds} for seconds in (0, 5)])
+    said = await sqs.ask("ChangeMessageVisibilityBatch", queue, Entries=late)
+    assert [(one["Id"], one["Code"]) for one in said["Failed"]] == [("1", "ReceiptHandleIsInvalid")]
     assert await sqs.counts(queue) == (0, 2, 0)
 
 
@@ -294,9 +302,59 @@ async def test_other_protocols_have_the_same_queue(cluster: LocalCluster, sqs: S
     assert binary["MessageAttributes"] == {
         "raw": {"DataType": "Binary", "BinaryValue": "/w=="},
         "raftmq-body-encoding": {"DataType": "String", "StringValue": "base64"},
+        "raftmq-other-headers": {"DataType": "String", "StringValue": '[{"name":"no name","value":"x"}]'},
     }
     assert (text["Body"], text["MessageAttributes"]["shop"]["StringValue"]) == ("text", "eu")
     assert "amqp" not in text["MessageAttributes"]
+
+
+async def test_a_fifo_message_from_another_protocol_has_a_group_and_its_encoding(
+    sqs: Speaker, client: raftmq.Client
+) -> None:
+    queue = await sqs.create("steps.fifo")
+    async with client.producer(queue) as producer:
+        await producer.send_batch([raftmq.NewRecord(b"\xff"), raftmq.NewRecord(b"text", b"\0\7")], partition=0)
+    got = await sqs.receive(queue, MessageAttributeNames=[])
+    assert [(one["Attributes"]["MessageGroupId"], list(one.get("MessageAttributes", ()))) for one in got] == [
+        ("raftmq-no-key", ["raftmq-body-encoding"]),
+        ("base64:AAc=", []),
+    ]
+
+
+async def test_an_amqp_key_chooses_the_partition(cluster: LocalCluster, client: raftmq.Client) -> None:
+    await client.admin.create_topic("keyed", partitions=2)
+    keys = [b"%d" % number for number in range(6)]
+    async with connected(cluster) as rabbit:
+        for key in keys:
+            await rabbit.publish("keyed", b"x", headers={"raftmq-key": key.decode()})
+    async with client.queue("keyed", "workers") as worker:
+        got = [await anext(aiter(worker)) for _ in keys]
+    assert {one.key: one.partition for one in got} == {key: partition_for_key(key, 2) for key in keys}
+
+
+async def test_ten_large_messages_arrive_together(sqs: Speaker) -> None:
+    queue = await sqs.create("large")
+    for count in (4, 4, 2):
+        await sqs.send(queue, *["x" * 250_000] * count)
+    assert len(await sqs.receive(queue)) == 10
+
+
+async def test_the_trace_header_of_a_request_is_the_default(sqs: Speaker) -> None:
+    queue = await sqs.create("traced")
+    sqs.session.headers["X-Amzn-Trace-Id"] = "Root=request"
+    own = {"AWSTraceHeader": {"DataType": "String", "StringValue": "Root=own"}}
+    await sqs.send(queue, "a")
+    await sqs.send(queue, "b", MessageSystemAttributes=own)
+    assert [one["Attributes"]["AWSTraceHeader"] for one in await sqs.receive(queue)] == ["Root=request", "Root=own"]
+
+
+async def test_queue_urls_keep_the_path_of_a_proxy(sqs: Speaker) -> None:
+    body, paths = json.dumps({"QueueName": await sqs.create("orders")}), []
+    for path, prefix in (("/aws/sqs/", ""), ("/", "/aws/sqs"), ("/aws/sqs/000000000000/other", ""), ("/", "<b>")):
+        headers = {"X-Amz-Target": "AmazonSQS.GetQueueUrl", "X-Forwarded-Prefix": prefix}
+        async with sqs.session.post(path, data=body, headers=headers) as response:
+            paths.append(urlsplit(json.loads(await response.read())["QueueUrl"]).path)
+    assert paths == ["/aws/sqs/000000000000/orders"] * 3 + ["/000000000000/orders"]
 
 
 async def test_a_topic_becomes_a_queue_and_outlives_it(sqs: Speaker, client: raftmq.Client) -> None:
@@ -345,6 +403,43 @@ async def test_a_topic_becomes_a_fifo_queue_only_as_one_that_deduplicates(sqs: S
     assert sum(one.high_watermark for one in await client.list_offsets(queue)) == 1
 
 
+async def test_a_fifo_queue_that_deduplicates_by_group_puts_keys_where_others_do(
+    sqs: Speaker, client: raftmq.Client
+) -> None:
+    window = {"message_id_window_ms": 300_000, "message_id_window_count": 1_000_000}
+    await client.admin.create_topic("wide.fifo", partitions=3, **window)
+    queue = await sqs.create("wide.fifo", DeduplicationScope="messageGroup")
+    async with client.producer(queue) as producer:
+        for group in "abcdef":
+            await sqs.send(queue, group, MessageGroupId=group, MessageDeduplicationId="once")
+            await producer.send(b"later", key=group.encode())
+    first = [message for _ in range(6) for message in await sqs.receive(queue, 1, wait=20)]
+    assert sorted(bodies(first)) == list("abcdef")
+    narrow = sqs.ask("SetQueueAttributes", queue, Attributes={"DeduplicationScope": "queue"})
+    assert await refused(narrow) == "InvalidAttributeValue"
+    with pytest.raises(raftmq.errors.PreconditionFailed, match="FIFO queue"):
+        await client.admin.alter_topic(queue, partitions=4)
+
+
+async def test_deduplication_survives_a_new_scope_and_ends_with_a_purge(sqs: Speaker) -> None:
+    queue, ids = await sqs.create("once.fifo"), {"MessageGroupId": "g", "MessageDeduplicationId": "d"}
+    for scope in ("messageGroup", "queue"):
+        await sqs.send(queue, "first", **ids)
+        await sqs.ask("SetQueueAttributes", queue, Attributes={"DeduplicationScope": scope})
+        await sqs.send(queue, "duplicate", **ids)
+        assert bodies(await sqs.receive(queue, wait=20)) == ["first"]
+        await sqs.ask("PurgeQueue", queue)
+
+
+async def test_a_queues_delay_applies_to_every_sender(sqs: Speaker, client: raftmq.Client) -> None:
+    queue = await sqs.create("slow", DelaySeconds=900)
+    async with client.producer(queue) as producer:
+        await producer.send(b"grpc")
+    await sqs.send(queue, "sqs")
+    await sqs.send(queue, "urgent", DelaySeconds=0)
+    assert (bodies(await sqs.receive(queue)), await sqs.counts(queue)) == (["urgent"], (0, 1, 2))
+
+
 # -- dead letters ------------------------------------------------------------------------------------------------------
 
 
@@ -357,6 +452,8 @@ async def test_a_dead_letter_keeps_its_id_there_and_back(sqs: Speaker, other: Sp
     await sqs.delete(work, (await sqs.receive(work))[0])
     [sent] = await sqs.send(work, "poison", **more)
     assert [bodies(await sqs.receive(work, wait=20)) for _ in range(2)] == [["poison"]] * 2
+    assert await sqs.counts(dead) == (0, 0, 0), "it moves when it would be received again"
+    assert await sqs.receive(work) == []
     [letter] = await sqs.receive(dead, wait=20, VisibilityTimeout=0)
     assert (letter["MessageId"], letter["Attributes"]["DeadLetterQueueSourceArn"]) == (sent["MessageId"], arn(work))
     assert len((await sqs.ask("ListDeadLetterSourceQueues", dead))["queueUrls"]) == 1

@@ -176,7 +176,7 @@ def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
 
 @asynccontextmanager
 async def _committed_notice(client: Client, member: Membership) -> AsyncIterator[None]:
-    """Print where the group goes on if the output's reader ends early: `head` may have taken more than it shows."""
+    """Print where the group resumes if the output's reader exits early, since `head` may read more than it shows."""
     try:
         yield
     except BrokenPipeError:
@@ -218,7 +218,7 @@ class _Printer:
             await self._print(batch.records async for batch in consumer.batches())
 
     async def _print(self, portions: AsyncIterator[Sequence[ConsumedRecord]]) -> None:
-        """Each portion is from one partition."""
+        """Print the records of `portions`, each of which comes from one partition."""
         async for found in portions:
             records = found if self.maximum is None else found[: self.maximum - self.printed]
             await self.write(b"".join(self.line(record) for record in records))
@@ -229,7 +229,7 @@ class _Printer:
 
     @property
     def positions(self) -> str:
-        """The next offsets, as 'raftmq group commit' takes them; empty: nothing was printed."""
+        """The next offsets in the syntax of 'raftmq group commit', or "" if nothing was printed."""
         return " ".join(f"{topic}/{partition}={offset}" for (topic, partition), offset in sorted(self.next.items()))
 
 

@@ -88,7 +88,7 @@ class FetchedBatch:
     size: int
     """Bytes that the stored batch has."""
     next_offset: int
-    """As in `ConsumedBatch`, also the next field."""
+    """This field and the next mean the same as in `ConsumedBatch`."""
     high_watermark: int
 
 
@@ -120,7 +120,7 @@ class PartitionFetcher:
         self.trimmed = 0
         """Number of offsets skipped because their records were removed; only if the consumer chose to skip them."""
         self.passed_to = 0
-        """No record is to be read between the last one that the consumer got and this offset. 0: not known."""
+        """No readable record lies between the last one that the consumer got and this offset. It is 0 if unknown."""
         self.error: RaftmqError | None = None
         self._router = router
         self._settings = settings
@@ -157,7 +157,7 @@ class PartitionFetcher:
         return bool(self._ready) or self._heard_at > since
 
     def take(self) -> ConsumedBatch | None:
-        """As `take_fetched`, with all records made."""
+        """Return the next batch as `take_fetched` does, with all of its record objects built."""
         fetched = self.take_fetched()
         if fetched is None:
             return None
@@ -165,7 +165,10 @@ class PartitionFetcher:
         return ConsumedBatch(self.topic, self.partition, records, fetched.next_offset, fetched.high_watermark)
 
     def take_fetched(self) -> FetchedBatch | None:
-        """The next batch, or None if none is ready. After the last one, raises the error that ended the fetching."""
+        """Return the next batch, or None if none is ready.
+
+        After the last batch, raise the error that stopped fetching.
+        """
         if self._ready:
             fetched = self._ready.popleft()
             self._ready_bytes -= fetched.size
@@ -251,7 +254,7 @@ class PartitionFetcher:
         poll that it has fallen behind.
         """
         settings = self._settings
-        was_idle, self._is_idle = self._is_idle, False  # after a failure the partition is to be heard of soon
+        was_idle, self._is_idle = self._is_idle, False  # after a failure, the partition should respond again soon
         if not was_idle or settings.rack:
             yield min(settings.max_wait_ms, BUSY_WAIT_MS)
             return
@@ -276,7 +279,7 @@ class PartitionFetcher:
 
     def _may_retry(self, error: RaftmqError) -> bool:
         if isinstance(error, UnknownPartition) and self._router.metadata.image.topic_id(self.topic) == self._topic_id:
-            return True  # no topic loses partitions: the node has yet to hear of this one
+            return True  # topics never lose partitions, so the node has not learned of this one yet
         if isinstance(error, (UnknownTopic, UnknownPartition)):
             # The node that answered may have stale metadata, unless the refreshed metadata says the same.
             return self._router.metadata.image.has_partition(self.topic, self.partition) and not self._is_replaced()
@@ -339,8 +342,10 @@ class PartitionFetcher:
             self.position = self.passed_to = offset
 
     def _decode(self, stored: types_pb2.StoredBatch, high_watermark: int) -> FetchedBatch | None:
-        """The records of a batch from the wanted offset on, after checks of its checksum and that no record before it
-        is missing. None: none of its records is wanted."""
+        """Decode a batch from the wanted offset on, or return None if none of its records is wanted.
+
+        This verifies the checksum, and that no record before the batch is missing.
+        """
         header = stored.header
         if crc32c(stored.records) != header.crc32c:
             raise CorruptBatch(f"{self._name}: the batch at offset {stored.base_offset} fails its checksum")

@@ -22,8 +22,9 @@ from raftmq.errors import Outcome, Unavailable
 
 class _Process:
     with_channels = 0
-    """The process in which a channel was first opened; 0: none was opened. After fork() the threads of gRPC do not
-    exist in the child, and their locks stay locked: calls hang or end by a signal, also on new channels."""
+    """The pid of the process that first opened a channel, or 0 if none has. After fork(), gRPC's threads do not exist
+    in the child and their locks stay locked, so calls hang or crash, even on new channels.
+    """
     is_child = False
     """Whether this process was made by fork() after this module was imported."""
 
@@ -83,7 +84,7 @@ class LoopAffinity:
         self._what = what
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
-        """The thread that the loop ran in then."""
+        """The thread in which the loop ran when the object was opened."""
 
     def here(self) -> None:
         """Note that the object is opened, in the running event loop."""
@@ -92,7 +93,10 @@ class LoopAffinity:
 
     @contextmanager
     def opening(self) -> Iterator[None]:
-        """Like `here`, for a block that opens the object: iterations wait meanwhile. If it raises, nothing is open."""
+        """Record the running event loop for a block that opens the object.
+
+        Iterations wait until it ends. If the block raises, the object is not open.
+        """
         self.here()
         try:
             yield
@@ -101,8 +105,11 @@ class LoopAffinity:
             raise
 
     def is_elsewhere(self) -> bool:
-        """Whether `check` would surely raise. For each record: until Python 3.12 ``get_running_loop`` makes a system
-        call. Another loop in the same thread is not noticed."""
+        """Return whether `check` would certainly raise.
+
+        This is cheap enough to call per record, whereas ``get_running_loop`` makes a system call before Python 3.12. It
+        misses another loop in the same thread.
+        """
         return self._thread != threading.get_ident() or _Process.is_child
 
     def check(self) -> None:
@@ -138,7 +145,10 @@ class SingleFlight(Generic[Result]):
         return self._task
 
     async def result(self, timeout_ms: int | None = None) -> Result:
-        """The result of the work. Raises its error, TimeoutError after `timeout_ms`, and Unavailable after `close`."""
+        """Wait for the work's result.
+
+        Raises its error, TimeoutError after `timeout_ms`, or Unavailable after `close`.
+        """
         task = self.start()
         await asyncio.wait({task}, timeout=None if timeout_ms is None else timeout_ms / 1000)
         if not task.done():
@@ -173,12 +183,12 @@ class LoopThread:
         self._process = os.getpid()
         self._loop = asyncio.new_event_loop()
         self._waits: set[Future[Any]] = set()
-        """One for each thread of the program that waits in `run`."""
+        """One future for each application thread that waits in `run`."""
         self._exit: BaseException | None = None
         self._left: frozenset[Future[Any]] = frozenset()
         """The waits that `_exit` has ended."""
         self._is_exit_due = False
-        """`_exit` has ended no wait yet."""
+        """Whether `_exit` has yet to end a wait."""
         self._is_stopping = False
         self._thread = threading.Thread(target=self._run_loop, name="raftmq-client", daemon=True)
         self._thread.start()
@@ -188,7 +198,7 @@ class LoopThread:
             try:
                 self._loop.run_forever()
             except (SystemExit, KeyboardInterrupt) as error:
-                self.leave(error)  # the loop goes on: the program has yet to close what it has opened
+                self.leave(error)  # the loop keeps running, since the application has yet to close what it opened
 
     @property
     def is_here(self) -> bool:
@@ -243,7 +253,7 @@ class LoopThread:
             raise self._exit
 
     async def aside(self, work: Callable[[], R], pool: Executor | None = None) -> R:
-        """See `in_thread`: `work` may wait for the client there. Without a `pool` it gets a thread of its own."""
+        """Run `work` on a thread of `pool`, or on a new thread, where it may block on the client. See `in_thread`."""
         return await in_thread(work, pool or ThreadPerCallExecutor())
 
     def soon(self, callback: Callable[[], None]) -> None:
@@ -280,7 +290,7 @@ class BatchIterator:
         return batch
 
     async def aclose(self) -> None:
-        """For ``contextlib.aclosing``, as generators have it. There is nothing to close."""
+        """Do nothing. This method exists for ``contextlib.aclosing``, as on generators."""
 
 
 class Waited(Generic[T]):
@@ -321,4 +331,4 @@ class Waited(Generic[T]):
         return found is not None
 
     def close(self) -> None:
-        """For ``contextlib.closing``, as generators have it. There is nothing to close."""
+        """Do nothing. This method exists for ``contextlib.closing``, as on generators."""

@@ -28,8 +28,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Coroutine
+from typing import Any, Protocol
 
 from raftmq.client._net import convert
 from raftmq.client._net.connection import Load
@@ -80,10 +80,10 @@ class ProducerIdManager:
         self._newest: Identity | None = None
         self._next = SingleFlight("raftmq-producer-id", self._ask)
         self._failure: RaftmqError | None = None
-        """Error of the last attempt to get an identity; None: it succeeded."""
+        """The error of the last attempt to get an identity, or None if it succeeded."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """An identity other than `stale`: the newest, or one with a new epoch where `stale` is the newest.
+        """Return an identity other than `stale`: the newest one, or one with a new epoch if `stale` is the newest.
 
         All partitions wait for the same request, each for its own `timeout_ms`; after that the error of the last
         attempt is raised. An attempt whose answer was lost wastes a number, and does no other harm.
@@ -161,7 +161,13 @@ class PartitionSender:
         self._flights: set[asyncio.Task[None]] = set()
         self._in_flight = settings.max_in_flight
         """The current limit on batches in flight. It drops below ``max_in_flight`` while acknowledgements are slow."""
+        self._is_streaming = False
         self._refused = False
+        """Whether the stream phase must end, so that no more batches may be launched."""
+        self._is_sealing = False
+        """Whether a flight has been started that will seal the open batch. Other batches must not overtake it."""
+        self._linger: asyncio.TimerHandle | None = None
+        self._loop = asyncio.get_running_loop()
         self._fatal: RaftmqError | None = None
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -179,13 +185,16 @@ class PartitionSender:
         return ProducerBatch(self._settings, self._on_finished, whole)
 
     def append(self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0) -> asyncio.Future[RecordReceipt]:
-        """Add a record to the open batch. `data`, `size`: as in `EncodedRecords`. Raises what ended this sender."""
+        """Add a record to the open batch.
+
+        `data` and `size` are as in `EncodedRecords`. Raises the sender's fatal error.
+        """
         batch = self._open
         if batch is None or batch.size + size > self.max_batch_bytes:
             self.raise_if_dead()
             self.seal()
             batch = self._open = self.new_batch()
-            self._wake.set()
+            self._advance()
         future = batch.add_promised(data, size, timestamp_ms, priority)
         if batch.count >= self._settings.max_batch_records:
             self.seal()
@@ -217,12 +226,13 @@ class PartitionSender:
         """Close the open batch, if there is one: it lingers no longer."""
         batch, self._open = self._open, None
         if batch is not None:
+            self._stop_lingering()
             batch.seal()
             self._queue(batch)
 
     def _queue(self, batch: ProducerBatch) -> None:
         self._sealed.append(batch)
-        self._wake.set()
+        self._advance()
         self._on_sealed(self._partition)
 
     def raise_if_dead(self) -> None:
@@ -230,7 +240,7 @@ class PartitionSender:
             raise self._fatal
 
     def unfinished(self) -> list[ProducerBatch]:
-        """All batches that are neither acknowledged nor failed yet."""
+        """Return all batches that are neither acknowledged nor failed yet."""
         return [*self._window, *self._sealed, *([self._open] if self._open is not None else [])]
 
     # -- life
@@ -251,13 +261,15 @@ class PartitionSender:
         self._die(error)
 
     def _cancel(self) -> list[asyncio.Task[None]]:
+        self._is_streaming = False
+        self._stop_lingering()
         tasks = [task for task in (self._task, *self._flights) if task is not None]
         for task in tasks:
             task.cancel()
         return tasks
 
     def start_over(self) -> None:
-        """Number the next batch from 0, under another identity. Only while no batch is unfinished."""
+        """Restart the sequence at 0 under a new identity. No batch may be unfinished."""
         assert not self.unfinished()
         self._outgrown, self._identity = self._identity, None
         self._refused = True  # the first batch travels alone
@@ -265,12 +277,12 @@ class PartitionSender:
     async def _run(self) -> None:
         while True:
             if self._open is None and not self._sealed:
-                await self._wait(None)
+                await self._wait()
             elif await self._probe():
                 await self._stream()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """If a bug has ended this sender, fail its batches, so that no caller waits forever."""
+        """Fail the batches if a bug has ended the sender's task, so that no caller waits forever."""
         if task.cancelled() or (error := task.exception()) is None:
             return
         for batch in self.unfinished():
@@ -281,7 +293,7 @@ class PartitionSender:
     # -- probe
 
     async def _probe(self) -> bool:
-        """Try the first batch, alone, until it is accepted (True) or has failed for good (False)."""
+        """Send the first batch alone until it is accepted or fails permanently, and return whether it was accepted."""
         assert not self._window
         if not self._sealed:
             self.seal()
@@ -307,7 +319,8 @@ class PartitionSender:
             if not (isinstance(error, MessageTooLarge) and self._divide(batch)):
                 if isinstance(error, DeadlineExceeded) and batch.last_rejection is not None:
                     error = too_late(batch.last_rejection, self._settings.delivery_timeout_ms)
-                elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):  # the time is over
+                # The delivery timeout has expired.
+                elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):
                     error = too_late(batch.last_error or error, self._settings.delivery_timeout_ms)
                 self._give_up(batch, error)
             return False
@@ -340,7 +353,7 @@ class PartitionSender:
         return is_another and isinstance(error, UnknownProducer)
 
     def _give_up(self, batch: ProducerBatch, error: RaftmqError) -> None:
-        """The first batch failed for good: decide what happens to this batch and those behind it."""
+        """Handle the permanent failure of the first batch, and decide what happens to the batches after it."""
         if isinstance(error, (OutOfOrderSequence, FencedProducer)) or self._settings.in_transaction:
             # Acknowledged records are missing, or another producer has taken over: nothing can follow. A transaction
             # without one of its records must not be committed.
@@ -367,7 +380,10 @@ class PartitionSender:
             b.fail(Unavailable("an earlier batch failed while this one was in flight", outcome=b.outcome))
 
     def _divide(self, batch: ProducerBatch) -> bool:
-        """Split the first batch, which is too large. False: what may have been applied keeps its number."""
+        """Split the first batch, which is too large, and return whether that was possible.
+
+        It is not if a batch may have been applied, because such a batch must keep its sequence number.
+        """
         if not batch.is_divisible or any(b.outcome is not Outcome.NOT_APPLIED for b in self._sealed):
             return False
         self._next_sequence = batch.sequence or 0
@@ -381,15 +397,11 @@ class PartitionSender:
 
     async def _stream(self) -> None:
         """Keep the window full until an attempt fails; then go back to the first batch not acknowledged."""
-        self._refused = False
-        while not self._refused:
-            batch = self._take()
-            if batch is not None:
-                self._launch(batch)
-            else:
-                await self._wait(self._linger_left())
-        while self._flights:
-            await self._wait(None)
+        self._is_streaming, self._refused = True, False
+        self._advance()
+        while not self._refused or self._flights:
+            await self._wait()
+        self._is_streaming = False
         self._take_back()
 
     def _take_back(self) -> None:
@@ -402,27 +414,59 @@ class PartitionSender:
                 assert batch.last_error is not None
                 batch.fail(with_outcome(batch.last_error, batch.outcome))
 
-    def _take(self) -> ProducerBatch | None:
-        """The next batch that may leave now."""
-        if len(self._window) >= self._in_flight:
-            return None
-        if not self._sealed and self._open is not None and (not self._window or self._linger_left() == 0):
-            self.seal()
-        return self._sealed.popleft() if self._sealed else None
+    def _advance(self) -> None:
+        """Launch the batches that may leave now. Outside the stream phase, wake the sender's task instead."""
+        if self._refused or not self._is_streaming:
+            self._wake.set()
+            return
+        while not self._is_sealing and len(self._window) < self._in_flight:
+            if self._sealed:
+                self._launch(self._fly(self._take()))
+            elif self._open is None or (self._window and self._lingers(self._open)):
+                return
+            else:
+                self._is_sealing = True
+                self._launch(self._seal_and_fly())
 
-    def _linger_left(self) -> float | None:
-        """Seconds that the open batch may still wait for records; None: there is none, or the window is full."""
-        if self._open is None or len(self._window) >= self._in_flight:
-            return None
-        return max(self._open.created + self._settings.linger_ms / 1000 - self._now(), 0.0)
-
-    def _launch(self, batch: ProducerBatch) -> None:
+    def _take(self) -> ProducerBatch:
+        """Move the first sealed batch into the window."""
+        batch = self._sealed.popleft()
         self._number(batch)
         self._window.append(batch)
+        return batch
+
+    def _lingers(self, batch: ProducerBatch) -> bool:
+        """Return whether the open batch may still wait for records. If so, a timer will end its wait."""
+        left_s = batch.created + self._settings.linger_ms / 1000 - self._loop.time()
+        if left_s > 0 and self._linger is None:
+            self._linger = self._loop.call_later(left_s, self._lingered)
+        return left_s > 0
+
+    def _lingered(self) -> None:
+        self._linger = None
+        self._advance()
+
+    def _stop_lingering(self) -> None:
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+
+    def _launch(self, flight: Coroutine[Any, Any, None]) -> None:
         # Tasks start in the order of their creation, and so do the calls: batches leave in order.
-        task = asyncio.create_task(self._fly(batch))
+        task = self._loop.create_task(flight)
         self._flights.add(task)
         task.add_done_callback(self._landed)
+
+    async def _seal_and_fly(self) -> None:
+        """Send the first batch, which was still open at the launch. Sealing it only now lets it take all records
+        that were appended in that pass of the event loop."""
+        if not self._sealed and not self._refused:
+            self.seal()
+        self._is_sealing = False
+        if self._sealed and not self._refused:
+            batch = self._take()
+            self._advance()
+            await self._fly(batch)
 
     async def _fly(self, batch: ProducerBatch) -> None:
         try:
@@ -436,8 +480,8 @@ class PartitionSender:
 
     def _landed(self, task: asyncio.Task[None]) -> None:
         self._flights.discard(task)
-        self._wake.set()
         self._ended(task)
+        self._advance()
 
     # -- both
 
@@ -450,7 +494,9 @@ class PartitionSender:
     async def _send(self, batch: ProducerBatch) -> None:
         """Send a batch once. Raises RaftmqError, after noting in the batch whether it may have been applied."""
         assert batch.message is not None
-        timeout_ms = min(self._left_ms(batch), self._settings.request_timeout_ms)
+        began = self._loop.time()
+        left_ms = int((batch.deadline - began) * 1000)
+        timeout_ms = min(left_ms, self._settings.request_timeout_ms)
         if timeout_ms <= 0:
             raise DeadlineExceeded(
                 "the delivery timeout expired before the batch could be sent", outcome=Outcome.NOT_APPLIED
@@ -466,7 +512,6 @@ class PartitionSender:
         request.timeout.FromMilliseconds(timeout_ms)
         batch.attempts += 1
         try:
-            left_ms, began = self._left_ms(batch), self._now()
             response = await self._router.produce(
                 request,
                 timeout_ms=timeout_ms,
@@ -483,11 +528,12 @@ class PartitionSender:
         except asyncio.CancelledError:
             batch.note(Outcome.UNKNOWN)
             raise
-        self._keep_short(self._now() - began)
+        ended = self._loop.time()
+        self._keep_short(ended - began)
         self._acked_epoch = max(self._acked_epoch, response.receipt.leader_epoch)
         self._topic_id = self._topic_id or self._router.metadata.image.topic_id(self._topic)
         if not batch.finished.done():  # The batch has failed already if the sender was stopped meanwhile.
-            latency_us = int((self._now() - batch.created) * 1_000_000)
+            latency_us = int((ended - batch.created) * 1_000_000)
             batch.succeed(convert.receipt(response.receipt, latency_us=latency_us, attempts=batch.attempts))
 
     def _keep_short(self, seconds: float) -> None:
@@ -512,18 +558,9 @@ class PartitionSender:
         for batch in batches:
             batch.fail(with_outcome(error, batch.outcome))
 
-    async def _wait(self, seconds: float | None) -> None:
-        """Wait until `_wake` is set, or `seconds` are over."""
-        timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, self._wake.set)
-        try:
-            await self._wake.wait()
-        finally:
-            if timer is not None:
-                timer.cancel()
+    async def _wait(self) -> None:
+        await self._wake.wait()
         self._wake.clear()
 
     def _left_ms(self, batch: ProducerBatch) -> int:
-        return int((batch.deadline - self._now()) * 1000)
-
-    def _now(self) -> float:
-        return asyncio.get_running_loop().time()
+        return int((batch.deadline - self._loop.time()) * 1000)

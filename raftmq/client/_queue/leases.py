@@ -25,7 +25,7 @@ ABANDONED_MAX = 10_000
 RETRY_S = 0.1
 """Pause after an extension that failed."""
 BLOCKED_S = 1.0
-"""An event loop that is late by this, and by a third of a lease, was blocked by the program."""
+"""An event loop that is late by this, and by a third of a lease, was blocked by the application."""
 LONG_LEASES = 10
 """Work that takes more leases than this is logged."""
 
@@ -36,7 +36,7 @@ class Lease:
 
     length_ms: int
     since: float
-    """Begin of the lease by the event loop's clock; never later than its begin at the broker."""
+    """When the lease began, by the event loop's clock. This is never later than its start at the broker."""
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop, repr=False)
     """The event loop of this clock. The program may read `left_ms` from a thread without an event loop."""
     is_fixed: bool = False
@@ -44,7 +44,7 @@ class Lease:
 
     @property
     def left_ms(self) -> int:
-        """For how many milliseconds the lease surely lasts; 0: it may have run out."""
+        """The milliseconds for which the lease is certain to last. At 0, it may have expired."""
         elapsed_ms = (self.loop.time() - self.since) * 1000
         return max(0, self.length_ms - math.ceil(elapsed_ms))
 
@@ -64,9 +64,9 @@ class Delivery:
     token: bytes
     lease: Lease
     taken: float | None = None
-    """When the program got the message; None: the message is prefetched."""
+    """When the application received the message, or None while it is only prefetched."""
     abandoned: float | None = None
-    """When the program dropped the message without settling it."""
+    """When the application dropped the message without settling it."""
     uses_capacity: bool = True
     """Whether the message counts against the prefetch limit, because the application has not finished it."""
     is_logged: bool = False
@@ -89,7 +89,7 @@ class Leases:
         self._freed = freed
         self._lease_ms = lease_ms
         self._held: dict[Delivery, None] = {}
-        """In order of arrival, so that simulated runs are repeatable."""
+        """The held messages in order of arrival, so that simulated runs are repeatable."""
         self._abandoned: dict[Delivery, None] = {}
         """Messages that are not released yet, in the order in which they were abandoned."""
         self._loop = asyncio.get_running_loop()
@@ -108,7 +108,7 @@ class Leases:
         self._schedule(lease.due)
 
     def watch(self, delivery: Delivery) -> None:
-        """The lease of a message is another one now: look at it when it is to be extended, or has ended."""
+        """Schedule a check of the message's new lease, for when it needs an extension or ends."""
         lease = delivery.lease
         self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.due)
 
@@ -119,7 +119,7 @@ class Leases:
             self._freed()
 
     def forget(self, delivery: Delivery) -> None:
-        """The message is settled, or another process will settle it."""
+        """Stop tracking a message that is settled, or that another process will settle."""
         self.free_capacity(delivery)
         self._held.pop(delivery, None)
 
@@ -163,7 +163,10 @@ class Leases:
         self._timer = self._loop.call_at(due, self._run, due)
 
     def _run(self, due: float) -> None:
-        """Extend leases that are due, with all others of their partitions. What is settled soon needs no extension."""
+        """Extend the leases that are due, together with all others of their partitions.
+
+        A message that is settled quickly never needs an extension.
+        """
         self._timer = None
         now = self._loop.time()
         for delivery in [*self._abandoned]:

@@ -38,7 +38,9 @@ class Level(Enum):
 PARTITIONS_NAMED = 3
 EXPIRES_SOON = timedelta(days=14)
 CLOCKS_APART_MS = 60_000
-"""Nodes answer within seconds of each other, and clocks that a time service sets differ by less than one."""
+"""Clocks that differ by more are reported. Nodes respond within seconds of each other, and synchronized clocks differ
+by less than a second.
+"""
 
 
 @frozen
@@ -64,21 +66,21 @@ class Finding:
 class Snapshot:
     """The state that a cluster's nodes reported at one moment.
 
-    ``cluster``: the state that the answers of all nodes give together. ``replicas``: the replicas of each node, as that
-    node describes them; None for a node that did not answer. ``survey``: the answer of each node; None: the nodes were
-    not asked one by one.
+    ``cluster`` is the state that the responses of all nodes give together. ``replicas`` has each node's own description
+    of its replicas, or None for a node that did not respond. ``survey`` has each node's response, and is None if the
+    nodes were not asked individually.
     """
 
     cluster: ClusterDescription
     replicas: Mapping[int, tuple[ReplicaDescription, ...] | None]
     unready: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
-    """By node: the reasons why it is not ready, as the node itself reports them."""
+    """The reasons why each node is not ready, as the node itself reports them."""
     survey: Survey | None = None
     taken: datetime = field(default_factory=lambda: datetime.now(UTC))
 
     @property
     def silent(self) -> Mapping[int, str]:
-        """Expected nodes that did not answer, each with the reason; empty: the reason is not known."""
+        """The expected nodes that did not respond, each with the reason, or "" if that is unknown."""
         if self.survey is not None:
             return self.survey.silent
         return {n.info.node_id: "" for n in self.cluster.nodes if self.replicas.get(n.info.node_id) is None}
@@ -91,7 +93,7 @@ class Snapshot:
 
     @property
     def views(self) -> Mapping[int, NodeView]:
-        """What each node reports of itself. Nodes whose raftmq is too old for such a report are left out."""
+        """The nodes' reports about themselves. Nodes that run a release without such a report are left out."""
         answers = {} if self.survey is None else self.survey.views
         return {node: answer.view for node, answer in answers.items() if answer.view is not None}
 
@@ -104,7 +106,7 @@ class Snapshot:
         return [(topic, partition) for topic in self.cluster.topics for partition in topic.partitions]
 
     def lag(self, topic: str, partition: int, node: int) -> int | None:
-        """Entries that a node is behind the partition's leader; None if no leader reports the lag."""
+        """Return how many entries a node lags behind the partition's leader, or None if no leader reports it."""
         for replicas in self.replicas.values():
             for replica in replicas or ():
                 if replica.role == "leader" and (replica.topic, replica.partition) == (topic, partition):
@@ -112,7 +114,7 @@ class Snapshot:
         return None
 
     def returning(self, topic: str, partition: PartitionDescription, node: int) -> str:
-        """Return why a node's replica does not count as in sync yet; "": the replica counts, or its state is unknown.
+        """Return why a node's replica does not count as in sync yet, or "" if it does or its state is unknown.
 
         "suspect": the replica may have lost entries that it had acknowledged, and neither votes nor counts for a quorum
         until it has all entries again; "catching up": the replica runs, and is not in sync; "away": its node does not
@@ -158,7 +160,7 @@ def health(snapshot: Snapshot) -> Health:
 
 
 def findings(snapshot: Snapshot) -> list[Finding]:
-    """The reasons of ``health``, where the cluster is not healthy."""
+    """Return the reasons why ``health`` considers the cluster unhealthy, if any."""
     return [*(Finding(text, is_urgent=True) for text in _fatal(snapshot)), *_lesser(snapshot)]
 
 

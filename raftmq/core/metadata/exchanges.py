@@ -37,7 +37,7 @@ class ExchangeKind(IntEnum):
     DIRECT = 1
     """Bindings whose routing key equals the record's."""
     FANOUT = 2
-    """Every binding."""
+    """A record follows every binding."""
     TOPIC = 3
     """Bindings whose routing key is a pattern of words that matches the record's routing key."""
     HEADERS = 4
@@ -130,7 +130,7 @@ class ExchangeDeclared:
     name: str
     kind: ExchangeKind
     alternate: str = ""
-    """The exchange that receives the records that no binding matches. Empty: none."""
+    """The exchange that receives the records that no binding matches, or "" if there is none."""
     label: str = ""
     """Opaque data of the client that first declared the exchange."""
 
@@ -140,7 +140,7 @@ class ExchangeRecord(ExchangeDeclared):
     """An exchange in the image."""
 
     bindings: Collection[Binding] = ()
-    """In the order in which they were added."""
+    """The bindings, in the order in which they were added."""
 
 
 @frozen
@@ -322,7 +322,10 @@ def delete_exchange(
     image: MetadataImage, name: str, *, force: bool = False, names: Callable[[str], bool] = lambda _: True
 ) -> list[ExchangeEvent]:
     """Delete an exchange. Raises UnknownExchange, or PreconditionFailed if other exchanges are bound to it or have it
-    as their alternate, and `force` is False. `names`: whether that error may name an exchange."""
+    as their alternate, and `force` is False.
+
+    `names` says whether that error may name an exchange.
+    """
     _exchange(image, name, "name")
     users = sorted({user for user, _ in image.ways.get(("", name), ())} - {name})
     if users and not force:
@@ -421,8 +424,8 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
             f"{exchange.name} is of kind {kind.name.lower()}, which looks at no headers", field="binding.headers"
         )
     check_routing_key(binding.routing_key, "binding.routing_key")
-    if kind is ExchangeKind.TOPIC:
-        _check_pattern(binding.routing_key)
+    if kind is ExchangeKind.TOPIC and not binding.label:  # AMQP clients may bind any key, such as "C#.jobs"
+        check_pattern(binding.routing_key)
     if binding.any and not binding.headers:
         raise InvalidArgument("any of no headers fits nothing", field="binding.headers")
     _check_headers(binding)
@@ -442,7 +445,8 @@ def check_routing_key(routing_key: str, field: str) -> None:
         raise InvalidArgument(f"a routing key has at most {ROUTING_KEY_BYTES_MAX} bytes, not {size}", field=field)
 
 
-def _check_pattern(pattern: str) -> None:
+def check_pattern(pattern: str) -> None:
+    """Raise InvalidArgument if a pattern has too many words, or a wildcard within a word."""
     words = pattern.split(".")
     if len(words) > PATTERN_WORDS_MAX:
         raise InvalidArgument(

@@ -16,6 +16,8 @@ can only follow an event that is checked here. Any other new command must be che
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId, ReplicaId
@@ -25,10 +27,10 @@ from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, 
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent
-from raftmq.core.metadata.users import KeyEvent, SessionEnded, UserEvent
+from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
-from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
 
 CLUSTER_VERSION = 13
 """The newest cluster version that this code understands."""
@@ -71,12 +73,24 @@ AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each oth
 FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep the time of each first delivery
 RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
 SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
+LARGE_BATCHES = 13  # a topic's `max_batch_bytes` may exceed ``SMALL_BATCH_BYTES``
+REJECT_PUBLISH_DLX = 13  # AMQP queues may be declared with this overflow policy, which older nodes cannot parse
+SEALS = 13  # all nodes seal the headers that they vouch for, so a secured cluster may require seals
+AMQP_HEADERS = 13  # records of AMQP messages store each header once, without the legacy envelope
+SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version
+SHARED_QUEUES = 13  # the controller deletes only a protocol's share of a queue (``shared_queues``)
 METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
+KAFKA_SEQUENCES = 13  # the sequences of Kafka batches may wrap around, and a forgotten producer may resume at any
+KAFKA_NULLS = 13  # Kafka batches may set ``BatchHeader.keeps_nulls``, which changes what log compaction stores
+REPLICA_ASSIGNMENTS = 13  # the controller places new partitions on the nodes that a request names
 COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
+DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
+
+SMALL_BATCH_BYTES = 8 * 1024 * 1024
 
 
 def needed_for(event: Event) -> int:
-    """The lowest cluster version in which leaders may propose `event`."""
+    """Return the lowest cluster version in which leaders may propose `event`."""
     if isinstance(event, QueueGroupSet):
         return max(2, QUEUE_GROUP_SETTINGS.since(event.settings))
     if isinstance(event, ExchangeDeclared | BindingAdded) and (
@@ -87,17 +101,30 @@ def needed_for(event: Event) -> int:
         return SQS
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
+    if isinstance(event, SealsRequired):
+        return SEALS
     if isinstance(event, SessionEnded):
         return LOGOUTS
     if isinstance(event, UserEvent | RulesSet):
         return USERS
     if isinstance(event, PartitionsAdded):
         return MORE_PARTITIONS
+    if isinstance(event, TopicCreated | TopicAltered) and event.settings.max_batch_bytes > SMALL_BATCH_BYTES:
+        return LARGE_BATCHES
     if isinstance(event, TopicCreated) and event.kind is not TopicKind.RECORDS:
         return 2 if event.kind is TopicKind.CONSUMER_GROUPS else TRANSACTIONS
     if isinstance(event, TopicCreated) and event.name.startswith("__"):
         return max(UNDERSCORES, TOPIC_SETTINGS.since(event.settings))
     return TOPIC_SETTINGS.since(event.settings) if isinstance(event, TopicCreated | TopicAltered) else 1
+
+
+def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:
+    """Return `settings` with defaults in place of those that need DUE_TIMES, unless the cluster may use them. Front
+    ends use this so that their clients can still create queues during an upgrade."""
+    if cluster_version == NEW_CLUSTER or cluster_version >= DUE_TIMES:
+        return settings
+    newer: dict[str, Any] = {one.name: one.default for one in QUEUE_GROUP_SETTINGS if one.since >= DUE_TIMES}
+    return replace(settings, **newer)
 
 
 @frozen
@@ -114,7 +141,7 @@ class VersionStatus:
 
 
 def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatus:
-    """Report how far the cluster version can rise, and which nodes prevent more. `members`: as in ``allowed``."""
+    """Report how far the cluster version can rise, and which nodes prevent more. See ``allowed`` for `members`."""
     newest = max([image.cluster_version, *(node.max_cluster_version for node in image.nodes.values())])
     unheard = _unheard(image, members)
     behind = [
@@ -128,7 +155,7 @@ def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatu
 def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequence[Event]) -> list[Event]:
     """Return the events `decided`, preceded by an event that raises the cluster version if they need a newer version.
 
-    `members`: the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
+    `members` are the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
     NotReady while a member has not reported yet which version it understands.
     """
     needed = max((needed_for(event) for event in decided), default=1)
@@ -145,8 +172,10 @@ def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequenc
 
 
 def common(image: MetadataImage, members: Iterable[ReplicaId]) -> int:
-    """The newest version that all members and this code understand. 0 if the cluster uses that version already, or a
-    member has not reported yet which version it understands."""
+    """Return the newest version that all members and this code understand.
+
+    Returns 0 if the cluster already uses it, or if a member has not reported its version yet.
+    """
     if not image.nodes or _unheard(image, members):
         return 0
     newest = min(CLUSTER_VERSION, *(node.max_cluster_version for node in image.nodes.values()))
@@ -179,9 +208,7 @@ class Hold:
     version: int
     """The newer version."""
     rises_in_ms: int | None
-    """When the cluster version rises. None: it does not rise automatically, because of the nodes in `held_by` and
-    `away`.
-    """
+    """The milliseconds until the cluster version rises, or None if the nodes in `held_by` and `away` prevent that."""
     held_by: tuple[NodeId, ...] = ()
     """Nodes whose cluster.yml leaves the raise to an operator, ascending."""
     away: tuple[NodeId, ...] = ()
@@ -193,9 +220,9 @@ def hold(
 ) -> Hold | None:
     """Return why the cluster version does not rise yet, or None if it may rise, or has no reason to.
 
-    `windows`: for each node the time in milliseconds, by its configuration, that the version stays after all nodes
-    understand the next one; 0: until an operator raises the version. `elapsed_ms`: how long all nodes have understood
-    it.
+    `windows` has each node's configured downgrade window: the milliseconds for which the version is kept after all
+    nodes support the next one. 0 keeps it until an operator raises it. `elapsed_ms` is how long all nodes have
+    supported it.
     """
     version = common(image, members)
     if not version or image.cluster_version == NEW_CLUSTER:
@@ -209,8 +236,10 @@ def hold(
 
 
 def _unheard(image: MetadataImage, members: Iterable[ReplicaId]) -> list[NodeId]:
-    """Nodes that have not reported yet which cluster version they understand. These are initial members that have not
-    registered yet, and nodes whose disk was replaced, as the new process may run another release than the old one.
+    """Return the nodes that have not reported yet which cluster version they understand.
+
+    These are initial members that have not registered yet, and nodes whose disk was replaced, as the new process may
+    run another release than the old one.
 
     A fenced node counts with the version that it reported. A removed node does not count, though it may stay a member
     until another node has taken over its vote.

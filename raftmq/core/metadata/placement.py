@@ -24,7 +24,7 @@ from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
 from raftmq.core.metadata.image import Load, MetadataImage, is_vacant, taken
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
-from raftmq.errors import NotEnoughReplicas
+from raftmq.errors import InvalidArgument, NotEnoughReplicas
 
 
 @frozen
@@ -33,7 +33,7 @@ class Candidate:
 
     id: ReplicaId
     rack: str = ""
-    """Empty: unknown; the node then counts as a separate rack."""
+    """The node's rack. If it is empty, the node counts as a rack of its own."""
     fenced: bool = False
     """A fenced node gets no replicas."""
 
@@ -85,6 +85,24 @@ def place(
     spread = _Spread(live, already)
     chosen = [spread.choose(replication_factor) for _ in range(partitions)]
     return _prefer_leaders(chosen, already)
+
+
+def place_on(
+    wanted: Sequence[Sequence[int]], nodes: Sequence[Candidate], partitions: int, replication_factor: int
+) -> list[Assignment]:
+    """Return the placement that a client has chosen. `wanted` has the node ids of each new partition.
+
+    Raises InvalidArgument, or NotEnoughReplicas if no majority of a partition's replicas would be up.
+    """
+    if len(wanted) != partitions:
+        raise InvalidArgument(f"{len(wanted)} assignments for {partitions} new partitions", field="assignments")
+    by_id: dict[int, Candidate] = {node.id.node: node for node in nodes}
+    for ids in wanted:
+        if not len(ids) == len(by_id.keys() & ids) == replication_factor:
+            problem = f"each partition needs {replication_factor} different nodes out of {sorted(by_id)}"
+            raise InvalidArgument(problem, field="assignments")
+        eligible([by_id[node] for node in ids], replication_factor)
+    return [tuple(by_id[node].id for node in ids) for ids in wanted]
 
 
 def led_by(node: int, nodes: Sequence[Candidate], placed: Sequence[Assignment]) -> list[Assignment]:
@@ -236,9 +254,9 @@ def plan_transfers(
 ) -> list[Transfer]:
     """Return at most `limit` transfers to preferred leaders, sorted by group.
 
-    `leaders`: the known leaders. `in_sync`: the nodes whose replicas are in sync. A group that is missing from either
-    gets no transfer. `session_ms`: the age of each node's session. `resting`: groups that get no transfer now, because
-    a transfer is in progress or has just failed.
+    `leaders` has the known leaders, and `in_sync` the nodes whose replicas are in sync. A group that is missing from
+    either gets no transfer. `session_ms` is the age of each node's session. The groups in `resting` get no transfer
+    now, because one is in progress or has just failed.
     """
     transfers: list[Transfer] = []
     for group in sorted(image.groups):
@@ -284,8 +302,11 @@ def plan_voters(
     match_index: Mapping[ReplicaId, LogIndex],
     silent: Collection[ReplicaId] = (),
 ) -> MembershipPlan:
-    """Plan the next change of the controller group's configuration. `membership`: the present configuration, which is
-    committed. `match_index`: the last log index that each member has durably. `silent`: members that do not respond."""
+    """Plan the next change of the controller group's configuration.
+
+    `membership` is the current, committed configuration. `match_index` is the last log index that each member holds
+    durably, and `silent` has the members that do not respond.
+    """
     registered = frozenset(taken(node.id for node in image.nodes.values()))
     if missing := registered - membership.all:
         return MembershipPlan(Membership(membership.voters, learners=membership.learners | missing))

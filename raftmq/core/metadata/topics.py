@@ -28,8 +28,8 @@ from raftmq.core.metadata.events import (
     TopicDeleted,
 )
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
-from raftmq.core.metadata.placement import Candidate, eligible, led_by, place
-from raftmq.core.metadata.queue_groups import first_groups
+from raftmq.core.metadata.placement import Candidate, eligible, led_by, place, place_on
+from raftmq.core.metadata.queue_groups import find, first_groups
 from raftmq.core.raft.membership import majority
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownTopic
@@ -57,14 +57,14 @@ class TopicPolicy:
     partitions: int = 3
     replication_factor: int = 3
     min_in_sync_replicas: int = 0
-    """For topics that are created without this setting and without a replication factor. 0: the majority."""
+    """The default for topics created without this setting and without a replication factor. 0 means a majority."""
     max_batch_bytes: int = 1024 * 1024
     message_id_window_ms: int = 10 * 60 * 1000
     message_id_window_count: int = 10_000
     partitions_max: int = 10_000
     topics_total_max: int = 10_000
     partitions_total_max: int = 20_000
-    """The most partitions of all topics together."""
+    """The maximum number of partitions of all topics together."""
 
 
 @frozen
@@ -78,7 +78,9 @@ class CreateTopic:
     queue_groups: tuple[tuple[str, QueueSettings], ...] = ()
     """Created with the topic: name and settings of each."""
     leader: int = 0
-    """The node that is to lead all partitions, if it may get replicas. 0: leaders are spread."""
+    """The node that should lead all partitions, if it may get replicas. 0 spreads the leaders."""
+    assignments: Sequence[Sequence[int]] = ()
+    """The node ids of each partition. If it is empty, the controller chooses them."""
 
 
 @frozen
@@ -89,11 +91,13 @@ class AlterTopic:
     name: str
     changes: Mapping[str, Value] = field(default_factory=dict)
     partitions: int | None = None
-    """How many the topic is to have. The request is refused if the topic has more."""
+    """The new number of partitions. The request is rejected if the topic has more."""
     replication_factor: int | None = None
     """Cannot be altered: the request is refused if the topic has another number."""
     expected_version: int = 0
-    """The request is refused unless the topic has this version. 0: any version will do."""
+    """The request is rejected unless the topic has this version. 0 accepts any version."""
+    assignments: Sequence[Sequence[int]] = ()
+    """The node ids of each added partition. If it is empty, the controller chooses them."""
 
 
 def create_topic(
@@ -128,12 +132,15 @@ def create_topic(
         )
     _check_total(image, partitions, policy)
     candidates = _candidates(image)
-    placed = place(eligible(candidates, replicas, unreachable), partitions, replicas, image.loads)
-    placed = led_by(request.leader, candidates, placed)
+    if request.assignments:
+        placed = place_on(request.assignments, candidates, partitions, replicas)
+    else:
+        placed = place(eligible(candidates, replicas, unreachable), partitions, replicas, image.loads)
+        placed = led_by(request.leader, candidates, placed)
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
     if not request.queue_groups:
         return [created]
-    # The groups come first: to them all partitions are added ones, which they read from the first record on.
+    # The groups come first, so that they treat all partitions as added, and read them from the first record.
     return [*first_groups(image.replay(created), request.name, request.queue_groups), created]
 
 
@@ -159,14 +166,14 @@ def create_internal_topic(
 
 
 def _candidates(image: MetadataImage) -> list[Candidate]:
-    """The nodes that may get replicas: those that are not drained."""
+    """Return the nodes that may get replicas, which are those that are not drained."""
     return [Candidate(node.id, node.rack, node.fenced) for node in image.nodes.values() if not node.leaving]
 
 
 def _assigned(
     image: MetadataImage, placed: Sequence[Sequence[ReplicaId]], first: int = 0
 ) -> tuple[PartitionAssigned, ...]:
-    """New partitions, numbered from `first` on."""
+    """Return the events that assign new partitions, numbered from `first` on."""
     return tuple(
         PartitionAssigned(GroupId(image.next_group_id + number), PartitionId(first + number), tuple(replicas))
         for number, replicas in enumerate(placed)
@@ -204,7 +211,7 @@ def alter_topic(
     settings = with_defaults(replace(topic.settings, **changes), policy, topic.replicas)
     altered: list[Event] = [] if settings == topic.settings else [TopicAltered(topic.topic_id, settings)]
     wanted = len(topic.partitions) if request.partitions is None else request.partitions
-    return altered + _add_partitions(image, topic, wanted, policy, wall_ms, unreachable)
+    return altered + _add_partitions(image, topic, wanted, policy, wall_ms, unreachable, request.assignments)
 
 
 def _add_partitions(
@@ -214,6 +221,7 @@ def _add_partitions(
     policy: TopicPolicy,
     wall_ms: int,
     unreachable: Collection[NodeId],
+    assignments: Sequence[Sequence[int]],
 ) -> list[Event]:
     """Give `topic` as many partitions as `wanted`. The replicas of the new partitions are placed like those of a new
     topic; the partitions that are there stay on their nodes."""
@@ -225,10 +233,19 @@ def _add_partitions(
         )
     if wanted == present:
         return []
+    if topic.settings.sqs_settings and (group := find(image, topic.topic_id, "sqs")) and group.settings.ordered_by_key:
+        raise PreconditionFailed(
+            f"topic {topic.name} is an SQS FIFO queue: with more partitions, the records of other producers could "
+            "overtake earlier messages of their group",
+            field="partitions",
+        )
     check_range(wanted, 1, policy.partitions_max, "partitions")
     _check_total(image, wanted - present, policy)
-    nodes = eligible(_candidates(image), topic.replicas, unreachable)
-    placed = place(nodes, wanted - present, topic.replicas, image.loads)
+    if assignments:
+        placed = place_on(assignments, _candidates(image), wanted - present, topic.replicas)
+    else:
+        nodes = eligible(_candidates(image), topic.replicas, unreachable)
+        placed = place(nodes, wanted - present, topic.replicas, image.loads)
     return [PartitionsAdded(topic.topic_id, _assigned(image, placed, present), wall_ms)]
 
 
@@ -236,8 +253,10 @@ def with_defaults(
     settings: TopicSettings, policy: TopicPolicy, replicas: int, min_in_sync_replicas: int = 0
 ) -> TopicSettings:
     """Return `settings` with each 0 that stands for a default replaced by the cluster's default.
-    `min_in_sync_replicas`: the default of the setting of that name; 0: the majority of `replicas`. Raises
-    InvalidArgument."""
+
+    `min_in_sync_replicas` is the default of that setting, where 0 means a majority of `replicas`. Raises
+    InvalidArgument.
+    """
     defaults: dict[str, Any] = {
         option.name: getattr(policy, option.name, option.default)
         for option in TOPIC_SETTINGS

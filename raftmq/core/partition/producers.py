@@ -10,6 +10,10 @@ of the last one. A batch in the window is a duplicate, and the response gives th
 Everything here is a pure function of a producer's state, a batch and a log tick. The leader decides when it proposes
 (with the tick that the entry will carry), and every replica asserts the same decision when it applies.
 
+Kafka batches differ in two ways from cluster version 13 on (`Sequencing`): their sequences wrap around, and a producer
+that was forgotten may resume where it left off. The leader chooses the rules for each batch, and replicas assert the
+most permissive ones. These accept everything that the strict rules do, so older logs replay unchanged.
+
 A producer may have a transaction open: see ``transactions``. Its epoch then says which one, so a batch that comes late
 belongs to no later transaction.
 """
@@ -23,6 +27,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
+from raftmq.core.records.batch import Sequencing
+from raftmq.core.records.kafka import SEQUENCES
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, OutOfOrderSequence, UnknownProducer
 from raftmq.internal.v1 import storage_pb2
 
@@ -56,6 +62,8 @@ class SentBatch(Protocol):
     def count(self) -> int: ...
     @property
     def crc(self) -> int: ...
+    @property
+    def sequencing(self) -> Sequencing: ...
     @property
     def transaction(self) -> ProducerId:
         """The producer whose transaction the batch belongs to, or 0. That producer need not use sequences."""
@@ -200,7 +208,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     if batch.producer_id == 0:
         return APPEND
     if state is None:
-        if batch.first_sequence != 0:
+        if batch.first_sequence != 0 and batch.sequencing is not Sequencing.RESUMING:
             raise UnknownProducer(
                 f"producer {batch.producer_id} is not known here (any more); its sequence would begin at 0, "
                 f"not at {batch.first_sequence}"
@@ -209,7 +217,15 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     expected = state.next_sequence if batch.producer_epoch == state.epoch else 0
     if batch.first_sequence == expected:
         return APPEND
-    if batch.first_sequence > expected:
+    if batch.sequencing is Sequencing.STRICT:
+        is_repeated = batch.first_sequence < expected
+    elif batch.first_sequence == expected % SEQUENCES:
+        return APPEND
+    else:
+        # A lower sequence proves nothing here: it may precede the point at which the producer resumed.
+        remembered, _ = _of_epoch(state, batch.producer_epoch)
+        is_repeated = any(known.first_sequence == batch.first_sequence for known in remembered)
+    if not is_repeated:
         raise OutOfOrderSequence(
             f"producer {batch.producer_id} would go on with sequence {expected}, not {batch.first_sequence}",
             metadata={"expected_sequence": str(expected)},
@@ -236,7 +252,7 @@ def _not_ended(producer_id: ProducerId) -> NotReady:
 
 
 def advance(state: ProducerState | None, batch: SentBatch, placement: LogPosition) -> ProducerState:
-    """The state after an appended `batch` of an idempotent producer, or of a transaction."""
+    """Return the producer's state after an idempotent or transactional `batch` is appended."""
     before, last_end = _of_epoch(state, batch.producer_epoch)
     transaction = None if state is None else state.transaction
     if batch.transaction and (transaction is None or transaction.first_offset is None):
@@ -291,8 +307,6 @@ def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = F
 def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
     """Find the original of a batch whose sequence was used before. Raises InvalidArgument if the two differ."""
     where = "batch.header.first_sequence"
-    if batch.first_sequence + batch.count <= state.batches[0].first_sequence:
-        return Duplicate(state.batches[0], is_forgotten=True)
     for known in reversed(state.batches):
         if known.first_sequence == batch.first_sequence:
             if (known.count, known.crc) == (batch.count, batch.crc):
@@ -302,6 +316,8 @@ def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
                 f"{known.count} records with CRC-32C {known.crc:#010x}",
                 field=where,
             )
+    if batch.first_sequence + batch.count <= state.batches[0].first_sequence:
+        return Duplicate(state.batches[0], is_forgotten=True)
     raise InvalidArgument(
         f"sequences {batch.first_sequence} to {batch.first_sequence + batch.count - 1} of producer "
         f"{batch.producer_id} overlap batches that were divided differently",
@@ -326,7 +342,7 @@ class ProducerTable:
         return len(self._states)
 
     def __iter__(self) -> Iterator[tuple[ProducerId, ProducerState]]:
-        """Every producer with its state, by the log tick of its last use."""
+        """Iterate over the producers and their states, least recently used first."""
         return iter(self._states.items())
 
     def is_expired(self, state: ProducerState, log_tick: int) -> bool:
@@ -334,21 +350,21 @@ class ProducerTable:
         return log_tick - state.log_tick >= self.expiry_ms and state.transaction is None
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
-        """The state of a producer as it counts at `log_tick`."""
+        """Return the producer's state, or None if it is unknown or has expired at `log_tick`."""
         state = self._states.get(producer_id)
         return None if state is None or self.is_expired(state, log_tick) else state
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """See `decide`. `log_tick` is that of the entry which is to carry the batch."""
+        """Decide whether to append `batch` (see `decide`). `log_tick` is that of the entry that will carry it."""
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
     def put(self, producer_id: ProducerId, state: ProducerState) -> None:
-        """Set the state of a producer, which thereby is the last one used."""
+        """Set a producer's state, and mark it as the most recently used."""
         self._states.pop(producer_id, None)
         self._states[producer_id] = state
 
     def expire(self, log_tick: int) -> list[ProducerId]:
-        """Forget every producer that no longer counts at `log_tick`; returns them."""
+        """Remove and return the producers that have expired at `log_tick`."""
         expired: list[ProducerId] = []
         for producer_id, state in self._states.items():
             if log_tick - state.log_tick < self.expiry_ms:
@@ -384,7 +400,10 @@ class ProducerOverlay:
         return len(self._noted)
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """See ``producers.decide``. `log_tick` is that of the entry which is to carry the batch."""
+        """Decide whether to append `batch` (see ``producers.decide``).
+
+        `log_tick` is that of the entry that will carry it.
+        """
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
@@ -395,13 +414,15 @@ class ProducerOverlay:
             self._note(producer_id, state, placement.index)
 
     def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
-        """Entry `index` has been proposed, in which messages are acknowledged in the producer's transaction. It was
-        decided by ``joined`` that they may be."""
+        """Record that the proposed entry `index` acknowledges queue messages in the producer's transaction.
+
+        ``joined`` must have allowed that.
+        """
         state = joined(self.get(producer_id, log_tick), producer_id, epoch, log_tick)
         self._note(producer_id, state, index, shared=True)
 
     def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
-        """The end of a producer's transaction has been proposed as entry `index`."""
+        """Record that the producer's transaction marker was proposed as entry `index`."""
         self._note(producer_id, ended(self.get(producer_id, log_tick), epoch, log_tick, number), index)
 
     def _note(self, producer_id: ProducerId, state: ProducerState, index: LogIndex, *, shared: bool = False) -> None:
@@ -419,7 +440,7 @@ class ProducerOverlay:
                 del self._states[producer_id]
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
-        """The state of a producer once everything that was proposed is applied, as it counts at `log_tick`."""
+        """Return the producer's state at `log_tick`, as it will be once all proposed entries are applied."""
         noted = self._states.get(producer_id)
         if noted is None:
             return self._table.get(producer_id, log_tick)

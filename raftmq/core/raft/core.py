@@ -7,13 +7,14 @@ Roles decide, and change this state through the methods below, each of which kee
     truncate       never at or below the commit index; configurations are rolled back
     commit_to      the commit index never falls, never passes the end of the log
 
-The outbox is what the next ``Ready`` is made of.
+The outbox is what the next ``Ready`` is made of. Every method that adds to it, or that changes the hard state, role,
+leader or suspicion, also sets ``has_output``, so the host learns in one step whether there is a Ready to take.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -23,7 +24,7 @@ from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.log_terms import Durability, LogTerms
 from raftmq.core.raft.membership import MembershipLog
 from raftmq.core.raft.messages import AppendReply, Message, ReadGrant
-from raftmq.core.raft.types import Entry, HardState, InitialState, Membership, Role, SnapshotMeta
+from raftmq.core.raft.types import Entry, HardState, InitialState, Role, SnapshotMeta
 
 if TYPE_CHECKING:
     from raftmq.core.raft.node import Transitions
@@ -31,28 +32,18 @@ if TYPE_CHECKING:
 LONG_AGO = Tick(-(2**62))
 
 
-@dataclass(slots=True)
 class PendingReady:
-    """The work that accumulates until the host takes the next Ready."""
+    """The work that accumulates until the host takes the next Ready. Most of it is rare, and has a default here."""
 
-    entries: list[Entry] = field(default_factory=list)
     truncate_from: LogIndex | None = None
     snapshot: SnapshotMeta | None = None
-    send_now: list[Message] = field(default_factory=list)
-    send_after_persist: list[Message] = field(default_factory=list)
-    reads: list[ReadGrant] = field(default_factory=list)
-    reads_failed: list[int] = field(default_factory=list)
+    send_now: tuple[Message, ...] = ()
+    send_after_persist: tuple[Message, ...] = ()
+    reads: tuple[ReadGrant, ...] = ()
+    reads_failed: tuple[int, ...] = ()
 
-    def __bool__(self) -> bool:
-        return bool(
-            self.entries
-            or self.truncate_from is not None
-            or self.snapshot is not None
-            or self.send_now
-            or self.send_after_persist
-            or self.reads
-            or self.reads_failed
-        )
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
 
 
 QUICK_ELECTIONS = 8
@@ -78,8 +69,12 @@ class Core:
         self.now = now
         self.rng = rng
         self.hard_state = restored.hard_state
+        self.term = restored.hard_state.term
+        """The term of ``hard_state``."""
         self.log = LogTerms(restored.start_index, restored.start_term, restored.last_index, restored.runs)
         self.memberships = MembershipLog(restored.memberships)
+        self.membership = self.memberships.current
+        """The configuration in force."""
         # Invariant: applied <= commit <= log.last, and neither ever falls.
         self.commit_index = restored.commit_index
         self.applied_index = restored.applied_index
@@ -90,13 +85,15 @@ class Core:
         self.terms_refused = 0
         """The number of messages dropped for a term that no correct cluster can have reached."""
         self.heard_commit: LogIndex | None = None
-        """The highest commit index that a leader has named to this process, whether the log reaches so far or not."""
+        """The highest commit index that a leader has sent to this process, even if it is beyond the local log."""
         self.leader: ReplicaId | None = None
         self.led_until = LONG_AGO
         """The last tick at which the term of the log's last entry is known to have had its leader."""
         self.snapshot_ordered_in: tuple[Term, int] = (Term(0), 0)
-        """The term of the last order to install a snapshot, and its admission."""
+        """The term and the ``admission`` number of the last InstallSnapshot."""
         self.outbox = PendingReady()
+        self.has_output = False
+        """Whether the next Ready has work, or reports another hard state, role, leader or suspicion."""
         self._handed_out = restored.last_index  # the end of the log as the host knows it
         self._last_contact = last_contact
         self._campaign_allowed = campaign_allowed
@@ -105,7 +102,7 @@ class Core:
         self._timer_start = now
         self._timer_length = 0
         self._quick_elections = 0
-        """How many more timers are drawn short: the leader is known to be gone, and no other has been heard yet."""
+        """The number of elections left that use a short timeout, because the leader is dead and no new one is known."""
         self.draw_timer()
         self.role: RoleBehaviour
         self.roles: Transitions
@@ -113,26 +110,21 @@ class Core:
     # -- identity ------------------------------------------------------------------------------------------------
 
     @property
-    def term(self) -> Term:
-        return self.hard_state.term
-
-    @property
-    def membership(self) -> Membership:
-        return self.memberships.current
-
-    @property
     def may_campaign(self) -> bool:
         """Whether this replica may start an election: it is a voter, and is not suspect.
 
-        That includes a voter that its newest configuration removes, as long as that is not known to be committed: no
-        replica but it may hold that entry, and no other log may then be as up to date (dissertation, section 4.2.2). It
-        does not count itself, because votes are counted by the newest configuration.
+        This includes a voter that the newest configuration removes, until that configuration is known to be committed.
+        The voter may be the only replica with that entry, and then no other log is as up to date (dissertation, section
+        4.2.2). It does not count its own vote, because votes are counted by the newest configuration.
         """
-        in_doubt = self.memberships.since(self.commit_index)
-        return not self.suspect and any(self.me in membership.all_voters for membership in in_doubt)
+        if self.suspect:
+            return False
+        return self.me in self.membership.voters or any(
+            self.me in membership.all_voters for membership in self.memberships.since(self.commit_index)
+        )
 
     def others(self, members: frozenset[ReplicaId]) -> list[ReplicaId]:
-        """`members` without this replica, in an order that is the same everywhere."""
+        """Return `members` without this replica, in a deterministic order."""
         return sorted(members - {self.me})
 
     # -- term and vote -------------------------------------------------------------------------------------------
@@ -141,26 +133,43 @@ class Core:
         """Enter a higher term. Unsent replies to appends of an older term are dropped, since they are of no use."""
         assert term > self.term, f"term would fall from {self.term} to {term}"
         self.merge_leader_contact()  # the timer runs from there, and who led is forgotten now
-        self.hard_state = HardState(term, vote)
+        self.hard_state, self.term = HardState(term, vote), term
         self.leader = None
-        replies = self.outbox.send_after_persist
-        replies[:] = [m for m in replies if not (isinstance(m, AppendReply) and m.term < term)]
+        self.outbox.send_after_persist = tuple(
+            m for m in self.outbox.send_after_persist if not (isinstance(m, AppendReply) and m.term < term)
+        )
+        self.has_output = True
 
     def vote_for(self, candidate: ReplicaId) -> None:
         assert self.hard_state.vote in (None, candidate), "one vote a term"
         self.hard_state = HardState(self.term, candidate)
+        self.has_output = True
+
+    def set_suspect(self, suspect: bool) -> None:
+        self.suspect = suspect
+        self.has_output = True
+
+    def set_role(self, role: RoleBehaviour) -> None:
+        self.role.retire()
+        if role.role is not self.role.role:
+            self.has_output = True
+        self.role = role
 
     # -- log -----------------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:
         self.log.append(entry.index, entry.term)
         self.outbox.entries.append(entry)
+        self.has_output = True
         if entry.membership is not None:
             self.memberships.append(entry.index, entry.membership)
-            self.role.membership_changed()
+            self._membership_changed()
 
     def truncate(self, index: LogIndex) -> None:
-        """Remove what conflicts with the leader's log. Raises HistoryConflict where that is committed."""
+        """Remove the entries that conflict with the leader's log.
+
+        Raises HistoryConflict if one of them is committed.
+        """
         if index <= self.commit_index:
             raise HistoryConflict(f"conflict at {index}, but {self.commit_index} is committed")
         self.log.truncate(index)
@@ -169,14 +178,13 @@ class Core:
         if index <= self._handed_out:
             self.outbox.truncate_from = index
             self._handed_out = LogIndex(index - 1)
+            self.has_output = True
         if self.memberships.truncate(index):
-            self.role.membership_changed()
+            self._membership_changed()
 
-    def take_entries(self) -> tuple[Entry, ...]:
-        """What is to be appended to the host's log now."""
-        entries, self.outbox.entries = tuple(self.outbox.entries), []
-        self._handed_out = self.log.last
-        return entries
+    def _membership_changed(self) -> None:
+        self.membership = self.memberships.current
+        self.role.membership_changed()
 
     def commit_to(self, index: LogIndex) -> None:
         assert self.commit_index <= index <= self.log.last, f"commit {self.commit_index} -> {index}"
@@ -188,17 +196,19 @@ class Core:
         self.memberships.drop_below(index)
 
     def completed(self, meta: SnapshotMeta) -> SnapshotMeta:
-        """`meta` with the configuration in force, where its sender did not know it.
+        """Return `meta`, with the configuration filled in if its sender did not know it.
 
-        A replica that was created as a newcomer, without one, has read the whole log since: if that holds no
-        configuration up to ``meta.index``, the one that the group was created with is still in force there. Replicas
-        that were there at the time know it; other newcomers learn the next one from the log, like the sender did.
+        A sender that joined the group without a configuration has since read the whole log. If the log holds no
+        configuration up to ``meta.index``, the group's initial one is still in force there. The original replicas know
+        it. Other new members learn the next one from the log, as the sender did.
         """
         return meta if meta.membership.voters else replace(meta, membership=self.memberships.oldest)
 
     def install(self, meta: SnapshotMeta, log: LogTerms | None) -> bool:
-        """A snapshot took the place of the log up to ``meta.index``; `log`: the entries that came with it.
-        Returns False when it came too late."""
+        """Replace the log up to ``meta.index`` with a snapshot, and return False if the snapshot is no longer needed.
+
+        `log` describes the entries that came with it.
+        """
         if not self.wants_snapshot(meta):
             return False
         meta = self.completed(meta)
@@ -214,17 +224,21 @@ class Core:
         self._handed_out = meta.index
         self.memberships.reset(meta.index, meta.membership)
         self.commit_index = self.applied_index = meta.index
-        self.role.membership_changed()
+        self._membership_changed()
         return True
 
     def wants_snapshot(self, meta: SnapshotMeta) -> bool:
-        """Whether installing would lead forward. Not when the log holds its last entry: committing suffices."""
+        """Return whether the snapshot would advance this replica.
+
+        If the log holds its last entry, committing suffices.
+        """
         return meta.index > self.commit_index and not self.log.matches(meta.index, meta.term)
 
     # -- time and leader -----------------------------------------------------------------------------------------
 
     def advance_clock(self, now: Tick) -> None:
-        self.now = max(self.now, now)
+        if now > self.now:
+            self.now = now
 
     def draw_timer(self) -> None:
         """Restart the election timer with a new random length (Raft, section 5.2)."""
@@ -240,26 +254,29 @@ class Core:
 
     @property
     def election_timeout(self) -> int:
-        """The configured one, or what the host finds that the leader, or a majority, needs now: see ``RaftConfig``."""
-        least = self.config.election_timeout
-        if self._adaptive_timeout is None:
-            return least
-        return max(least, self._adaptive_timeout(None if self.leader == self.me else self.leader))
+        """The configured election timeout, or the host's adaptive timeout for the leader or a majority.
+
+        See ``RaftConfig``.
+        """
+        return self.stretched(self.config.election_timeout)
 
     def stretched(self, ticks: int) -> int:
         """Scale `ticks` by the ratio of the adaptive election timeout to the configured one."""
-        least, timeout = self.config.election_timeout, self.election_timeout
-        return ticks if timeout == least else ticks * timeout // least
+        if self._adaptive_timeout is None:
+            return ticks
+        least, leader = self.config.election_timeout, self.leader
+        timeout = self._adaptive_timeout(None if leader == self.me else leader)
+        return ticks if timeout <= least else ticks * timeout // least
 
     def _start_timer(self, timeout: int) -> None:
         self._timer_start, self._timer_length = self.now, timeout + self.rng.randrange(timeout)
 
     def lost_leader(self, turn: int) -> None:
-        """The leader is gone for certain: ask for votes soon, and soon again if an election comes to nothing.
+        """Shorten the election timer for the next few elections, because the leader is known to be dead.
 
-        The voters that are left do so one after the other, lest they take each other's votes. An election that is lost
-        all the same would otherwise cost a full timeout, although there is no leader to wait for. After some tries the
-        usual pace is better: then it is not bad luck that keeps the group from electing.
+        The remaining voters campaign one after another to avoid a split vote. A lost election would otherwise cost a
+        full timeout, although there is no leader to wait for. After a few attempts the normal timeout applies again,
+        since the failures are then unlikely to be chance.
         """
         if self.leader in (None, self.me):
             return
@@ -280,8 +297,9 @@ class Core:
         return self._timer_length >= self.config.election_timeout
 
     def heard_leader(self, leader: ReplicaId) -> None:
-        """A message of the present term's leader arrived: the election timer starts over."""
-        self.leader = leader
+        """Record a message from the current term's leader, and restart the election timer."""
+        if leader != self.leader:
+            self.leader, self.has_output = leader, True
         self._quick_elections = 0
         self._leader_seen = self._timer_start = self.now
         self._note_led(self.now)
@@ -296,18 +314,18 @@ class Core:
             self.draw_timer()
 
     def elected(self) -> None:
-        """This replica leads."""
-        self.leader = self.me
+        """Record that this replica has become the leader."""
+        self.leader, self.has_output = self.me, True
         self._quick_elections = 0
 
     def forget_leader(self) -> None:
         if self.leader is not None:
             self._note_led(self.now if self.leader == self.me else self.host_contact(self.leader))
-        self.leader = None
+            self.leader, self.has_output = None, True
         self._leader_seen = LONG_AGO
 
     def merge_leader_contact(self) -> Tick:
-        """When the leader was last known alive, by what the core saw and what the host knows."""
+        """Merge the host's last contact with the leader into the core's, and return the later of the two ticks."""
         if self.leader is None:
             return LONG_AGO
         self._leader_seen = max(self._leader_seen, self.host_contact(self.leader))
@@ -316,8 +334,8 @@ class Core:
         return self._leader_seen
 
     def _note_led(self, at: Tick) -> None:
-        if self.log.last_term == self.term:
-            self.led_until = max(self.led_until, at)
+        if self.log.last_term == self.term and at > self.led_until:
+            self.led_until = at
 
     def campaign_allowed(self) -> bool:
         """Return whether the host allows an election now."""
@@ -331,18 +349,34 @@ class Core:
     # -- outbox --------------------------------------------------------------------------------------------------
 
     def take_outbox(self) -> PendingReady:
+        """Hand the outbox over to the host, which appends its entries to the log."""
         outbox, self.outbox = self.outbox, PendingReady()
+        self._handed_out = self.log.last
+        self.has_output = False
         return outbox
 
     def send_now(self, message: Message) -> None:
-        self.outbox.send_now.append(message)
+        self.outbox.send_now += (message,)
+        self.has_output = True
 
     def send_after_persist(self, message: Message) -> None:
-        self.outbox.send_after_persist.append(message)
+        self.outbox.send_after_persist += (message,)
+        self.has_output = True
+
+    def order_snapshot(self, meta: SnapshotMeta) -> None:
+        self.outbox.snapshot = meta
+        self.has_output = True
+
+    def end_reads(self, granted: Sequence[ReadGrant] = (), failed: Sequence[int] = ()) -> None:
+        """Report reads that a quorum has confirmed, and reads that never will be confirmed."""
+        if granted or failed:
+            self.outbox.reads += tuple(granted)
+            self.outbox.reads_failed += tuple(failed)
+            self.has_output = True
 
 
 Handlers = Mapping[type[Message], Callable[[Any, Any], None]]
-"""What a role does with each kind of message: its methods, called with the role and the message."""
+"""Maps each message type to the role's method that handles it."""
 
 
 class RoleBehaviour:
@@ -365,7 +399,7 @@ class RoleBehaviour:
         self.core = core
 
     def step(self, message: Message) -> None:
-        """Take a message of the present term. What the role has no handler for is stale, and dropped."""
+        """Handle a message of the current term. A message that the role has no handler for is stale, and is dropped."""
         handler = self.handlers.get(type(message))
         if handler is not None:
             handler(self, message)
@@ -378,18 +412,21 @@ class RoleBehaviour:
         return None
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Replicas that the host heard of at `since` or later: as long as it hears of all of them again within every
-        election timeout, ``tick`` would do nothing. Empty: there is something else that time alone brings about."""
+        """Return the replicas whose liveness is the only reason to tick, or [] if there are other reasons.
+
+        The host has heard from each at `since` or later. As long as it hears from all of them within every election
+        timeout, ``tick`` would do nothing.
+        """
         return []
 
     def persisted(self) -> None:
-        """More of the log, or a newer hard state, is durable."""
+        """React to more of the log, or a newer hard state, becoming durable."""
 
     def membership_changed(self) -> None:
-        """A configuration came into force, or was rolled back."""
+        """React to a configuration that took effect or was rolled back."""
 
     def asked_for_vote(self, candidate: ReplicaId) -> None:
-        """`candidate` believes that there is no leader."""
+        """React to a vote request, which shows that `candidate` knows of no leader."""
 
     def retire(self) -> None:
-        """The role ends: give up what waits in it."""
+        """Fail the role's pending work, because the role is ending."""

@@ -1,7 +1,7 @@
-"""A leader: orders appends, commits what a quorum holds, confirms reads (Raft, sections 5.3, 5.4, 6, 8).
+"""The leader role, which replicates and commits entries and confirms reads (Raft, sections 5.3, 5.4, 6 and 8).
 
-Its own disk is a voter like any other: its match index is what ``persisted`` reported. Appends may leave
-before that (dissertation, section 10.2.1), so a follower's disk may well be first.
+The leader's own disk is a voter like any other, whose match index is what ``persisted`` reported. Appends may be sent
+before that (dissertation, section 10.2.1), so a follower may persist an entry first.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftmq.core.raft.errors import MembershipRefused, NotLeader, TooMuchUncommi
 from raftmq.core.raft.membership import first_step, leave, quorum_value
 from raftmq.core.raft.messages import AppendReply, HeartbeatReply, ReadGrant, TimeoutNow
 from raftmq.core.raft.progress import ProgressTracker
-from raftmq.core.raft.types import Entry, EntryKind, Membership, Role
+from raftmq.core.raft.types import Entry, EntryKind, Membership, Role, earlier
 
 
 @frozen
@@ -34,39 +34,35 @@ class ReadRounds:
     number n has thereby confirmed every round up to n. Numbers only rise within a term and answers carry the term, so
     an answer to an older round, to a retry, or from another term can never confirm a newer request.
 
-    Nothing is asked before an entry of the leader's own term is committed: until then its commit index may be behind
-    what an earlier leader has already acknowledged.
+    No round starts before an entry of the leader's own term is committed, because until then its commit index may be
+    behind what an earlier leader has acknowledged.
 
     An instance serves one term. It holds the requests that wait for a round, and the rounds that wait for a quorum.
     """
 
-    __slots__ = ("_requests", "_rounds", "newest")
+    __slots__ = ("_rounds", "newest", "requests")
 
     def __init__(self) -> None:
         self.newest = 0
-        self._requests: list[int] = []
+        self.requests: list[int] = []
         self._rounds: deque[_Round] = deque()
-
-    @property
-    def has_requests(self) -> bool:
-        return bool(self._requests)
 
     @property
     def unconfirmed(self) -> bool:
         return bool(self._rounds)
 
     def request(self, request_id: int) -> None:
-        self._requests.append(request_id)
+        self.requests.append(request_id)
 
     def begin(self, commit_index: LogIndex) -> int:
         """Open a round for every request so far; they may be answered from `commit_index` on."""
         self.newest += 1
-        self._rounds.append(_Round(self.newest, commit_index, tuple(self._requests)))
-        self._requests.clear()
+        self._rounds.append(_Round(self.newest, commit_index, tuple(self.requests)))
+        self.requests.clear()
         return self.newest
 
     def confirm(self, number: int) -> list[ReadGrant]:
-        """A quorum has answered round `number` or a later one."""
+        """Return the reads that are granted now that a quorum has answered round `number` or a later one."""
         granted: list[ReadGrant] = []
         while self._rounds and self._rounds[0].number <= number:
             done = self._rounds.popleft()
@@ -74,15 +70,15 @@ class ReadRounds:
         return granted
 
     def abandon(self) -> list[int]:
-        """Leadership is lost: every request that was not answered."""
-        waiting = [request for done in self._rounds for request in done.requests] + self._requests
+        """Remove and return all unanswered read requests, because leadership is lost."""
+        waiting = [request for done in self._rounds for request in done.requests] + self.requests
         self._rounds.clear()
-        self._requests = []
+        self.requests = []
         return waiting
 
 
 ALWAYS = 2**62
-"""What this replica counts for in quorums over contacts and read rounds: it always agrees with itself."""
+"""The leader's own value in quorums over contact times and read rounds, since it always agrees with itself."""
 
 
 class Leader(RoleBehaviour):
@@ -94,14 +90,17 @@ class Leader(RoleBehaviour):
         super().__init__(core)
         core.elected()
         self.replication = ProgressTracker(core)
+        self.voter_matches: dict[ReplicaId, LogIndex] = {}
+        """The ``match_index`` of each voter, sorted by voter. It changes with a sync, a reply or the configuration."""
         self.reads = ReadRounds()
         self.transfer_target: ReplicaId | None = None
         self.has_appends = False
-        """Something may have become available from ``next_append`` since the last Ready."""
+        """Something may have become available from ``next_append`` since the host last found append targets."""
         self._transfer_until = core.now
         self._first_index = LogIndex(core.log.last + 1)  # this term's no-op
         self._uncommitted: deque[tuple[LogIndex, int]] = deque()
         self._uncommitted_bytes = 0
+        self._has_other_voters = False
         self._heartbeat_at = core.now
         self._quorum_until = Tick(core.now + core.election_timeout)
 
@@ -134,7 +133,7 @@ class Leader(RoleBehaviour):
 
     @property
     def commits_own_term(self) -> bool:
-        """Its no-op is committed, and with it everything that earlier leaders have committed."""
+        """Whether the leader's no-op is committed, and with it everything that earlier leaders committed."""
         return self.core.commit_index >= self._first_index
 
     @property
@@ -149,20 +148,29 @@ class Leader(RoleBehaviour):
         return progress.match_index if progress is not None else LogIndex(0)
 
     def persisted(self) -> None:
-        self._advance_commit()
+        self._matched(self.core.me, self.core.durability.index)
+
+    def _matched(self, member: ReplicaId, index: LogIndex) -> None:
+        """Record that `member` durably holds the log up to `index`."""
+        if member in self.voter_matches:
+            self.voter_matches[member] = index
+        if self.core.commit_index < self.core.log.last:
+            self._advance_commit()
 
     def _advance_commit(self) -> None:
         """Commit what a quorum holds, if it ends with an entry of this term: an older one may still be
         overwritten, however many replicas hold it (section 5.4.2, figure 8)."""
         core = self.core
-        reached = quorum_value(core.membership, self.match_index)
-        if reached is None or reached <= core.commit_index or not core.log.matches(LogIndex(reached), core.term):
+        reached = quorum_value(core.membership, self.voter_matches.__getitem__)
+        if reached is None or reached <= core.commit_index or core.log.term_at(LogIndex(reached)) != core.term:
             return
         core.commit_to(LogIndex(reached))
         self.replication.committed()
         while self._uncommitted and self._uncommitted[0][0] <= reached:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
         self.has_appends = True
+        if self.reads.requests:  # they may have waited for the term's first commit
+            core.has_output = True
         self._configuration_committed()
 
     # -- membership ----------------------------------------------------------------------------------------------
@@ -181,10 +189,12 @@ class Leader(RoleBehaviour):
 
     def membership_changed(self) -> None:
         self.replication.membership_changed()
+        self.voter_matches = {voter: self.match_index(voter) for voter in self.core.membership.voters_in_order}
+        self._has_other_voters = bool(self.voter_matches.keys() - {self.core.me})
         self._confirm_reads()  # a quorum of the new configuration may have answered already
 
     def _configuration_committed(self) -> None:
-        """Leave a joint configuration as soon as it is committed; go when committed out of the group."""
+        """Leave a joint configuration once it is committed, and step down once this replica's removal is committed."""
         core = self.core
         if core.memberships.current_index > core.commit_index:
             return
@@ -195,8 +205,11 @@ class Leader(RoleBehaviour):
             self._depart()
 
     def _depart(self) -> None:
-        """Removed, and the removal is committed (section 6). The voter that holds most of the log is asked to
-        take over at once; if it cannot, the rest elect a leader when their timers run out."""
+        """Step down after this replica's removal is committed (section 6).
+
+        The voter with the longest log is asked to take over at once. If it cannot, the others elect a leader when their
+        timers expire.
+        """
         core = self.core
         best = max(core.membership.voters, key=lambda voter: (self.match_index(voter), voter))
         core.send_now(TimeoutNow(core.me, best, core.term))
@@ -232,13 +245,15 @@ class Leader(RoleBehaviour):
 
     def read_index(self, request_id: int) -> None:
         self.reads.request(request_id)
+        if self.commits_own_term:
+            self.core.has_output = True  # the next Ready begins a round
 
     @property
     def read_round_due(self) -> bool:
-        return self.reads.has_requests and self.commits_own_term
+        return bool(self.reads.requests) and self.commits_own_term
 
     def begin_read_round(self) -> None:
-        """One round for everything that was asked since the last one."""
+        """Start one heartbeat round for all reads that were requested since the last round."""
         self.replication.heartbeat(self.reads.begin(self.core.commit_index))
         self._heartbeat_at = self.core.now
         self._confirm_reads()
@@ -246,7 +261,7 @@ class Leader(RoleBehaviour):
     def _confirm_reads(self) -> None:
         confirmed = quorum_value(self.core.membership, self._round_acked)
         if confirmed is not None:
-            self.core.outbox.reads.extend(self.reads.confirm(confirmed))
+            self.core.end_reads(granted=self.reads.confirm(confirmed))
 
     def _round_acked(self, member: ReplicaId) -> int:
         if member == self.core.me:
@@ -276,7 +291,7 @@ class Leader(RoleBehaviour):
         if progress.accepted(reply.match_index, core.log.start, core.now):
             if reply.source == self.transfer_target:
                 self._hand_over()
-            self._advance_commit()
+            self._matched(reply.source, reply.match_index)
 
     def on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         progress = self.replication.get(reply.source)
@@ -289,7 +304,7 @@ class Leader(RoleBehaviour):
     handlers: ClassVar[Handlers] = {AppendReply: on_append_reply, HeartbeatReply: on_heartbeat_reply}
 
     def asked_for_vote(self, candidate: ReplicaId) -> None:
-        """A member that looks for a leader does not know that there is one: it gets a message at once."""
+        """Contact a member that asks for votes at once, since it does not know that there is a leader."""
         progress = self.replication.get(candidate)
         if progress is not None:
             progress.poke()
@@ -321,13 +336,15 @@ class Leader(RoleBehaviour):
             self.has_appends = True
 
     def _has_quorum(self) -> bool:
-        """Whether a quorum answered within the last election timeout; a leader without one steps down, so that
-        the other side of a partition is not alone in knowing (dissertation, section 6.2)."""
+        """Return whether a quorum responded within the last election timeout.
+
+        A leader without one steps down (CheckQuorum; dissertation, section 6.2).
+        """
         core = self.core
         heard = quorum_value(core.membership, self._last_contact)
         if heard is None:
             return False
-        # It is heard at every moment where this replica is the only voter, which it need not be for the whole term.
+        # A sole voter always counts as heard, but this replica need not stay the sole voter for the whole term.
         self._quorum_until = Tick(min(heard, core.now) + core.election_timeout)
         return core.now < self._quorum_until
 
@@ -353,28 +370,26 @@ class Leader(RoleBehaviour):
     def deadline(self) -> Tick | None:
         """Return the earlier of the next pending work and the time at which the quorum would be lost."""
         due = self._work_due()
-        if self.core.membership.all_voters - {self.core.me}:
-            due.append(self._quorum_until)
-        return min(due, default=None)
+        if self._has_other_voters and (due is None or self._quorum_until < due):
+            return self._quorum_until
+        return due
 
-    def _work_due(self) -> list[Tick]:
-        """Return the deadlines of the next heartbeat or repeated read round, retry, and end of a transfer."""
-        core, retry_at = self.core, self.replication.retry_at()
-        due = [] if retry_at is None else [retry_at]
+    def _work_due(self) -> Tick | None:
+        """Return the earliest deadline of a retry, a transfer, and the next heartbeat or repeated read round."""
+        core, due = self.core, self.replication.retry_at()
         if self.transfer_target is not None:
-            due.append(self._transfer_until)
-        heartbeats = core.config.group_heartbeats and core.membership.all - {core.me}
-        if heartbeats or self.reads.unconfirmed:
-            due.append(Tick(self._heartbeat_at + core.config.heartbeat_interval))
+            due = earlier(due, self._transfer_until)
+        if self.reads.unconfirmed or (core.config.group_heartbeats and core.membership.all - {core.me}):
+            due = earlier(due, Tick(self._heartbeat_at + core.config.heartbeat_interval))
         return due
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         core = self.core
-        if self._work_due() or self.replication.snapshot_due:
+        if self._work_due() is not None or self.replication.snapshot_due:
             return []
         heard = {member for member in core.others(core.membership.all_voters) if core.host_contact(member) >= since}
         has_quorum = quorum_value(core.membership, lambda member: member == core.me or member in heard)
         return sorted(heard) if has_quorum else []
 
     def retire(self) -> None:
-        self.core.outbox.reads_failed.extend(self.reads.abandon())
+        self.core.end_reads(failed=self.reads.abandon())

@@ -1,6 +1,6 @@
-"""The log as the core knows it: which term each index has. No entries, no sizes, no payloads.
+"""The core's view of the log, which holds only the term of each index and no entries.
 
-Terms never fall along a log, so a handful of *runs* (term, first index) says all there is:
+Terms never decrease along a log, so a few *runs* of (term, first index) describe it completely:
 
     index   start-1 | start ...                         last
     term        2   |   2   2   2   4   4   4   4   7   7
@@ -21,9 +21,9 @@ from raftmq.common.ids import LogIndex, Term
 
 
 class LogTerms:
-    """Term runs over ``start`` .. ``last``; empty when ``last == start - 1``."""
+    """The terms of the entries from ``start`` to ``last``, run-length encoded. It is empty if ``last == start - 1``."""
 
-    __slots__ = ("_firsts", "_terms", "last", "start", "start_term")
+    __slots__ = ("_firsts", "_terms", "last", "last_term", "start", "start_term")
 
     def __init__(
         self,
@@ -43,17 +43,15 @@ class LogTerms:
         assert not self._firsts or (self._firsts[0] == start and self._firsts[-1] <= last)
         assert all(a < b for a, b in zip(self._firsts, self._firsts[1:], strict=False))
         assert all(a < b for a, b in zip([start_term - 1, *self._terms], self._terms, strict=False))
-
-    @property
-    def last_term(self) -> Term:
-        return self._terms[-1] if self._terms else self.start_term
+        self.last_term = self._terms[-1] if self._terms else start_term
+        """The term of the entry at ``last``."""
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """The term of the entry at `index`, from ``start - 1`` to ``last``; None outside."""
-        if index == self.start - 1:
-            return self.start_term
-        if not self.start <= index <= self.last:
-            return None
+        """Return the term of the entry at `index`, or None unless `index` is between ``start - 1`` and ``last``."""
+        if index >= self.last:
+            return self.last_term if index == self.last else None
+        if index < self.start:
+            return self.start_term if index == self.start - 1 else None
         return self._terms[bisect_right(self._firsts, index) - 1]
 
     def matches(self, index: LogIndex, term: Term) -> bool:
@@ -61,16 +59,17 @@ class LogTerms:
         return self.term_at(index) == term
 
     def is_up_to_date(self, last_index: LogIndex, last_term: Term) -> bool:
-        """Whether a log that ends so is at least as up to date as this one (Raft, section 5.4.1)."""
+        """Return whether a log with this last entry is at least as up to date as this one (Raft, section 5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last)
 
     def append(self, index: LogIndex, term: Term) -> None:
         """Add the entry at `index`, which must be the next one, and whose term must not be lower."""
         assert index == self.last + 1, f"append at {index} after {self.last}"
         assert term >= self.last_term, f"term {term} after {self.last_term}"
-        if not self._terms or term > self._terms[-1]:
+        if term > self.last_term or not self._terms:
             self._terms.append(term)
             self._firsts.append(index)
+            self.last_term = term
         self.last = index
 
     def truncate(self, index: LogIndex) -> None:
@@ -80,6 +79,7 @@ class LogTerms:
         while self._firsts and self._firsts[-1] > self.last:
             self._firsts.pop()
             self._terms.pop()
+        self.last_term = self._terms[-1] if self._terms else self.start_term
 
     def compact(self, start: LogIndex) -> None:
         """Forget every entry below `start`; at most ``last + 1``. Does nothing when they are gone already."""
@@ -98,20 +98,12 @@ class LogTerms:
     def reset(self, index: LogIndex, term: Term) -> None:
         """Start over, empty, after a snapshot that ends with (`index`, `term`)."""
         self.start, self.start_term, self.last = LogIndex(index + 1), term, index
+        self.last_term = term
         self._firsts, self._terms = [], []
 
-    def runs_between(self, first: LogIndex, last: LogIndex) -> tuple[tuple[Term, LogIndex], ...]:
-        """The runs that cover `first` .. `last`; the first of them is cut to begin at `first`."""
-        if last < first:
-            return ()
-        assert self.start <= first <= last <= self.last, f"{first}..{last} of {self.start}..{self.last}"
-        low = bisect_right(self._firsts, first) - 1
-        high = bisect_right(self._firsts, last)
-        firsts = [first, *self._firsts[low + 1 : high]]
-        return tuple(zip(self._terms[low:high], firsts, strict=True))
-
     def conflict_hint(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
-        """The largest index at or below `index` where a log with `term` at `index` may still agree with this one.
+        """Return the largest index up to `index`, with its term, where a log with `term` at `index` may still agree
+        with this one.
 
         Terms never fall along a log, so the other log has nothing above `term` at or below `index`: wherever
         this log has a higher term there, the two differ, and whole runs are skipped at once (Raft, end of
@@ -135,7 +127,7 @@ class _Mark:
     durable_to: LogIndex
     """The index that the mark vouches for. Invariant: it is <= index, and no truncation has touched it since."""
     count: int = 1
-    """How many Readies in a row had this very mark (an idle group must not gather marks)."""
+    """The number of consecutive Readies with this mark. Counting keeps an idle group from accumulating marks."""
 
 
 class Durability:
@@ -176,7 +168,7 @@ class Durability:
         return len(self._in_flight)
 
     def issue(self, term: Term, last: LogIndex) -> None:
-        """A Ready goes out with this mark."""
+        """Record that a Ready was issued with this persistence mark."""
         newest = self._in_flight[-1] if self._in_flight else None
         if newest is not None and (newest.term, newest.index, newest.durable_to) == (term, last, last):
             newest.count += 1
@@ -184,14 +176,14 @@ class Durability:
             self._in_flight.append(_Mark(term, last, last))
 
     def withdraw(self) -> None:
-        """The mark that was issued last will not come back."""
+        """Withdraw the most recent mark, which the host will not report as persisted."""
         newest = self._in_flight[-1]
         newest.count -= 1
         if newest.count == 0:
             self._in_flight.pop()
 
     def truncated(self, index: LogIndex) -> None:
-        """Entries at or after `index` have left the log: no mark issued so far speaks for them any more."""
+        """Record that entries from `index` on were truncated, so that no mark issued so far vouches for them."""
         kept = LogIndex(index - 1)
         self.index = min(self.index, kept)
         for mark in self._in_flight:
@@ -199,19 +191,23 @@ class Durability:
 
     def persisted(self, term: Term, index: LogIndex) -> bool:
         """Record that a mark came back, and return whether it was in flight. It matches the oldest equal mark."""
-        position = next((n for n, m in enumerate(self._in_flight) if (m.term, m.index) == (term, index)), None)
-        if position is None:
+        in_flight = self._in_flight
+        for mark in in_flight:
+            if mark.index == index and mark.term == term:
+                break
+        else:
             return False
-        for _ in range(position):
-            self._in_flight.popleft()
-        mark = self._in_flight[0]
+        while in_flight[0] is not mark:
+            in_flight.popleft()
         mark.count -= 1
-        if mark.count == 0:
-            self._in_flight.popleft()
-        self.term = max(self.term, mark.term)
-        self.index = max(self.index, mark.durable_to)
+        if not mark.count:
+            in_flight.popleft()
+        if term > self.term:
+            self.term = term
+        if mark.durable_to > self.index:
+            self.index = mark.durable_to
         return True
 
     def snapshot(self, index: LogIndex) -> None:
-        """Everything up to `index` is durable by other means."""
+        """Record that a snapshot has made everything up to `index` durable."""
         self.index = max(self.index, index)

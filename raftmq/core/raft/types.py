@@ -7,7 +7,12 @@ from enum import Enum, IntEnum
 from functools import lru_cache
 
 from raftmq.common.frozen import frozen
-from raftmq.common.ids import LogIndex, ReplicaId, Term
+from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
+
+
+def earlier(first: Tick | None, second: Tick | None) -> Tick | None:
+    """Return the earlier of two deadlines. None stands for no deadline."""
+    return first if second is None or (first is not None and first <= second) else second
 
 
 class Role(Enum):
@@ -52,17 +57,17 @@ class Membership:
 
     @property
     def all(self) -> frozenset[ReplicaId]:
-        """Everyone who receives the log."""
+        """All members that receive the log, including learners."""
         return self.voters | self.outgoing | self.learners if self.outgoing or self.learners else self.voters
 
     @property
     def all_voters(self) -> frozenset[ReplicaId]:
-        """Everyone whose vote counts in one of the two halves."""
+        """All voters, including the outgoing ones of a joint configuration."""
         return self.voters | self.outgoing if self.outgoing else self.voters
 
     @property
     def voters_in_order(self) -> tuple[ReplicaId, ...]:
-        """``all_voters``, in an order that is the same everywhere."""
+        """The members of ``all_voters``, in a deterministic order."""
         return _in_order(self.all_voters)
 
 
@@ -97,7 +102,7 @@ class Entry:
 
 @frozen
 class SnapshotMeta:
-    """What a snapshot stands for: everything up to and including ``index``."""
+    """Describes a snapshot, which covers the log up to and including ``index``."""
 
     index: LogIndex
     term: Term
@@ -115,7 +120,7 @@ class InitialState:
     ``memberships`` are (log index, configuration) pairs, ascending: first the newest one at or below
     ``commit_index`` (index 0: the configuration the group was created with), then every later one in the log.
 
-    ``suspect``: this disk may have lost synced entries. The host has already raised ``hard_state.term`` above
+    ``suspect`` means that this disk may have lost synced entries. The host has already raised ``hard_state.term`` above
     every term in which this replica may have voted or acknowledged; see ``RaftNode``.
     """
 

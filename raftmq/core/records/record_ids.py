@@ -31,18 +31,20 @@ def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") 
         check_message_id(record_id, f"{field}[{position}]")
 
 
-def named_batch(records: Sequence[types_pb2.Record], ids: Sequence[str], max_batch_bytes: int) -> CheckedBatch:
-    """A batch of `records` under `ids`, which are checked. Raises InvalidArgument, MessageTooLarge."""
+def named_batch(
+    records: Sequence[types_pb2.Record], ids: Sequence[str], max_batch_bytes: int, former_ids: Sequence[str] = ()
+) -> CheckedBatch:
+    """Build a batch of `records` with their validated `ids`. Raises InvalidArgument or MessageTooLarge."""
     batch = merge_records([plain_records(records)])
     header_bytes = batch.header_bytes + storage_pb2.BatchRecordIds(ids=ids).SerializeToString()
-    batch = replace(batch, header_bytes=header_bytes, record_ids=tuple(ids))
+    batch = replace(batch, header_bytes=header_bytes, record_ids=tuple(ids), former_ids=tuple(former_ids))
     if batch.size > max_batch_bytes:
         raise MessageTooLarge(f"records and ids have {batch.size} bytes, at most {max_batch_bytes}", field="records")
     return batch
 
 
 def only(batch: CheckedBatch, positions: Sequence[int]) -> CheckedBatch:
-    """The records of a ``named_batch`` at some `positions`, which ascend, with their ids."""
+    """Return a batch with only the records and ids at the ascending `positions` of a ``named_batch``."""
     if len(positions) == batch.count:
         return batch
     records = types_pb2.RecordSet.FromString(batch.payload).records
@@ -51,7 +53,7 @@ def only(batch: CheckedBatch, positions: Sequence[int]) -> CheckedBatch:
 
 
 def read_record_ids(stored: bytes, count: int) -> tuple[str, ...]:
-    """The ids behind the header of a batch of `count` records. Raises ValueError where no leader writes that."""
+    """Decode the ids after the header of a batch of `count` records. Raises ValueError if they are invalid."""
     try:
         ids = tuple(storage_pb2.BatchRecordIds.FromString(stored).ids)
     except DecodeError:

@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NoReturn
 
@@ -28,12 +29,13 @@ from google.protobuf.message import Message
 from raftmq.common import grpc_status
 from raftmq.common.ids import GroupId, Offset, PartitionId
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.features import RECORD_IDS
+from raftmq.core.metadata.features import KAFKA_SEQUENCES, RECORD_IDS
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.records.batch import (
     HEADER_BYTES,
     CheckedBatch,
     PlainRecords,
+    Sequencing,
     check_batch,
     check_message_id,
     check_records,
@@ -147,13 +149,21 @@ class ProduceMethod:
         self, request: broker_pb2.ProduceRequest, topic: TopicRecord, group: GroupId, timeout_ms: int
     ) -> Ack:
         limits = self._view.append_limits(topic)
-        records = _plain(request, limits) or _batch_of(request, topic)
+        records = _plain(request, limits) or self._sequenced(_batch_of(request, topic), request)
         expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
         append = AppendRequest(records, acks_of(request), limits, expected)
         if request.HasField("transaction"):
             key = TopicPartition(topic.topic_id, request.partition)
             return await self._view.transactions.append(group, key, append, request.transaction, timeout_ms)
         return await self._view.local_partitions.append(group, append, timeout_ms)
+
+    def _sequenced(self, batch: CheckedBatch, request: broker_pb2.ProduceRequest) -> CheckedBatch:
+        """Apply Kafka's rules for sequences to a Kafka batch, once all replicas accept them."""
+        if not batch.producer_id or request.batch.header.codec != types_pb2.CODEC_KAFKA:
+            return batch
+        if self._view.controller.image.cluster_version < KAFKA_SEQUENCES:
+            return batch
+        return replace(batch, sequencing=Sequencing.RESUMING if request.resume_sequence else Sequencing.WRAPPING)
 
     def _answer(self, topic: TopicRecord, partition: PartitionRecord, ack: Ack) -> broker_pb2.ProduceResponse:
         return broker_pb2.ProduceResponse(
@@ -163,7 +173,7 @@ class ProduceMethod:
         )
 
     def merge(self, answers: Answers[SubRequest, broker_pb2.ProduceResponse]) -> Message:
-        """A result for each partition."""
+        """Merge the responses into one that has a result for each partition."""
         merged = broker_pb2.ProduceResponse(header=self._view.header())
         for part, answer in partial_answers(answers):
             result = merged.results.add(partition=part.request.partition, record_positions=part.about)
@@ -229,6 +239,8 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
         check_message_id(request.message_id, "message_id")
     if request.record_ids:
         _check_named(request)
+    if request.former_record_ids:
+        check_record_ids(request.former_record_ids, len(request.record_ids), "former_record_ids")
     if request.HasField("transaction"):
         check_transaction(request.transaction)
     if request.HasField("expected_offset"):
@@ -277,7 +289,9 @@ def _batch_of(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> Checked
             check_keys(request.batch, "batch.records")
         return checked
     if request.record_ids:
-        return named_batch(request.records, request.record_ids, topic.settings.max_batch_bytes)
+        return named_batch(
+            request.records, request.record_ids, topic.settings.max_batch_bytes, request.former_record_ids
+        )
     made = make_batch(request.records, message_id=request.message_id, field="records")
     batch = check_batch(made, max_batch_bytes=topic.settings.max_batch_bytes, field="records")
     return batch if transaction is None else in_transaction(batch, transaction)
@@ -372,7 +386,7 @@ class _Pipeline:
             self._start(request, size)
 
     def _fits(self, size: int) -> bool:
-        """A request that is larger than the bound fits when it is alone."""
+        """Return whether a request fits the in-flight limits. An oversized request fits if it is alone."""
         return not self._count or (self._count < IN_FLIGHT_MAX and self._bytes + size <= IN_FLIGHT_BYTES_MAX)
 
     def _start(self, request: broker_pb2.ProduceStreamRequest, size: int) -> None:
@@ -480,7 +494,7 @@ class _Pipeline:
             return broker_pb2.ProduceStreamResponse(correlation_id=correlation_id, error=message)
 
     async def cancel(self) -> None:
-        """The client has gone: stop waiting. What was appended stays appended."""
+        """Cancel all waits, because the client has gone. Records that were appended stay appended."""
         for task in self._tasks:
             task.cancel()
         if self._tasks:

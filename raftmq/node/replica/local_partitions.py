@@ -102,7 +102,7 @@ class LocalPartitions(PartitionReader):
         return None if notice is None else (notice.leader, notice.term)
 
     def in_sync(self, group_id: GroupId) -> tuple[NodeId, ...]:
-        """The in-sync set as the leader announced it last; empty if it has not."""
+        """Return the in-sync set that the leader last announced, or an empty tuple if it has announced none."""
         notice = self.replicas.leaders.get(group_id)
         return () if notice is None else notice.in_sync
 
@@ -125,7 +125,7 @@ class LocalPartitions(PartitionReader):
         return await self._within(answer, timeout_ms, "the command was appended, but not committed in time")
 
     def begin_command(self, group_id: GroupId, draft: Proposal, done: Callable[[object], None]) -> None:
-        """Like ``command``, but pass the result, or LeadershipLost, to ``done`` instead of awaiting it."""
+        """Propose like ``command``, but pass the result, or LeadershipLost, to ``done`` instead of awaiting it."""
         try:
             self._led(group_id).propose_command(draft, done)
         except raft.NotLeader:
@@ -151,7 +151,8 @@ class LocalPartitions(PartitionReader):
         answer: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
         append = self._pending(group_id, request, arrived, deadline, partial(complete_future, answer))
         size = request.records.size
-        until = self._room_deadline(self._leader_with_memory(group_id, size), request, deadline, timeout_ms)
+        leader = self._leader_with_memory(group_id, size)
+        until = self._room_deadline(leader, request, deadline, timeout_ms)
         is_proposed = False
 
         def propose() -> None:
@@ -166,7 +167,7 @@ class LocalPartitions(PartitionReader):
             elif in_turn is not None:
                 await in_turn(propose)
             else:
-                propose()
+                self._propose(group_id, leader, append)
         except BaseException:
             if not is_proposed:  # else ``append.done`` releases it, also where the caller was cancelled just then
                 self.held_bytes -= size
@@ -175,8 +176,10 @@ class LocalPartitions(PartitionReader):
         return await answer
 
     def begin_append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int, done: Done) -> bool:
-        """Like ``append``, for plain records and with a callback. Return False, without any effect, if the append would
-        first have to wait."""
+        """Append plain records like ``append``, but report the result to a callback.
+
+        Return False, without any effect, if the append would first have to wait.
+        """
         group = self.replicas.group(group_id)
         if group is None or not group.can_serve():
             return False
@@ -212,14 +215,13 @@ class LocalPartitions(PartitionReader):
             self.replicas.touch(group_id)
 
     def _leader(self, group_id: GroupId) -> PartitionLeader:
-        self._led(group_id)
-        leader = self.replicas.leadership(group_id)
+        leader = self._led(group_id).leadership
         if leader is None:
             raise NoLeader("this node has only just been elected: try again")
         return leader
 
     def _leader_with_memory(self, group_id: GroupId, size: int) -> PartitionLeader:
-        """The leader, if this node has disk and memory for `size` bytes more."""
+        """Return the partition's leader, or raise if this node lacks disk space or memory for `size` more bytes."""
         if self.replicas.heartbeats.disk is not DiskLevel.AMPLE:
             node = self.replicas.me.node
             raise StorageFull(
@@ -242,7 +244,7 @@ class LocalPartitions(PartitionReader):
         """Return how long the records may block on a full partition, leaving a tenth of their timeout for the ack.
         Return None if no limit blocks, or if they are a duplicate, which needs no capacity."""
         records, limits = request.records, request.limits
-        if isinstance(records, PlainRecords):
+        if isinstance(records, PlainRecords) or not (limits.depth or limits.queue_groups):
             return None
         depths = (limits.depth, *(group.settings.depth for group in limits.queue_groups))
         if not any(depth and depth.overflow is Overflow.BLOCK for depth in depths):

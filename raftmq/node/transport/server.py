@@ -127,7 +127,7 @@ class PeerServer:
         security: Security = PLAIN_TEXT,
         has_removed: Callable[[NodeId], bool] = lambda _: False,
     ) -> None:
-        """`has_removed` returns whether a node has been removed from the cluster."""
+        """Create the server. `has_removed` returns whether a node has been removed from the cluster."""
         self._security = security
         self._has_removed = has_removed
         self.cluster_id = cluster_id
@@ -273,7 +273,7 @@ class PeerServer:
             if not stream.has_faulted:
                 stream.has_faulted = True
                 _log.warning("message from a peer dropped", node=peer.node, boot=peer.boot, reason=decoded.faults[0])
-        if decoded.frame != _NOTHING:
+        if decoded.frame.messages or decoded.frame != _NOTHING:
             self._receiver.on_frame(peer, decoded.frame)
 
     # -- calls -----------------------------------------------------------------------------------------------------

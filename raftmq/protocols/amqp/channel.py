@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from raftmq.core.metadata import features
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations, methods, permissions
 from raftmq.protocols.amqp.base import BaseChannel, BaseConnection
@@ -272,6 +273,10 @@ class Channel(BaseChannel):
             wanted = declarations.declared_queue(
                 name, request.durable, request.exclusive, request.auto_delete, request.arguments
             )
+            if wanted.dead_letters_overflow:
+                self.connection.vhost.require_cluster_version(
+                    "reject-publish-dlx", features.REJECT_PUBLISH_DLX, Code.PRECONDITION_FAILED
+                )
             queue = await self._topology.declare_queue(self._session, wanted)
             if isinstance(queue, MemoryQueue) and queue.owner is self._session:
                 self.connection.own(queue)
@@ -296,9 +301,8 @@ class Channel(BaseChannel):
         return self._topology.bind(self._session, request, to_queue=True, is_bound=is_bound)
 
     async def _queue_purge(self, request: requests.QueuePurge) -> None:
-        name = self._queue_name(request.name)
-        queue = await self._topology.queue(self._session, name, permissions.to_delete(own_name(name)))
-        self.reply(request, "queue.purge_ok", messages=min(await queue.purge(), _COUNT_MAX))
+        purged = await self._topology.purge_queue(self._session, self._queue_name(request.name))
+        self.reply(request, "queue.purge_ok", messages=min(purged, _COUNT_MAX))
 
     async def _queue_delete(self, request: requests.QueueDelete) -> None:
         name = self._queue_name(request.name)

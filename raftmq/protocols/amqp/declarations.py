@@ -17,22 +17,24 @@ from typing import Any
 
 from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
-from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord
+from raftmq.core.metadata import features
+from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
 from raftmq.core.records.batch import PRIORITY_MAX
+from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.envelopes import TTL_MS_MAX
 from raftmq.protocols.amqp.errors import AmqpError, Code, precondition_failed, resource_name
 from raftmq.protocols.amqp.fields import Table
-from raftmq.settings import QueueSettings
+from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 
 GROUP = "amqp"
 """The queue group through which AMQP clients consume a topic."""
 LEASE_MS = 10_000
 """The lease time. After a node dies, its consumers' messages are redelivered when this has passed."""
-MESSAGE_BYTES_MAX = 8 * 1024 * 1024
-"""The largest message in a durable queue, which is the largest that a topic accepts."""
 AT_ONCE_MS = 1_000
 """The TTL that replaces 0 in a durable queue with a consumer, because the message must be written to disk first."""
+QUORUM_DELIVERY_LIMIT = 20
+"""The ``x-delivery-limit`` of a quorum queue that sets none, as in RabbitMQ 4."""
 DEFAULT_EXCHANGE = "amq.default"
 """The name of the default (nameless) exchange in settings and ACLs."""
 BUILT_IN = {
@@ -84,6 +86,16 @@ class Declaration:
         return self.durable and not self.exclusive and not self.auto_delete
 
     @property
+    def rejects_overflow(self) -> bool:
+        """Whether a full queue rejects new messages, instead of dropping its oldest ones."""
+        return self.arguments.get("x-overflow") in ("reject-publish", "reject-publish-dlx")
+
+    @property
+    def dead_letters_overflow(self) -> bool:
+        """Whether the messages that a full queue rejects are also dead-lettered."""
+        return self.arguments.get("x-overflow") == "reject-publish-dlx"
+
+    @property
     def label(self) -> str:
         return json.dumps({name: value for name, value in asdict(self).items() if value or name == "durable"})
 
@@ -91,13 +103,23 @@ class Declaration:
     def kind(self) -> ExchangeKind:
         return _KINDS[self.arguments["x-delayed-type"] if self.type == DELAYED else self.type]
 
-    def priority(self, requested: int) -> int:
-        """Map a message priority to a record priority.
+    @property
+    def has_zero_length(self) -> bool:
+        """Whether a length limit of 0 forbids any backlog."""
+        return 0 in (self.arguments.get("x-max-length"), self.arguments.get("x-max-length-bytes"))
 
-        If the queue has more levels than records do, they are spread evenly, and 0 stays below all others.
+    @property
+    def is_immediate(self) -> bool:
+        """Whether a message is lost unless a consumer takes it at once."""
+        return self.has_zero_length or self.arguments.get("x-message-ttl") == 0
+
+    def priority(self, requested: int, highest: int = PRIORITY_MAX) -> int:
+        """Map a message priority to a record priority of at most `highest`.
+
+        If the queue has more levels than that, they are spread evenly, and 0 stays below all others.
         """
         most: int = self.arguments.get("x-max-priority", 0)
-        return min(requested, most) if most <= PRIORITY_MAX else -(-min(requested, most) * PRIORITY_MAX // most)
+        return min(requested, most) if most <= highest else -(-min(requested, most) * highest // most)
 
 
 @lru_cache(4_096)
@@ -144,7 +166,7 @@ _OF_QUEUES: Mapping[str, Rule] = {
     "x-expires": _number(1, TTL_MS_MAX),
     "x-max-length": _number(0),
     "x-max-length-bytes": _number(0),
-    "x-overflow": _one_of("drop-head", "reject-publish"),
+    "x-overflow": _one_of("drop-head", "reject-publish", "reject-publish-dlx"),
     "x-max-priority": _number(0, 255),
     "x-delivery-limit": _number(-1, 9_999),
     "x-single-active-consumer": _is_flag,
@@ -162,11 +184,10 @@ WITHOUT_EFFECT = frozenset({
 
 
 def _checked(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
+    """Validate and return the arguments that have a rule. Like RabbitMQ, ignore all others."""
     for name, value in arguments.items():
         if name in rules and not rules[name](value):
             raise precondition_failed(f"invalid arg '{name}' for {of}: {value!r} is not supported")
-        if name.startswith("x-") and name not in rules and name not in WITHOUT_EFFECT:
-            raise precondition_failed(f"invalid arg '{name}' for {of}: raftmq does not support it")
     return {name: value for name, value in sorted(arguments.items()) if name in rules}
 
 
@@ -181,9 +202,6 @@ def declared_queue(name: str, durable: bool, exclusive: bool, auto_delete: bool,
         raise precondition_failed(
             f"invalid property for {queue}: a quorum queue is durable, not exclusive or auto-delete"
         )
-    for limit in ("x-max-length", "x-max-length-bytes"):
-        if declared.is_durable and given.get(limit) == 0:
-            raise precondition_failed(f"invalid arg '{limit}' for {queue}: it is at least 1 for a durable queue")
     return declared
 
 
@@ -230,26 +248,41 @@ def _shown(value: Any) -> str:
     return "none" if value is None else f"'{str(value).lower() if isinstance(value, bool) else value}'"
 
 
+def batch_bytes(cluster_version: int) -> int:
+    """Return the `max_batch_bytes` of a new durable queue, which is the most that the cluster allows."""
+    if features.NEW_CLUSTER < cluster_version < features.LARGE_BATCHES:
+        return features.SMALL_BATCH_BYTES
+    return TOPIC_SETTINGS["max_batch_bytes"].high
+
+
 def group_settings(declared: Declaration) -> QueueSettings:
-    """Return the queue group settings that make a topic behave like the declared queue."""
+    """Return the queue group settings that make a topic behave like the declared queue.
+
+    A message that exceeds the delivery limit is parked even without a dead-letter exchange. RabbitMQ would drop it,
+    although no client has asked for that.
+    """
     given = declared.arguments
     exchange, ttl_ms = given.get("x-dead-letter-exchange"), given.get("x-message-ttl")
     fate: Any = "drop" if exchange is None else "park"
     is_limited = "x-max-length" in given or "x-max-length-bytes" in given
+    returns_max = given.get("x-delivery-limit", QUORUM_DELIVERY_LIMIT if given.get("x-queue-type") == "quorum" else -1)
+    if declared.is_immediate:
+        ttl_ms = min(ttl_ms or AT_ONCE_MS, AT_ONCE_MS)
     return QueueSettings(
         lease_ms=LEASE_MS,
         attempts_max=0,
         expiry_is_failure=False,
         retention="delete_on_ack",
-        at_end=fate,
+        at_end="park" if returns_max >= 0 else fate,
         at_expiry=fate,
         at_overflow=fate,
-        message_ttl_ms=0 if ttl_ms is None else ttl_ms or AT_ONCE_MS,
-        deliveries_max=given.get("x-delivery-limit", -1) + 1,
+        message_ttl_ms=ttl_ms or 0,
+        deliveries_max=returns_max + 1,
         max_depth_records=min(given.get("x-max-length", 0), _DEPTH_MAX),
         max_depth_bytes=min(given.get("x-max-length-bytes", 0), _DEPTH_MAX),
-        overflow="drop_oldest" if is_limited and given.get("x-overflow") != "reject-publish" else "reject",
+        overflow="drop_oldest" if is_limited and not declared.rejects_overflow else "reject",
         depth_counts_leased=False,
+        depth_values_only=bool(given.get("x-max-length-bytes")),
         single_active_worker=given.get("x-single-active-consumer", False),
         dead_letter_exchange="" if exchange is None else own_name(exchange or DEFAULT_EXCHANGE),
         dead_letter_routing_key=given.get("x-dead-letter-routing-key", ""),
@@ -280,10 +313,24 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
         arguments = {name: value for name, value in arguments.items() if name not in (*names, "x-match")}
     if kind in (ExchangeKind.FANOUT, ExchangeKind.HEADERS) and key:
         label["key"], key = key, ""
+    if kind is ExchangeKind.TOPIC and not _is_plain_pattern(key):
+        label["pattern"] = "unchecked"
     if arguments:
         label["arguments"] = arguments
     text = json.dumps(label, sort_keys=True, default=repr) if label else ""
     return Binding(topic, exchange, key, headers, match.startswith("any"), text)
+
+
+def _is_plain_pattern(key: str) -> bool:
+    """Return whether a binding without a label may have this key.
+
+    raftmq's own API takes a word such as ``C#`` for a mistake, whereas RabbitMQ matches it literally.
+    """
+    try:
+        check_pattern(key)
+    except InvalidArgument:
+        return False
+    return True
 
 
 def printable(name: str) -> str:

@@ -3,6 +3,9 @@
 A name is looked up among the topics, then in this node's memory, and then on other nodes. The directory says which node
 has a queue, and a server-generated name also contains its node.
 
+A topic cannot be created with the name of a transient queue, because the controller's leader looks the name up here
+first. Only if both are created at the same moment, or their nodes cannot reach each other, does the topic win.
+
 To claim a name, a node announces it to the others and then checks for a competing claim. Of two concurrent claims, at
 least one node sees the other's: each node records a claim before it responds, and checks only after all responses. A
 node that sees a competing claim withdraws. Nodes that cannot reach each other may both keep the name. When they
@@ -78,7 +81,9 @@ class Queues:
         if record is not None and record.kind is TopicKind.RECORDS:
             topic = self._topics.get(key)
             if topic is None or topic.identity != record.topic_id:
-                topic = self._topics[key] = Topic(self._context, record, partial(self._has_consumers, key))
+                topic = self._topics[key] = Topic(
+                    self._context, record, partial(self._has_consumers, key), partial(self._may_have_credit, key)
+                )
             return topic
         if (queue := self.in_memory.get(key)) is not None:
             return queue
@@ -144,6 +149,11 @@ class Queues:
 
     def _has_consumers(self, key: str) -> bool:
         return self.consumers(key) > 0
+
+    def _may_have_credit(self, key: str) -> bool:
+        """Return whether a consumer on this node has credit, or there is one on another node."""
+        queue = self._leased.get(key)
+        return (queue is not None and queue.consumers.credit(1) > 0) or self._directory.consumers(key) > 0
 
     def is_in_exclusive_use(self, queue: Queue) -> bool:
         first = next(iter(queue.consumers), None)
@@ -303,6 +313,10 @@ class Queues:
             if (record := image.topics.get(key)) is None or record.topic_id != topic.identity:
                 del self._topics[key]
                 self._end_if_replaced(key)
+            elif record.settings.amqp_settings != topic.label:  # the queue was deleted or declared, and its topic stays
+                del self._topics[key]
+                if (leased := self._leased.get(key)) is not None and not leased.is_gone:
+                    leased.end()
         for key in [key for key in self.in_memory if key in image.topics]:
             self._give_way(self.in_memory[key], "a topic")
         if gone := {name for name in self._directory.bound_exchanges() if name not in image.exchanges}:

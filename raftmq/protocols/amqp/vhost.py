@@ -22,6 +22,7 @@ from raftmq.protocols.amqp.errors import AmqpError, Code
 from raftmq.protocols.amqp.queues import Queues
 from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.topology import Topology
+from raftmq.protocols.amqp.transient.bridge import TransientQueueBridge
 from raftmq.protocols.amqp.transient.directory import Directory
 from raftmq.protocols.amqp.transient.gossip import TELL, DirectoryGossip
 from raftmq.protocols.amqp.transient.remote_client import CALL, PUT
@@ -46,6 +47,7 @@ class VirtualHost:
         self.queues.route_dead_letter, self.queues.unbound = self.dead_letters.route_dead_letter, self.topology.unbound
         self.gossip.on_metadata = self._follow
         context.view.temporary_queues = self.queues.listed
+        context.view.routing.transient = TransientQueueBridge(context, self.queues, self.routes)
         self._remote_server = RemoteQueueServer(context, self.queues)
         self._image = MetadataImage()
         self._ready = asyncio.Event()
@@ -70,13 +72,12 @@ class VirtualHost:
         """Wait until this node knows the queues and exchanges that existed when it started."""
         await self._ready.wait()
 
-    def require_cluster_version(self) -> None:
-        """Raise AmqpError while nodes can still be rolled back to a release that cannot read AMQP declarations."""
+    def require_cluster_version(self, feature: str, needed: int, code: Code) -> None:
+        """Raise AmqpError while nodes can still be rolled back to a release that does not know `feature`."""
         version = self.context.cluster.image.cluster_version
-        if features.NEW_CLUSTER < version < features.AMQP:
+        if features.NEW_CLUSTER < version < needed:
             raise AmqpError(
-                Code.NOT_ALLOWED,
-                f"AMQP needs cluster version {features.AMQP}, not {version}: 'raftmq cluster upgrade' raises it",
+                code, f"{feature} needs cluster version {needed}, not {version}: 'raftmq cluster upgrade' raises it"
             )
 
     def _follow(self) -> None:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.common.frozen import frozen
+from raftmq.core.metadata.features import CLUSTER_VERSION, supported
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, find
 from raftmq.protocols.sqs.errors import SqsError, invalid, shown
@@ -27,6 +28,8 @@ FIFO_SUFFIX = ".fifo"
 VISIBILITY_S_MAX = LEASE_MS_MAX // 1000
 RETENTION_S_MAX = 14 * 86_400
 RECEIVES_MAX = 1_000
+RECORD_OVERHEAD_BYTES = 1_024
+"""The part of a topic's batch size limit that is reserved for the system attributes of a message."""
 POLICY_MAX = 8_192
 TAGS_MAX, TAG_KEY_MAX, TAG_VALUE_MAX = 50, 128, 256
 COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible", "ApproximateNumberOfMessagesDelayed")
@@ -42,7 +45,6 @@ _NUMBERS = {
     "KmsDataKeyReusePeriodSeconds": (60, 86_400),
 }
 _IN_LABEL = {
-    "DelaySeconds": "delay_s",
     "ReceiveMessageWaitTimeSeconds": "wait_s",
     "MaximumMessageSize": "message_bytes",
 }
@@ -122,6 +124,8 @@ def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
         ordered_by_key=is_fifo,
         attempts_max=0,
         late_acks=True,
+        early_key_retries=is_fifo,
+        dead_letter_on_receive=True,
         message_ttl_ms=4 * 86_400_000,
         retention="delete_on_ack" if is_own else "log",
     )
@@ -141,9 +145,10 @@ def describe(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -
     found = {name: str(getattr(label, field)) for name, field in _IN_LABEL.items()}
     found["VisibilityTimeout"] = str(_visibility_s(settings))
     found["MessageRetentionPeriod"] = str(-(-settings.message_ttl_ms // 1000) or RETENTION_S_MAX)
+    found["DelaySeconds"] = str(-(-settings.delay_ms // 1000) or label.delay_s)
     found["SqsManagedSseEnabled"] = "false"
     if settings.dead_letter_topic:
-        count = settings.deliveries_max or settings.attempts_max
+        count = settings.deliveries_max or label.suspended_receives or settings.attempts_max
         policy = {"deadLetterTargetArn": arn(settings.dead_letter_topic), "maxReceiveCount": count}
         found["RedrivePolicy"] = json.dumps(policy)
     if settings.ordered_by_key:
@@ -151,22 +156,48 @@ def describe(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -
     return found | {name: value for name, value in label.texts.items() if name in _OF_FIFO or name not in found}
 
 
-def changed(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> tuple[QueueSettings, Label]:
-    """Return the settings and the label with the attributes `given` applied. Raise SqsError if one is invalid."""
+def topic_limits(topic: TopicRecord, settings: QueueSettings) -> dict[str, int]:
+    """Return the highest value of each attribute that the queue's topic limits.
+
+    A topic that was created for an SQS queue limits none, unless it was altered.
+    """
+    limits = {"MaximumMessageSize": max(1, topic.settings.max_batch_bytes - RECORD_OVERHEAD_BYTES)}
+    if topic.settings.deletes and topic.settings.retention_ms and settings.retention == "log":
+        limits["MessageRetentionPeriod"] = max(1, topic.settings.retention_ms // 1000)
+    return limits
+
+
+def check_topic_limits(topic: TopicRecord, settings: QueueSettings, given: Mapping[str, str]) -> None:
+    """Raise SqsError if one of the attributes `given` promises more than the queue's topic allows."""
+    for name, limit in topic_limits(topic, settings).items():
+        if name in given and _number(name, given[name]) > limit:
+            raise _bad(name, f"The topic of this queue allows at most {limit}: change that with 'raftmq topic alter'.")
+
+
+def changed(
+    settings: QueueSettings, label: Label, given: Mapping[str, str], cluster_version: int = CLUSTER_VERSION
+) -> tuple[QueueSettings, Label]:
+    """Return the settings and the label with the attributes `given` applied, in the form that the cluster supports.
+    Raise SqsError if one is invalid."""
     for spelled, value in given.items():
         name = spelled.strip()
         if name == "VisibilityTimeout":
             settings = replace(settings, lease_ms=lease_ms_of(_number(name, value)))
         elif name == "MessageRetentionPeriod":
             settings = replace(settings, message_ttl_ms=_number(name, value) * 1000)
+        elif name == "DelaySeconds":
+            settings = supported(replace(settings, delay_ms=_number(name, value) * 1000), cluster_version)
+            label = label.model_copy(update={"delay_s": 0 if settings.delay_ms else _number(name, value)})
         elif name == "RedrivePolicy":
-            settings = _with_redrive(settings, value)
+            settings, label = _with_redrive(settings, value), label.model_copy(update={"suspended_receives": 0})
         elif name in _IN_LABEL:
             label = label.model_copy(update={_IN_LABEL[name]: _number(name, value)})
         else:
             texts = label.texts | {name: _text(name, value, is_fifo=settings.ordered_by_key)}
             label = label.model_copy(update={"texts": {name: text for name, text in texts.items() if text}})
-    return settings, label
+    if label.partitions > 1 and "DeduplicationScope" not in label.texts:
+        raise _bad("DeduplicationScope", "This queue spreads its message groups over several partitions.")
+    return supported(settings, cluster_version), label
 
 
 def _bad(name: str, reason: str = "") -> SqsError:
@@ -217,15 +248,23 @@ def _text(name: str, value: str, *, is_fifo: bool) -> str:
     return value
 
 
+CANNOT_DENY = "A policy has no effect here, so it cannot deny anything: see 'raftmq acl'."
+
+
+def only_allows(policy: Mapping[str, object]) -> bool:
+    """Return whether every statement of an access policy has the effect Allow."""
+    statements = policy.get("Statement", [])
+    listed = statements if isinstance(statements, list) else [statements]
+    return all(isinstance(statement, dict) and statement.get("Effect") == "Allow" for statement in listed)
+
+
 def _check_policy(name: str, value: str) -> None:
     policy = json_object(value) if len(value) <= POLICY_MAX else None
     if policy is None:
         raise _bad(name, f"It is a JSON object of at most {POLICY_MAX} characters.")
     if name == "Policy":
-        statements = policy.get("Statement", [])
-        for statement in statements if isinstance(statements, list) else [statements]:
-            if not isinstance(statement, dict) or statement.get("Effect") != "Allow":
-                raise _bad(name, "A policy has no effect here, so it cannot deny anything: see 'raftmq acl'.")
+        if not only_allows(policy):
+            raise _bad(name, CANNOT_DENY)
         return
     permission, sources = policy.get("redrivePermission"), policy.get("sourceQueueArns") or []
     is_listed = isinstance(sources, list) and all(map(name_in_arn, sources))

@@ -38,8 +38,8 @@ ADVICE = {
         "or 'raftmq queue seek' moved the group."
     ),
     "amqp queue gives way to another of its name": (
-        "Nodes that could not reach each other both declared this queue, or a topic was created with its name. Its "
-        "messages are lost, and its consumers were notified. This cannot happen to a durable queue."
+        "Nodes that could not reach each other both declared this queue, or a topic of its name was created at the "
+        "same time. Its messages are lost, and its consumers were notified. This cannot happen to a durable queue."
     ),
     "the amqp port failed with a bug": (
         "One connection or queue is affected, and the node keeps running. Please report the trace."
@@ -220,6 +220,10 @@ ADVICE = {
     # -- bugs
     "a call failed with a bug": "The caller received an internal error. Please report it, and include this line.",
     "a kafka request failed with a bug": "The client's connection was closed. Please report it, and include this line.",
+    "a topic with two replicas tolerates no node failure": (
+        "A Kafka client has set min.insync.replicas=1, but a Raft group of two needs both replicas. The topic's "
+        "partitions stop while one of their nodes is down. Create it with three replicas."
+    ),
     "a page failed with a bug": (
         "A metrics or health check request could not be served. Please report it, and include this line."
     ),

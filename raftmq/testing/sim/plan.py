@@ -321,12 +321,13 @@ def _limit_queues(seed: int, plan: Plan) -> None:
     plan.queues = [queueing.draw_losses(losses, queue, plan.election_ms) for queue in plan.queues]
     leases = Random(f"leases {seed}")
     plan.queues = [queueing.draw_leases(leases, queue) for queue in plan.queues]
+    timing = Random(f"timing {seed}")
+    may_delay = plan.depth is None and not any(queue.settings.depth.holds_back for queue in plan.queues)
+    plan.queues = [queueing.draw_timing(timing, queue, plan.election_ms, may_delay=may_delay) for queue in plan.queues]
 
 
 def _leave_alone(rng: Random, plan: Plan) -> None:
-    """In a quarter of the queue seeds, start the workers late, so that retention may remove messages before their
-    delivery.
-    """
+    """Start the workers late in a quarter of the queue seeds, so that retention may remove undelivered messages."""
     if rng.random() >= 0.25:
         return
     schedules = all(step.kind != "wall_jump" for step in plan.steps)

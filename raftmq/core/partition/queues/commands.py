@@ -33,7 +33,7 @@ class SettleKind(IntEnum):
     RETRY = 3
     """The record failed. It is ready again after the back-off, or is parked or dropped if it has failed too often."""
     PARK = 4
-    """Not delivered any more until it is redriven."""
+    """The record is not delivered again until it is redriven."""
 
 
 # -- ops ---------------------------------------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ class DeliveryOptions:
 
     offset: Offset
     priority: int = 0
-    """0 to 9; the highest is delivered first."""
+    """0 to 255; the highest is delivered first."""
     deliver_at_ms: int = 0
     """The earliest delivery time, in wall-clock milliseconds. 0 means immediately."""
     expires_at_ms: int = 0
@@ -91,6 +91,8 @@ class Enqueue:
     """The offsets of transaction markers and aborted records, ascending. They hold no message and are closed at
     once.
     """
+    sizes: Sequence[int] = ()
+    """The size of each record's value. It is empty unless the group limits their total."""
 
 
 @frozen
@@ -100,9 +102,9 @@ class Grant:
     group: QueueId
     worker: str
     max: int
-    """1 to GRANT_MAX."""
+    """The maximum number of records to lease, from 1 to GRANT_MAX."""
     secret: bytes
-    """SECRET_BYTES of randomness."""
+    """The lease's secret, which is SECRET_BYTES random bytes."""
     lease_ms: int = 0
     """The duration of the lease. 0 uses the group's setting."""
     run_max: int = 0
@@ -178,6 +180,8 @@ class Seek:
 
     group: QueueId
     offset: Offset
+    forgets_ids: bool = False
+    """Whether the partition also forgets the ids of the records before the new position (see ``message_ids``)."""
 
 
 @frozen
@@ -206,8 +210,9 @@ class Routed:
     offsets: Sequence[int]
     remove: bool
     parked_ticks: Sequence[int] = ()
-    """The log tick at which each was parked. A record that was parked again since needs another copy, and is ignored.
-    Empty: not compared. (Wall stamps are not unique: they may stand still.)"""
+    """The log tick at which each record was parked. A record that was parked again since then needs another copy, and
+    is ignored. If this is empty, nothing is compared. Wall-clock times would not be unique, since they may stand still.
+    """
 
 
 @frozen
@@ -238,9 +243,9 @@ class Cause(IntEnum):
     """Why records are swept. The numbers are in the log."""
 
     EXPIRED = 1
-    """They are older than the group allows. Leased ones expire when they come back; redriven ones never do."""
+    """The records are older than the group allows. Leased ones expire when they return, and redriven ones never do."""
     OVERFLOWED = 2
-    """The group is too deep. Only the newest ``keep`` ready and waiting records stay."""
+    """The group is too deep. Only the newest ready and waiting records stay, within ``keep`` and ``keep_bytes``."""
     PURGED = 3
 
 
@@ -249,13 +254,17 @@ class Sweep:
     """Close a limited number of the records before `below` that are neither leased nor parked.
 
     They are parked instead if the group's settings say so for this cause. Records that are not enqueued yet are taken
-    too if they are expired or purged, unless they would be parked. The result is Swept.
+    too if they are purged or, before DUE_RULES, if they are expired and would not be parked. The result is Swept.
     """
 
     group: QueueId
     cause: Cause
     below: Offset
     keep: int = 0
+    keep_bytes: int = 0
+    """For an overflow, the total size of the values that may stay. 0 means no limit."""
+    due_by_ms: int = 0
+    """For an expiry under DUE_RULES, the latest due time of the scheduled records that are taken."""
 
 
 @frozen
@@ -267,7 +276,7 @@ class Hold:
 
     offset: Offset
     record: bytes = field(repr=False)
-    """In the form of ``raftmq.node.replica.queues.records.pack_held``."""
+    """The record, as encoded by ``raftmq.node.replica.queues.records.pack_held``."""
 
 
 QueueOp = (
@@ -291,13 +300,13 @@ QueueOp = (
 
 
 def bytes_at_most(op: QueueOp) -> int:
-    """An upper estimate of the bytes that `op` adds to an entry, without encoding it."""
+    """Return an upper estimate of the bytes that `op` adds to an entry, without encoding it."""
     match op:
         case Settle():
             texts = 4 * (len(op.reason) + len(op.error))
             return 64 + 10 * len(op.offsets) + texts + sum(len(key) + 3 for key in op.processed_keys)
         case Enqueue():
-            return 64 + 10 * (len(op.keys) + len(op.lanes) + len(op.hidden)) + 48 * len(op.options)
+            return 64 + 10 * (len(op.keys) + len(op.lanes) + len(op.hidden) + len(op.sizes)) + 48 * len(op.options)
         case Hold():
             return 32 + len(op.record)
         case Redrive() | Drop() | Reserve() | Retime():
@@ -353,16 +362,16 @@ class Granted:
     again: Mapping[int, tuple[int, int]]
     """(attempt, failures) of records that were delivered before."""
     wall_ms: int = 0
-    """When it was granted; 0: the group's rules do not keep such times."""
+    """The wall-clock time of the grant, or 0 if the group does not record delivery times."""
     first_ms: Mapping[int, int] = field(default_factory=dict)
     """When the records in `again` were first delivered, as far as that is known."""
 
     def attempt(self, offset: int) -> int:
-        """Which delivery of this record it is, from 1."""
+        """Return the number of this delivery of the record, counting from 1."""
         return self.again.get(offset, (1, 0))[0]
 
     def failures(self, offset: int) -> int:
-        """How often this record has failed so far."""
+        """Return how often the record has failed so far."""
         return self.again.get(offset, (1, 0))[1]
 
 
@@ -377,15 +386,15 @@ class Status(IntEnum):
     PARKED = 4
     """The record was parked instead of requeued, because it has failed or was delivered too often."""
     DROPPED = 5
-    """Like PARKED, in a group that drops such records."""
+    """The record was dropped where PARKED would apply, because the group drops such records."""
     ALREADY_PROCESSED = 6
-    """It was acknowledged, but its key had been remembered as processed before."""
+    """The record was acknowledged, but its key was already recorded as processed."""
 
 
 @frozen
 class Settled:
     statuses: Sequence[Status]
-    """In the order of the op's offsets."""
+    """The status of each record, in the order of the op's offsets."""
 
 
 @frozen
@@ -412,7 +421,7 @@ class Redriven:
     offsets: Sequence[int]
     not_parked: Sequence[int]
     looping: Sequence[int]
-    """Left parked, because they were redriven as often as the group's settings allow."""
+    """The offsets that stay parked, because they have reached the group's redrive limit."""
 
 
 @frozen

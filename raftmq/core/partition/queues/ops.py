@@ -6,25 +6,28 @@ from array import array
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice, zip_longest
+from operator import attrgetter
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId
 from raftmq.core.partition.queues import commands
 from raftmq.core.partition.queues.commands import DONE, Cause, Done, Rejected, RejectReason, SettleKind, Status
 from raftmq.core.partition.queues.group import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import RESERVED, Lease
-from raftmq.core.partition.queues.settings import TIMED_RULES, AtEnd
+from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, AtEnd
 
 LEASE_EXPIRED = "LEASE_EXPIRED"
-"""Why a record is parked whose last lease ran out."""
+"""The reason for parking a record whose last lease expired."""
 TOO_MANY_FAILURES = "TOO_MANY_FAILURES"
 """The reason for parking a record that failed too often, if the worker gave none."""
 TOO_MANY_DELIVERIES = "TOO_MANY_DELIVERIES"
-"""Why a record is parked that came back after its last delivery."""
+"""The reason for parking a record that was requeued after its last allowed delivery."""
 UNWORKED = frozenset({QueueCounter.EXPIRED.name, QueueCounter.OVERFLOWED.name})
 """The reasons for parking a record that do not come from a worker's failure."""
 SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 2_000
 """Known records that one sweep closes, or parks. Never change them: all replicas must stop at the same record."""
 _EMPTY = commands.Granted(LeaseId(0), 0, (), {})
+_INDEXED_BY = attrgetter("ordering", "is_fair", "early_key_retries")
+"""The settings that decide which records are ready."""
 
 
 def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Rejected:
@@ -33,7 +36,7 @@ def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Rej
         return Rejected(RejectReason.STALE)
     group.settings = op.settings
     group.processed.trim(op.settings.processed_keys_max)
-    if (before.ordering, before.is_fair) != (op.settings.ordering, op.settings.is_fair):
+    if _INDEXED_BY(before) != _INDEXED_BY(op.settings):
         group.reindex(now)
     return DONE
 
@@ -46,8 +49,8 @@ def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now
     if op.hidden:
         group.close_many(op.hidden, QueueCounter.HIDDEN)
     records = group.records
-    for column, hashes in ((records.keys, op.keys), (records.lanes, op.lanes)):
-        for position, value in enumerate(hashes):
+    for column, values in ((records.keys, op.keys), (records.lanes, op.lanes), (records.sizes, op.sizes)):
+        for position, value in enumerate(values):
             if value:
                 records.set(column, op.first + position, value)
     for options in op.options:
@@ -77,8 +80,10 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     offsets = _take(group, count) if run_max == 1 else _take_runs(group, count, run_max, now)
     if group.expiries.late is not None:
         offsets = _in_time(group, offsets, now)
-        if not offsets:
-            return _EMPTY
+    if settings.dead_letter_on_receive and settings.deliveries_max and group.records.deliveries.pages:
+        offsets = _within_limit(group, offsets, now)
+    if not offsets:
+        return _EMPTY
     count = len(offsets)
     if settings.drain_per_s:
         group.drain.take(group.rate, now.log_tick, count)
@@ -101,14 +106,15 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
 
 
 def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:
-    """Up to `count` records: the next ready ones, each with those that wait behind it as far as their time has come."""
+    """Take up to `count` records: the next ready ones, each followed by the due records that wait for it."""
     taken, records = array("Q"), group.records
     while len(taken) < count and group.ready:
         taken += _take(group, 1, len(taken))
         for offset in islice(group.keys.behind_head(records.keys[taken[-1]]), min(run_max - 1, count - len(taken))):
             if not group.has_come(offset, now) or 0 < records.expires[offset] <= now.wall_ms:
                 break
-            group.waiting.discard(offset)
+            if not group.waiting.discard(offset):
+                break  # it is still leased (``early_key_retries``), and later records must not overtake it
             taken.append(offset)
     return taken
 
@@ -132,12 +138,26 @@ def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
 
 
 def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
-    """Those of `offsets`, which were ready, that have not expired. More records may be due than one entry expires."""
+    """Expire the overdue records among the ready `offsets`, and return the rest.
+
+    This is needed because more records may be overdue than one entry expires.
+    """
     late = [offset for offset in offsets if 0 < group.records.expires[offset] <= now.wall_ms]
     for offset in late:
         group.lose(offset, QueueCounter.EXPIRED, now)
     gone = set(late)
     return array("Q", [offset for offset in offsets if offset not in gone]) if late else offsets
+
+
+def _within_limit(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
+    """Return those of `offsets`, which were ready, that may be delivered once more, and park or drop the others."""
+    allowed = array("Q")
+    for offset in offsets:
+        if group.is_exhausted(offset):
+            _end(group, offset, TOO_MANY_DELIVERIES, "", now)
+        else:
+            allowed.append(offset)
+    return allowed
 
 
 def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled:
@@ -223,7 +243,7 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
 
 
 def reserve(group: QueueGroup, op: commands.Reserve, now: Now) -> commands.Settled:
-    """Records of a lease move into one that ends with a producer's transaction."""
+    """Move records from their lease into one that ends with a producer's transaction."""
     if op.lease not in group.leases.moved:
         return _reserve(group, op, group.leases.named(op.lease, op.secret, now.log_tick))
     statuses: list[Status] = []
@@ -257,8 +277,10 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
 
 
 def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, commit: bool) -> bool:
-    """A producer's transaction has ended: acknowledge what is reserved for it, or give it back as a worker does who
-    releases it. Returns whether there was anything."""
+    """Acknowledge the records reserved for a transaction if it committed, and otherwise release them.
+
+    Returns whether there were any.
+    """
     leases = group.leases.end_reserved(producer_id)
     for lease in leases:
         if commit and not group.is_ordered:
@@ -278,7 +300,7 @@ def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, com
 
 
 def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int | None, salt: int, now: Now) -> Status:
-    """A delivery has failed: the record is retried after a delay, or parked or dropped."""
+    """Handle a failed delivery: retry the record after a delay, or park or drop it."""
     settings, records = group.settings, group.records
     failures = records.failures[offset] + 1
     records.set(records.failures, offset, failures)
@@ -287,14 +309,14 @@ def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int
     if settings.attempts_max and failures >= settings.attempts_max:
         return _end(group, offset, reason, error, now)
     delay = settings.backoff_ms(failures, salt) if delay_ms is None else delay_ms
+    records.set(records.first_due, offset, group.scheduled_ms(offset))
     records.set(records.due, offset, 2 * (now.log_tick + delay) + 1 if delay else 0)
     return _come_back(group, offset, error, now)
 
 
 def _come_back(group: QueueGroup, offset: int, error: str, now: Now) -> Status:
-    """A delivery has ended, and is counted: the record is idle again, unless that was its last one."""
-    records, limit = group.records, group.settings.deliveries_max
-    if limit and records.deliveries[offset] >= limit * (1 + records.redrives[offset]):
+    """Requeue a record whose delivery has ended and is counted, unless that was its last allowed delivery."""
+    if group.is_exhausted(offset) and not group.settings.dead_letter_on_receive:
         return _end(group, offset, TOO_MANY_DELIVERIES, error, now)
     group.give_back(offset, now)
     return Status.OK
@@ -336,7 +358,7 @@ def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extende
 
 
 def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed:
-    """Give records a deadline of their own. One that is over at once takes effect with the next entry, as any other."""
+    """Give records their own deadline. One that has already passed takes effect with the next entry, like any other."""
     leases, deadline, statuses = group.leases, now.log_tick + op.lease_ms, dict[int, Status]()
     for offset in dict.fromkeys(op.offsets):
         lease_id, lease = leases.holding(op.lease, op.secret, offset, now.log_tick)
@@ -371,6 +393,7 @@ def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redri
             records.set(records.redrives, offset, records.redrives[offset] + 1)
             records.set(records.failures, offset, 0)
             records.set(records.due, offset, 0)
+            records.set(records.first_due, offset, 0)
             records.set(records.expires, offset, 0)  # a redriven record must be delivered, however late
             group.counters[QueueCounter.REDRIVEN] += 1
             group.admit(offset, now)
@@ -401,14 +424,17 @@ def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Rejected:
 
 
 def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.Overflowed:
-    """Close or park records that are too many for the group: those that are idle and wait for no time."""
+    """Close or park records that exceed the group's depth limit.
+
+    Only idle records that are not scheduled are affected.
+    """
     idle = {offset for offset in op.offsets if group.is_idle(offset) and not group.has_its_time(offset, now)}
     idle.update(idle_below(group, op.below, now))
     return commands.Overflowed(pass_over(group, 0, sorted(idle), QueueCounter.OVERFLOWED, now))
 
 
 def swept_max(group: QueueGroup, cause: Cause) -> int:
-    """How many of the records that the group knows one sweep takes."""
+    """Return the maximum number of enqueued records that one sweep removes."""
     return SWEPT_TO_PARK_MAX if group.parks(QueueCounter[cause.name]) else SWEPT_MAX
 
 
@@ -416,12 +442,10 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
     """Take idle records from the group, the oldest first."""
     how, most, below = QueueCounter[op.cause.name], swept_max(group, op.cause), min(op.below, committed)
     if op.cause is Cause.OVERFLOWED:
-        places = (group.dispatch.ready, group.waiting)
-        excess = max(0, sum(len(place) - place.count_from(below) for place in places) - op.keep)
-        idle = list(islice(group.idle(0, below, delayed=False), min(excess, most)))
-        return commands.Swept(pass_over(group, 0, idle, how, now), excess <= most)
-    if group.parks(how):
-        below = Offset(min(below, group.frontier))  # among unseen offsets may be some without a message
+        idle = excess(group, below, op.keep, op.keep_bytes, most + 1)
+        return commands.Swept(pass_over(group, 0, idle[:most], how, now), len(idle) <= most)
+    if sweeps_only_known(group, op.cause):
+        below = Offset(min(below, group.frontier))
     idle = list(islice(group.idle(group.expired_below if op.cause is Cause.EXPIRED else 0, below), most + 1))
     is_done = len(idle) <= most
     reached = below if is_done else idle.pop()
@@ -429,12 +453,35 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
         group.expired_below = max(group.expired_below, reached)
         if group.records.redrives.pages:
             idle = [offset for offset in idle if not group.records.redrives[offset]]
+        if group.settings.rules >= DUE_RULES:
+            count = pass_over(group, reached, [offset for offset in idle if not group.defer_expiry(offset)], how, now)
+            count += group.aging.pass_time(op.due_by_ms, most - count, lambda at: group.close_idle(at, how, now))
+            return commands.Swept(count, is_done and group.aging.late is None)
     return commands.Swept(pass_over(group, reached, idle, how, now), is_done)
 
 
+def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
+    """Return whether records must be enqueued before a sweep can take them. An unseen offset cannot be parked, because
+    it may hold no message, and it cannot expire, because it may be scheduled."""
+    return group.parks(QueueCounter[cause.name]) or (cause is Cause.EXPIRED and group.settings.rules >= DUE_RULES)
+
+
+def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int) -> list[int]:
+    """Return up to `most` of the oldest ready and waiting records before `below` that must go, so that at most `keep`
+    stay, with values of at most `keep_bytes` (0: any size)."""
+    count = sum(len(place) - place.count_from(below) for place in (group.dispatch.ready, group.waiting)) - keep
+    size = group.value_bytes(below) - keep_bytes if keep_bytes else 0
+    found: list[int] = []
+    for offset in islice(group.idle(0, below, delayed=False), most):
+        if len(found) >= count and size <= 0:
+            break
+        found.append(offset)
+        size -= group.records.sizes[offset]
+    return found
+
+
 def skip(group: QueueGroup, below: int, now: Now) -> int:
-    """The log is trimmed below an offset: close ready and waiting records before it, unless they are held. Returns how
-    many."""
+    """Close the ready and waiting records that a trim at `below` removes, unless they are held, and count them."""
     if not group.is_ordered and not group.dispatch.has_lanes:
         return group.close_ready(below, QueueCounter.SKIPPED) + pass_over(group, below, (), QueueCounter.SKIPPED, now)
     idle = [offset for offset in idle_below(group, below, now) if offset not in group.held]
@@ -453,7 +500,7 @@ def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCoun
 
 
 def idle_below(group: QueueGroup, offset: int, now: Now) -> list[int]:
-    """Ready and waiting records below an offset, ascending, except those that will be delayed."""
+    """Return the ready and waiting records below an offset in ascending order, except those that will be delayed."""
     found: list[int] = []
     for offsets in (group.dispatch.ready, group.waiting):
         for first, after in offsets.runs():

@@ -152,7 +152,7 @@ def _node(
 
 
 def node_state(snapshot: Snapshot, node: ClusterNodeDescription) -> str:
-    """See ``NodeOverview.state``."""
+    """Return the node's state, as ``NodeOverview.state`` defines it."""
     number = node.info.node_id
     if number in snapshot.silent:
         return "away" if number in snapshot.away else "unheard"

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from raftmq.common import grpc_status
 from raftmq.common.ids import Offset, QueueId
-from raftmq.core.metadata.features import PARKINGS_NAMED
+from raftmq.core.metadata.features import DUE_TIMES, PARKINGS_NAMED
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Rejected, Resume, Seek, Sought
@@ -125,7 +125,7 @@ class QueueAdminMethods:
     async def find_processed(
         self, request: queue_pb2.FindProcessedKeysRequest, context: CallContext
     ) -> queue_pb2.FindProcessedKeysResponse:
-        """Which keys a partition remembers; several may remember the same."""
+        """Return which of the keys a partition remembers. Several partitions may remember the same key."""
         partition, _, group = await self._leader(request)
         known = await group.processed(request.keys, context.within(LIMIT_MS))
         response = queue_pb2.FindProcessedKeysResponse(header=self._view.header(partition.group))
@@ -259,7 +259,9 @@ class QueueAdminMethods:
 
     async def seek(self, request: queue_pb2.SeekGroupRequest, context: CallContext) -> queue_pb2.SeekGroupResponse:
         partition, record, group = await self._leader(request)
-        op = Seek(QueueId(record.id), await self._position(request, partition, context))
+        if request.forget_record_ids:
+            self._view.expect_version(DUE_TIMES)
+        op = Seek(QueueId(record.id), await self._position(request, partition, context), request.forget_record_ids)
         answer = await group.execute(op, context.within(LIMIT_MS))
         if not isinstance(answer, Sought):
             raise _deleted(record)
@@ -383,7 +385,7 @@ def _split(
     merge: MergeAnswers,
     until: Callable[[Any], bool] = never,
 ) -> Responders:
-    """`request` for each of `partitions`: its field `partitions` (or `partition`) names one of them."""
+    """Split `request` into one per partition, each naming its partition in `partitions` or `partition`."""
     has_list = _has_list(request)
     if has_list:
         del request.partitions[:]

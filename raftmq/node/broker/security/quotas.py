@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from math import inf
 
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet, is_client_id
 from raftmq.errors import InvalidArgument, QuotaExceeded
@@ -67,6 +68,11 @@ class Bucket:
         self._at = now
         return 0.0 if self._tokens > 0 else max(0.001, -self._tokens / rate)
 
+    @property
+    def balance(self) -> float:
+        """The tokens as of the last ``wait_s``, less those taken since."""
+        return self._tokens
+
     def take(self, amount: float) -> None:
         """Take `amount` tokens, going into debt if necessary."""
         self._tokens -= amount
@@ -104,18 +110,21 @@ class Quotas:
         self._take(client, method, size)
 
     def answered(self, client: str, method: str, size: int) -> None:
-        """A request was answered with `size` bytes."""
+        """Charge a response of `size` bytes to the client's fetch quota, if the method is a fetch."""
         if method in FETCHING:
             self._charge(client, "fetch_bytes_per_s", size)
 
     async def until_admitted(self, client: str, method: str, size: int) -> None:
-        """Like ``admit``, but wait instead of raising."""
+        """Admit a request like ``admit``, but wait instead of raising."""
         await self._wait_for_quota(client, method, _asked_of_request(method))
         self._take(client, method, size)
 
-    def is_throttled(self, client: str, method: str) -> bool:
-        """Whether ``wait_for_quota`` would wait."""
-        return method in FETCHING and self._worst(client, method, ("fetch_bytes_per_s",))[1] > 0
+    def fetch_allowance(self, client: str) -> float:
+        """Return the bytes that `client` may fetch now: 0 if it must wait, and infinity if nothing has limited it."""
+        quota = self._quota_of(client)
+        if quota is None or (bucket := self._buckets_of(client, quota).get("fetch_bytes_per_s")) is None:
+            return inf
+        return 0 if bucket.wait_s(quota.fetch_bytes_per_s * self._share(), self._now()) else bucket.balance
 
     async def wait_for_quota(self, client: str, method: str) -> None:
         """Return when `client` may be sent more of what `method` answers."""
@@ -132,7 +141,7 @@ class Quotas:
             quota, wait_s = self._worst(client, method, names)
 
     async def paced(self, requests: AsyncIterator[bytes], client: str, method: str) -> AsyncIterator[bytes]:
-        """The messages of a stream, as fast as `client` may send them."""
+        """Yield the messages of a stream, throttled to the quota of `client`."""
         async for data in requests:
             if self.active:
                 await self.until_admitted(client, method, len(data))
@@ -140,7 +149,7 @@ class Quotas:
             del data  # the next one may be a long time in coming
 
     def recently_held(self, within_s: float) -> list[tuple[str, str]]:
-        """(client, name of the quota) of those that were refused or delayed lately, the last one first."""
+        """Return (client, quota name) for the recently throttled clients, most recent first."""
         since = self._now() - within_s
         return [(client, quota) for client, (at, quota) in reversed(self.held.items()) if at >= since]
 
@@ -219,7 +228,7 @@ class Allowance:
         self._taken += size
 
     def give_back(self, size: int) -> None:
-        """Requests of `size` bytes in all have been answered."""
+        """Release the memory of answered requests that total `size` bytes."""
         self._budget.give(size)
         self._taken -= size
 

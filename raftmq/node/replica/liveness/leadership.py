@@ -15,7 +15,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Offse
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.errors import NotLeader
 from raftmq.core.raft.membership import quorum_value
-from raftmq.core.raft.types import Role
+from raftmq.core.raft.types import Membership, Role
 from raftmq.node.interfaces import Clock, Frame, LeaderNotice
 from raftmq.node.replica.leader.append import nodes_of
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
@@ -114,28 +114,31 @@ class ReplicaEvents:
         """Called when a new leader or a new in-sync set of a group becomes known."""
 
     def group_progressed(self, replica: Replica) -> None:
-        """A replica on this node applied something, or its role changed."""
+        """Called when a local replica has applied entries or changed its role."""
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
         """Fetch a snapshot: its parts go to ``ReplicaManager.installer``."""
 
     def campaign_began(self, replica: Replica) -> None:
-        """A replica on this node requests votes in a new term. A failed pre-vote starts no term."""
+        """Called when a local replica requests votes in a new term. A failed pre-vote starts no term."""
 
     def leadership_began(self, replica: Replica) -> None:
-        """A replica on this node was elected."""
+        """Called when a local replica is elected leader."""
 
     def leadership_ended(self, replica: Replica) -> None:
-        """A replica on this node stopped leading, or now leads in another term."""
+        """Called when a local replica stops leading, or now leads in another term."""
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
-        """The local replica of the group was damaged, and restarts empty and suspect."""
+        """Called when a damaged local replica restarts empty and suspect."""
 
     def history_conflict(self, replica: Replica, conflict: str) -> None:
-        """The other replicas contradict what is committed on this node; ``replica_started_over`` follows if it can."""
+        """Called when other replicas contradict what is committed here.
+
+        ``replica_started_over`` follows if possible.
+        """
 
     def replica_halted(self, replica: Replica) -> None:
-        """A replica on this node has halted. ``replica.halted`` gives the reason."""
+        """Called when a local replica halts. ``replica.halted`` gives the reason."""
 
 
 class LeaderTable:
@@ -158,7 +161,8 @@ class LeaderTable:
         self._barriers = barriers
         self._events = events
         self._lag_max = lag_max
-        self._untold: dict[GroupId, LeaderNotice] = {}
+        self.untold: dict[GroupId, LeaderNotice] = {}
+        """The notices that ``take_notices`` will return."""
         self.led: dict[GroupId, Replica] = {}
         """The groups that this node leads."""
         self.coordinated: dict[GroupId, Replica] = {}
@@ -166,8 +170,8 @@ class LeaderTable:
         self.on_coordinating: list[Callable[[], None]] = []
         self.news = 0
         """Number of notices accepted so far."""
-        self._vouched: dict[GroupId, frozenset[ReplicaId]] = {}
-        """Members whose nodes learn from the heartbeats that this node leads the group."""
+        self._vouched: dict[GroupId, Membership] = {}
+        """The configuration whose nodes learn from the heartbeats that this node leads the group."""
 
     # -- leaderships -------------------------------------------------------------------------------------------------
 
@@ -213,7 +217,7 @@ class LeaderTable:
     def progressed(self, replica: Replica) -> None:
         """Handle entries that were persisted, committed, applied or acknowledged in a group that this node leads."""
         assert replica.leadership is not None
-        if replica.node.membership.all != self._vouched.get(replica.id):
+        if replica.node.membership is not self._vouched.get(replica.id):
             self.vouch(replica)
         now = self._clock.tick()
         replica.leadership.progressed(now)
@@ -221,10 +225,11 @@ class LeaderTable:
             self._announce(replica, now)
 
     def vouch(self, replica: Replica) -> None:
-        """If this group is led here, let the heartbeats say so to every node that has a replica of it."""
+        """Advertise the group in the heartbeats to all nodes with a replica of it, if this node leads it."""
         if replica.leadership is not None:
-            members = self._vouched[replica.id] = replica.node.membership.all
-            nodes = {member.node for member in members} - {self._me}
+            membership = self._vouched[replica.id] = replica.node.membership
+            replica.leadership.voters_changed()
+            nodes = {member.node for member in membership.all} - {self._me}
             self._heartbeats.lead(replica.id, replica.leadership.term, nodes)
 
     def tick(self, replica: Replica, now: Tick) -> None:
@@ -243,7 +248,7 @@ class LeaderTable:
         members = tuple(leadership.in_sync.members(now))
         if leadership.announce(members):
             notice = LeaderNotice(replica.id, leadership.term, self._me, nodes_of(members), self.news + 1)
-            self._untold[notice.group] = notice
+            self.untold[notice.group] = notice
             self.learn(notice)
 
     def learn(self, notice: LeaderNotice) -> None:
@@ -257,14 +262,9 @@ class LeaderTable:
         self.news += 1
         self._events.leader_known(notice)
 
-    @property
-    def has_notices(self) -> bool:
-        """Whether ``take_notices`` has any."""
-        return bool(self._untold)
-
     def take_notices(self) -> Frame:
-        """The notices that every other node is to get now."""
-        untold, self._untold = self._untold, {}
+        """Return and clear the notices that are due to be sent to every other node."""
+        untold, self.untold = self.untold, {}
         return Frame(notices=tuple(untold[group_id] for group_id in sorted(untold)))
 
     def mine(self) -> Frame | None:

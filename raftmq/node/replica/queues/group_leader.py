@@ -14,9 +14,9 @@ not waited for.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import islice
 from math import ceil, floor, inf
 from typing import TYPE_CHECKING
 
@@ -54,7 +54,7 @@ from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.leader.partition_leader import AlreadyProcessed
 from raftmq.node.replica.queues import peek, settling
 from raftmq.node.replica.queues.lookahead import Lookahead
-from raftmq.node.replica.queues.pending_receives import NOTHING, PendingReceive, still_leased
+from raftmq.node.replica.queues.pending_receives import NOTHING, PendingReceive, PendingReceives, still_leased
 from raftmq.node.replica.queues.requests import (
     Delivery,
     GroupDepth,
@@ -94,7 +94,7 @@ class QueueGroupLeader:
         self.record = record
         self._states = leader.machine.queues.groups
         self._scope = LeaseScope(leader.settings_context().cluster_id, self.queue)
-        self._pending: deque[PendingReceive] = deque()
+        self._pending = PendingReceives()
         self._granted: dict[PendingReceive, None] = {}
         """Calls with a grant in flight."""
         self._granting = 0
@@ -121,14 +121,20 @@ class QueueGroupLeader:
     def is_watched(self) -> bool:
         """Whether timed events must be applied promptly instead of within a second, because a client may be waiting."""
         settings = self.record.settings
-        return bool(
-            settings.message_ttl_ms or settings.at_expiry == "park" or settings.drops_exactly
-            or settings.has_dead_letters or settings.single_active_worker
-        )  # fmt: skip
+        is_timed = bool(settings.message_ttl_ms) or self.reads_ahead or settings.drops_exactly
+        return is_timed or settings.has_dead_letters or settings.single_active_worker
+
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether records are enqueued as they arrive, to park them on time or to keep the group's depth accurate."""
+        settings = self.record.settings
+        return settings.at_expiry == "park" or bool(settings.delay_ms or settings.max_value_bytes)
 
     def update(self, record: QueueGroupRecord) -> None:
         """Take over the settings of `record`, if they are newer."""
         if record.version > self.record.version:
+            if record.settings.delay_ms != self.record.settings.delay_ms:
+                self.lookahead.keep_delay()
             self.record, self._closed = record, None
             if record.settings.paused:
                 self.close(self._paused())
@@ -209,17 +215,17 @@ class QueueGroupLeader:
             receiving.cancel()
 
     def add_call(self, request: ReceiveRequest) -> PendingReceive:
-        """Queue a call behind the pending ones."""
+        """Queue a call among the pending ones."""
         loop, leader = asyncio.get_running_loop(), self.leader
         now = loop.time()
         pending = PendingReceive(request, loop.create_future(), now, leader.next_offset, leader.stamp()[1], now)
-        self._pending.append(pending)
+        self._pending.add(pending)
         self.leader.wake()
         return pending
 
     def end_wait(self, pending: PendingReceive) -> None:
         """End a call's wait. It gets the messages of a grant in flight, or none."""
-        pending.is_due = True
+        self._pending.mark_due(pending)
         self.leader.wake()
 
     def end_waits(self) -> None:
@@ -381,7 +387,8 @@ class QueueGroupLeader:
         state, batch = self.state, await leader.records.attempt(offset)
         if state is None or offset in state.open or isinstance(batch, RaftmqError):
             return False
-        return batch.records[offset - batch.base_offset].deliver_at_ms > leader.stamp()[1]
+        own_ms = batch.records[offset - batch.base_offset].deliver_at_ms
+        return (own_ms or batch.wall_ms + self.lookahead.delay_at(offset)) > leader.stamp()[1]
 
     # -- serving pending calls ---------------------------------------------------------------------------------------
 
@@ -392,7 +399,7 @@ class QueueGroupLeader:
             self.configure()
             self._update_line()
             if state is not None and (calls := self._served()):
-                wanted = sum(pending.request.messages for pending in calls)
+                wanted = calls.wanted
                 urgent = self.sweeper.urgent_below(state)
                 self.lookahead.for_calls(state, wanted, urgent)
                 self._grant_ready(state, calls, wanted, urgent)
@@ -410,24 +417,25 @@ class QueueGroupLeader:
         self._line = self._line or WorkerLine(state.leases)
         calling = [call.request.worker for call in (*self._granted, *self._pending) if not call.is_abandoned]
         self._line.update(calling, state.leases, asyncio.get_running_loop().time())
+        self._line.preempt([call.request for call in self._pending], state.leases, is_granting=bool(self._granted))
         return self._line
 
     def _is_served(self, call: PendingReceive) -> bool:
-        return self._line is None or call.request.worker == self._line.active
+        return self._line is None or self._line.serves(call.request.worker)
 
-    def _served(self) -> list[PendingReceive]:
-        """The pending calls that may get messages."""
-        return list(self._pending) if self._line is None else list(filter(self._is_served, self._pending))
+    def _served(self) -> PendingReceives:
+        """Return the pending calls that may get messages."""
+        return self._pending if self._line is None else PendingReceives(filter(self._is_served, self._pending))
 
-    def _grant_ready(self, state: QueueGroup, calls: Sequence[PendingReceive], wanted: int, urgent: int) -> None:
+    def _grant_ready(self, state: QueueGroup, calls: PendingReceives, wanted: int, urgent: int) -> None:
         """Grant ready messages. Several calls share them, because the first would otherwise take all. A single call
         gets whatever is ready when its grant is applied. See ``Sweeper.urgent_below`` for `urgent`."""
         tick, wall_ms = self.leader.stamp()
         left = state.grantable(tick) + self.lookahead.arriving - self._granting
         if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
             left = wanted  # records that are due now are ready when the grants are applied
-        share = -(-left // len(calls)) if len(calls) > 1 else GRANT_MAX
-        for pending in calls:
+        share = calls.shares(left)
+        for pending in list(islice(calls, max(0, left))):  # each call takes at least one
             if left <= 0:
                 return
             # Wait for records that are being read if the call can take them: one entry and one response serve both.
@@ -438,7 +446,7 @@ class QueueGroupLeader:
                 return
             fitting = max(1, pending.request.bytes // self.leader.records.mean_bytes)
             run_max = self._run_max(pending) or 1
-            count = min(pending.request.messages, fitting, share * run_max, GRANT_MAX)
+            count = min(pending.request.messages, fitting, share(pending.request) * run_max, GRANT_MAX)
             left -= -(-count // run_max)
             self._pending.remove(pending)
             self.sweeper.before_grant(state, pending)
@@ -452,7 +460,7 @@ class QueueGroupLeader:
 
     def _answer_due(self, state: QueueGroup | None) -> None:
         """End calls whose time to wait is over, and for which nothing is in flight."""
-        for pending in [call for call in self._pending if call.is_due and not self._may_get_some(state, call)]:
+        for pending in [call for call in self._pending.due() if not self._may_get_some(state, call)]:
             self._pending.remove(pending)
             pending.answer.set_result((NOTHING, b""))
 
@@ -485,6 +493,7 @@ class QueueGroupLeader:
                 if pending.is_abandoned:
                     self._release(answer, secret, answer.offsets)
                 else:
+                    self._pending.note_grant(pending.request, len(answer.offsets))
                     pending.answer.set_result((answer, secret))
             elif self._closed is not None:
                 _fail(pending, self._closed.copy())
@@ -502,7 +511,7 @@ class QueueGroupLeader:
         self.fail_pending(error)
 
     def fail_pending(self, error: RaftmqError) -> None:
-        pending, self._pending = self._pending, deque()
+        pending, self._pending = self._pending, PendingReceives()
         for call in pending:
             _fail(call, error.copy())
 

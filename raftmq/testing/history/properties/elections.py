@@ -13,8 +13,11 @@ GRACE_PERIOD_US = 1_000_000
 
 
 class Election(NamedTuple):
-    """One or more elections between two reports. ``terms``: how many terms are new. ``since``: when the previous term
-    was last reported. Times are microseconds."""
+    """One or more elections between two reports.
+
+    ``terms`` is the number of new terms, and ``since`` is when the previous term was last reported. Times are in
+    microseconds.
+    """
 
     since: int
     time: int
@@ -51,8 +54,9 @@ def _is_excused(history: History, election: Election) -> bool:
 
 
 def in_faults(history: History) -> dict[str, list[Election]]:
-    """The elections between the start of the first fault and the end of the last fault, for each partition that had a
-    leader before."""
+    """Return the elections between the start of the first fault and the end of the last fault, for each partition that
+    had a leader before.
+    """
     if not history.fault_spans:
         return {}
     begin, end = history.fault_spans[0][0], history.fault_spans[-1][1]
