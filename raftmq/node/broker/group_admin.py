@@ -9,6 +9,7 @@ from raftmq.common.auth.callers import NODE
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId
 from raftmq.common.timers import next_turn
+from raftmq.core.consumer_groups.classic_assignments import assignments_of
 from raftmq.core.consumer_groups.commands import DeleteGroup, DeleteOffsets, SetOffsets, classic_to_proto
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Member, Position, TopicPartition
@@ -45,7 +46,22 @@ class Lag:
 def group_partitions(group: ConsumerGroup, topics: Mapping[int, TopicRecord]) -> list[TopicPartition]:
     """Return the existing partitions that the group's members read or that have committed offsets."""
     read = {key for topic in group.facts.values() for key in topic.every()}
+    read.update(classic_owners(group, topics))
     return sorted(key for key in read | group.offsets.keys() if key.topic_id in topics)
+
+
+def classic_owners(group: ConsumerGroup, topics: Mapping[int, TopicRecord]) -> dict[TopicPartition, str]:
+    """Return the member id for each existing partition that is assigned through Kafka's classic protocol."""
+    if group.classic is None:
+        return {}
+    by_name = {topic.name: topic for topic in topics.values()}
+    return {
+        TopicPartition(by_name[name].topic_id, partition): member_id
+        for member_id, assignment in assignments_of(group.classic).items()
+        for name, partitions in assignment.items()
+        for partition in partitions
+        if name in by_name and partition < len(by_name[name].partitions)
+    }
 
 
 def has_left(group: ConsumerGroup, topic: TopicRecord) -> bool:
@@ -257,8 +273,11 @@ class GroupAdminService:
         known: dict[TopicPartition, Lag] = {}
         if not request.without_lag:
             known = await lags(self._dispatcher, group, wanted, topics, self._clock.wall_ms(), context)
+        owners = classic_owners(group, topics)
         for key in sorted(wanted, key=lambda key: (topics[key.topic_id].name, key)):
-            response.partitions.append(_partition(group, key, topics[key.topic_id].name, known.get(key)))
+            described = _partition(group, key, topics[key.topic_id].name, known.get(key))
+            described.member_id = owners.get(key, described.member_id)
+            response.partitions.append(described)
         return response
 
     def _member(self, at: GroupId, group: ConsumerGroup, member: Member) -> groups_pb2.GroupMember:
@@ -401,8 +420,15 @@ def _partition(group: ConsumerGroup, key: TopicPartition, topic: str, lag: Lag |
 
 def _classic_members(group: ConsumerGroup) -> list[groups_pb2.GroupMember]:
     """Return the members that use the Kafka protocol. They agree on their assignments among themselves."""
-    members = classic_to_proto(group.classic).members
-    return [
-        groups_pb2.GroupMember(member_id=member.member_id, instance_id=member.instance_id, client_id=member.client_id)
-        for member in sorted(members, key=lambda member: member.member_id)
-    ]
+    assignments, members = {} if group.classic is None else assignments_of(group.classic), []
+    for member in sorted(classic_to_proto(group.classic).members, key=lambda member: member.member_id):
+        assignment = sorted(assignments.get(member.member_id, {}).items())
+        described = groups_pb2.GroupMember(
+            member_id=member.member_id,
+            instance_id=member.instance_id,
+            client_id=member.client_id,
+            topics=[topic for topic, _ in assignment],
+            assigned=[groups_pb2.TopicPartitions(topic=topic, partitions=numbers) for topic, numbers in assignment],
+        )
+        members.append(described)
+    return members
