@@ -41,6 +41,7 @@ SECTIONS = {
     },
     "Operate a cluster": {
         "cluster": "Show the cluster's status, and manage nodes, replicas and leaders.",
+        "connection": "List and close the client connections of all protocols.",
         "explain": "Diagnose the cluster, a partition, a group, a node or a record.",
         "backup": "Back up a running cluster: topics, records, consumer offsets, queues, exchanges and quotas.",
         "restore": "Create the data directories of a new cluster from a backup. No node needs to be running.",

@@ -460,13 +460,15 @@ class BlockingClient(WithTables):
         self._inner = client
         self._thread = LoopThread()
         self.sync = WaitingParts(client, self._thread)
-        """The blocking administration APIs: ``admin``, ``cluster``, ``exchanges``, ``groups``, ``monitoring``,
-        ``queues``, ``plans``, ``transactions`` and ``users``. For example, ``client.sync.admin.create_topic("orders")``
+        """The blocking administration APIs: ``admin``, ``cluster``, ``connections``, ``exchanges``, ``groups``,
+        ``monitoring``, ``queues``, ``plans``, ``transactions`` and ``users``. For example,
+        ``client.sync.admin.create_topic("orders")``
         waits for its result."""
         self.admin = named(client.admin, "admin")
         """The asynchronous API. Its methods return coroutines, which do nothing until you pass them to `run`. The same
         applies to the next four attributes."""
         self.cluster = named(client.cluster, "cluster")
+        self.connections = named(client.connections, "connections")
         self.exchanges = named(client.exchanges, "exchanges")
         self.groups = named(client.groups, "groups")
         self.queues = named(client.queues, "queues")

@@ -23,6 +23,7 @@ from raftmq.client._queue.key_runs import KEY_RUN_MAX
 from raftmq.client.access_rules import Users
 from raftmq.client.admin import Admin
 from raftmq.client.cluster import Backups, Cluster
+from raftmq.client.connections import Connections
 from raftmq.client.consumer import Consumer, Start, Until, check_place, list_offsets
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.groups import GroupOptions, Groups, group_consumer
@@ -130,6 +131,8 @@ class Client(PublishingClient):
         """Lists, describes and aborts transactions. Use `transaction` to run one."""
         self.users = Users(self._router)
         """Manages users, passwords and access keys."""
+        self.connections = Connections(self._router)
+        """Lists and closes the client connections of all protocols."""
         self.monitoring = Monitoring(self._router)
         """Diagnoses problems, and traces and searches records."""
         self.plans = Plans(self._router)

@@ -212,6 +212,17 @@ class SettledTokens:
     """The messages whose processed key had already been recorded for another message."""
 
 
+@dataclass(frozen=True, slots=True)
+class MoveBackResult:
+    """The result of `Queues.move_back`."""
+
+    moved: int
+    skipped: int
+    """The number of messages that stay because their origin is unknown."""
+    is_complete: bool
+    """False if the call stopped early, and more messages remain."""
+
+
 class Queues(ClientPart):
     """Manages queue groups and dead letters, as ``client.queues``.
 
@@ -527,6 +538,18 @@ class Queues(ClientPart):
             ProcessedKey(keys[found.position], found.partition, found.offset, found.processed_at.ToMilliseconds())
             for found in response.found
         )
+
+    async def move_back(
+        self, topic: str, group: str, *, max_messages: int = 0, timeout_ms: int = 60_000
+    ) -> MoveBackResult:
+        """Move the messages of a dead-letter queue back to the topics that they came from.
+
+        With `max_messages` 0, all messages that are there now are moved. After an error, no message is lost, and the
+        call can be repeated. Raises UnknownQueueGroup, and PreconditionFailed if `topic` is not a dead-letter queue.
+        """
+        request = checked(queue_pb2.MoveBackRequest)(topic=topic, group=group, max_messages=max_messages)
+        response = await self._write(lambda node: node.queue.MoveBack, request, timeout_ms)
+        return MoveBackResult(response.moved, response.skipped, response.is_complete)
 
     async def purge(
         self, topic: str, group: str, *, partitions: Sequence[int] = (), timeout_ms: int = DEFAULT_TIMEOUT_MS

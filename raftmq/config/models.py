@@ -169,6 +169,9 @@ class Timeouts(Model):
     downgrade_window_ms: Annotated[int, Field(ge=0, le=2**53)] = 3 * 86_400_000
     """How long downgrades stay possible after an upgrade, by default 3 days. 0 means until `raftmq cluster upgrade`.
     The longest setting of all nodes applies."""
+    consumer_timeout_ms: Annotated[int, Field(ge=0, le=2**53)] = 0
+    """How long an AMQP or gRPC consumer may hold a message without acknowledging it. The message is then redelivered.
+    0 means no limit."""
     shutdown_timeout_ms: Milliseconds = 10_000
     """The time for handing over leaderships at shutdown."""
 

@@ -304,6 +304,7 @@ class NodeCore(ReplicaEvents):
             traffic=local_partitions.traffic,
             lags=lambda: self.lag.known,
             measure=probes.usage,
+            connections=dispatcher.connections,
         )
         register_services(
             dispatcher,
@@ -347,6 +348,7 @@ class NodeCore(ReplicaEvents):
             ),
             clock=clock,
             rng=rng,
+            consumer_timeout_ms=timeouts.consumer_timeout_ms,
         )
         self._unused = UnusedTopics(controller, local_partitions, forward, dispatcher.readers)
         self.dead_letters = DeadLetters(self.view, dispatcher)

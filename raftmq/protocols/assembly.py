@@ -49,6 +49,8 @@ class FrontEnds:
         self.kafka = self._kafka() if config.entry.kafka_port else None
         self.amqp = self._amqp(is_connected) if any(node.amqp_port for node in nodes) else None
         self.sqs = self._sqs() if any(node.sqs_port for node in nodes) else None
+        for front_end in filter(None, (self.kafka, self.amqp, self.sqs)):
+            node_core.dispatcher.connections.include(front_end.connections)
 
     @property
     def by_port(self) -> dict[int, FrontEnd]:

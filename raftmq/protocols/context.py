@@ -24,6 +24,7 @@ from raftmq.errors import (
     UnknownQueueGroup,
 )
 from raftmq.node.broker import rpc
+from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_watch import LeaderWatch
@@ -59,6 +60,8 @@ class ClientContext:
 
     has_quota = True
     """Whether calls are charged to a quota. Background work is not."""
+    activity: ClientActivity | None = None
+    """The activity of the client's connection, in which its calls are recorded."""
     _grant: Grant | None = None
     _elevated_from = NODE
 
@@ -166,13 +169,20 @@ class ClientContext:
         if principal is not None:
             await quotas.until_admitted(principal, name, request.ByteSize())
         call = self._retry(method, request, context, group) if retry else self._attempt(name, request, context, group)
+        activity = self.activity
+        source = None if activity is None else activity.begin(request)
         try:
             response: ResponseT = await self.audited(method, request, call)
+            if activity is not None:
+                activity.responded(source, response)
         except RaftmqError as error:
             self.counts.add(name, error.reason)
             if isinstance(error, UnknownQueueGroup):
                 self._deny_hidden_group(request)
             raise
+        finally:
+            if activity is not None:
+                activity.end(source)
         self.counts.add(name, "OK")
         if principal is not None:
             quotas.answered(principal, name, response.ByteSize())

@@ -1431,7 +1431,8 @@ class GetServerInfoResponse(_message.Message):
       CancelScheduledRequest; priorities up to 255, `SeekGroupRequest.forget_record_ids`,
       `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on;
       `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
-      AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`.
+      AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`;
+      ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

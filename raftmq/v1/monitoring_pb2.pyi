@@ -367,18 +367,28 @@ class GetHistoryRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_ID_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     """The node to report on, or 0 for all nodes."""
+    @_builtins.property
+    def queue(self) -> Global___QueueSubject:
+        """Return this queue group's series instead of the cluster's: ready, unacknowledged,
+        published_per_s and acknowledged_per_s.
+        """
+
     def __init__(
         self,
         *,
         node_id: _builtins.int = ...,
+        queue: Global___QueueSubject | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["queue", b"queue", "subject", b"subject"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "queue", b"queue", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["queue"]  # noqa: Y015
+    _WhichOneofArgType_subject: _TypeAlias = _typing.Literal["subject", b"subject"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_subject) -> _WhichOneofReturnType_subject | None: ...
 
 Global___GetHistoryRequest: _TypeAlias = GetHistoryRequest  # noqa: Y015
 
@@ -754,10 +764,10 @@ class ListQueueActivityRequest(_message.Message):
     skip: _builtins.int
     limit: _builtins.int
     sort_by: _builtins.str
-    """As in ListTopicActivityRequest. Sorting by "ready" includes unseen messages."""
+    """As in ListTopicActivityRequest. Sorting by "ready" includes unseen and waiting messages."""
     descending: _builtins.bool
     topic: _builtins.str
-    """Only the groups of this topic; empty: of all."""
+    """Return only the groups of this topic, or of all topics if it is empty."""
     def __init__(
         self,
         *,
@@ -797,6 +807,11 @@ class QueueActivity(_message.Message):
     PARKED_LATELY_FIELD_NUMBER: _builtins.int
     DECLARED_NAME_FIELD_NUMBER: _builtins.int
     UNATTENDED_FOR_FIELD_NUMBER: _builtins.int
+    CONSUMERS_FIELD_NUMBER: _builtins.int
+    PUBLISHED_PER_S_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_PER_S_FIELD_NUMBER: _builtins.int
+    DEAD_LETTER_SOURCES_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     ready: _builtins.int
@@ -811,10 +826,29 @@ class QueueActivity(_message.Message):
     parked_lately: _builtins.int
     """Growth of `parked` in the last ten minutes."""
     declared_name: _builtins.str
-    """As in TopicActivity."""
+    """The name under which AMQP or SQS clients know the queue. It is empty for other queue groups."""
+    consumers: _builtins.int
+    """The number of consumers of all protocols that were active in the last 30 seconds or hold
+    messages.
+    """
+    published_per_s: _builtins.float
+    """The rates over the last sampling interval of ten seconds."""
+    acknowledged_per_s: _builtins.float
     @_builtins.property
     def unattended_for(self) -> _duration_pb2.Duration:
         """How long messages have been ready with none leased or completed. It is unset otherwise."""
+
+    @_builtins.property
+    def dead_letter_sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeadLetterSource]:
+        """Up to ten queue groups whose dead letters are sent to this topic, which makes it a dead-letter
+        queue.
+        """
+
+    @_builtins.property
+    def workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Set only in the response to a request with a `node_id`: the names of gRPC and SQS consumers.
+        `consumers` omits them there, because one worker can use several nodes.
+        """
 
     def __init__(
         self,
@@ -832,14 +866,49 @@ class QueueActivity(_message.Message):
         parked_lately: _builtins.int = ...,
         declared_name: _builtins.str = ...,
         unattended_for: _duration_pb2.Duration | None = ...,
+        consumers: _builtins.int = ...,
+        published_per_s: _builtins.float = ...,
+        acknowledged_per_s: _builtins.float = ...,
+        dead_letter_sources: _abc.Iterable[Global___DeadLetterSource] | None = ...,
+        workers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["unattended_for", b"unattended_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["declared_name", b"declared_name", "delayed", b"delayed", "group", b"group", "leased", b"leased", "open_breakers", b"open_breakers", "parked", b"parked", "parked_lately", b"parked_lately", "paused", b"paused", "ready", b"ready", "topic", b"topic", "unattended_for", b"unattended_for", "unseen", b"unseen", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_per_s", b"acknowledged_per_s", "consumers", b"consumers", "dead_letter_sources", b"dead_letter_sources", "declared_name", b"declared_name", "delayed", b"delayed", "group", b"group", "leased", b"leased", "open_breakers", b"open_breakers", "parked", b"parked", "parked_lately", b"parked_lately", "paused", b"paused", "published_per_s", b"published_per_s", "ready", b"ready", "topic", b"topic", "unattended_for", b"unattended_for", "unseen", b"unseen", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___QueueActivity: _TypeAlias = QueueActivity  # noqa: Y015
+
+@_typing.final
+class DeadLetterSource(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    DECLARED_NAME_FIELD_NUMBER: _builtins.int
+    REMOVES_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    group: _builtins.str
+    declared_name: _builtins.str
+    """As in QueueActivity."""
+    removes: _builtins.bool
+    """Whether it removes the dead letters that it has sent, so that Queue.MoveBack can return them."""
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        group: _builtins.str = ...,
+        declared_name: _builtins.str = ...,
+        removes: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declared_name", b"declared_name", "group", b"group", "removes", b"removes", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeadLetterSource: _TypeAlias = DeadLetterSource  # noqa: Y015
 
 @_typing.final
 class ListQueueActivityResponse(_message.Message):
@@ -974,7 +1043,7 @@ class ExplainResponse(_message.Message):
 
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___NextStep]:
-        """Suggested steps, in order. None loses an acknowledged record unless its text says so."""
+        """Suggested steps, in order. No command deletes, acknowledges or skips a committed message."""
 
     def __init__(
         self,
@@ -1535,7 +1604,10 @@ class PartitionCount(_message.Message):
 
     COUNT_FIELD_NUMBER: _builtins.int
     EXAMPLES_FIELD_NUMBER: _builtins.int
+    INTERNAL_FIELD_NUMBER: _builtins.int
     count: _builtins.int
+    internal: _builtins.int
+    """How many of `count` belong to internal topics."""
     @_builtins.property
     def examples(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionSubject]:
         """The first few."""
@@ -1545,10 +1617,11 @@ class PartitionCount(_message.Message):
         *,
         count: _builtins.int = ...,
         examples: _abc.Iterable[Global___PartitionSubject] | None = ...,
+        internal: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "examples", b"examples"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "examples", b"examples", "internal", b"internal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

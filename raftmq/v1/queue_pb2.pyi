@@ -2066,6 +2066,64 @@ class DroppedPartition(_message.Message):
 Global___DroppedPartition: _TypeAlias = DroppedPartition  # noqa: Y015
 
 @_typing.final
+class MoveBackRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    """The dead-letter queue."""
+    group: _builtins.str
+    max_messages: _builtins.int
+    """Maximum number of messages to move. 0 means all that are there when the call starts."""
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        group: _builtins.str = ...,
+        max_messages: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "max_messages", b"max_messages", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveBackRequest: _TypeAlias = MoveBackRequest  # noqa: Y015
+
+@_typing.final
+class MoveBackResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    MOVED_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    moved: _builtins.int
+    skipped: _builtins.int
+    """Messages that stay, because their origin is unknown or no longer sends its dead letters here."""
+    is_complete: _builtins.bool
+    """False if the call stopped early: after 20 seconds, or after passing over 5,000 messages."""
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        moved: _builtins.int = ...,
+        skipped: _builtins.int = ...,
+        is_complete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "is_complete", b"is_complete", "moved", b"moved", "skipped", b"skipped"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveBackResponse: _TypeAlias = MoveBackResponse  # noqa: Y015
+
+@_typing.final
 class PurgeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -121,6 +121,11 @@ class QueueStub:
                 request_serializer=raftmq_dot_v1_dot_queue__pb2.DropParkedRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_queue__pb2.DropParkedResponse.FromString,
                 _registered_method=True)
+        self.MoveBack = channel.unary_unary(
+                '/raftmq.v1.Queue/MoveBack',
+                request_serializer=raftmq_dot_v1_dot_queue__pb2.MoveBackRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_queue__pb2.MoveBackResponse.FromString,
+                _registered_method=True)
         self.Purge = channel.unary_unary(
                 '/raftmq.v1.Queue/Purge',
                 request_serializer=raftmq_dot_v1_dot_queue__pb2.PurgeRequest.SerializeToString,
@@ -297,6 +302,15 @@ class QueueServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def MoveBack(self, request, context):
+        """Moves the ready messages of a dead-letter queue back to the topics that they came from. Each is
+        acknowledged only after its copy is committed, and a retry creates no duplicates. It fails with
+        FAILED_PRECONDITION unless some queue group moves its dead letters to this topic.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Purge(self, request, context):
         """Discards the group's ready, waiting, delayed and unseen messages. Leased and parked messages
         stay, and so do the records.
@@ -420,6 +434,11 @@ def add_QueueServicer_to_server(servicer, server):
                     servicer.DropParked,
                     request_deserializer=raftmq_dot_v1_dot_queue__pb2.DropParkedRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_queue__pb2.DropParkedResponse.SerializeToString,
+            ),
+            'MoveBack': grpc.unary_unary_rpc_method_handler(
+                    servicer.MoveBack,
+                    request_deserializer=raftmq_dot_v1_dot_queue__pb2.MoveBackRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_queue__pb2.MoveBackResponse.SerializeToString,
             ),
             'Purge': grpc.unary_unary_rpc_method_handler(
                     servicer.Purge,
@@ -869,6 +888,33 @@ class Queue:
             '/raftmq.v1.Queue/DropParked',
             raftmq_dot_v1_dot_queue__pb2.DropParkedRequest.SerializeToString,
             raftmq_dot_v1_dot_queue__pb2.DropParkedResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MoveBack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Queue/MoveBack',
+            raftmq_dot_v1_dot_queue__pb2.MoveBackRequest.SerializeToString,
+            raftmq_dot_v1_dot_queue__pb2.MoveBackResponse.FromString,
             options,
             channel_credentials,
             insecure,

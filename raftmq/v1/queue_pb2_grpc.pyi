@@ -111,6 +111,11 @@ class QueueStub:
     """
     DropParked: _grpc.UnaryUnaryMultiCallable[_queue_pb2.DropParkedRequest, _queue_pb2.DropParkedResponse]
     """Discards parked messages from this group. The records stay in the topic."""
+    MoveBack: _grpc.UnaryUnaryMultiCallable[_queue_pb2.MoveBackRequest, _queue_pb2.MoveBackResponse]
+    """Moves the ready messages of a dead-letter queue back to the topics that they came from. Each is
+    acknowledged only after its copy is committed, and a retry creates no duplicates. It fails with
+    FAILED_PRECONDITION unless some queue group moves its dead letters to this topic.
+    """
     Purge: _grpc.UnaryUnaryMultiCallable[_queue_pb2.PurgeRequest, _queue_pb2.PurgeResponse]
     """Discards the group's ready, waiting, delayed and unseen messages. Leased and parked messages
     stay, and so do the records.
@@ -215,6 +220,11 @@ class QueueAsyncStub(QueueStub):
     """
     DropParked: _aio.UnaryUnaryMultiCallable[_queue_pb2.DropParkedRequest, _queue_pb2.DropParkedResponse]  # type: ignore[assignment]
     """Discards parked messages from this group. The records stay in the topic."""
+    MoveBack: _aio.UnaryUnaryMultiCallable[_queue_pb2.MoveBackRequest, _queue_pb2.MoveBackResponse]  # type: ignore[assignment]
+    """Moves the ready messages of a dead-letter queue back to the topics that they came from. Each is
+    acknowledged only after its copy is committed, and a retry creates no duplicates. It fails with
+    FAILED_PRECONDITION unless some queue group moves its dead letters to this topic.
+    """
     Purge: _aio.UnaryUnaryMultiCallable[_queue_pb2.PurgeRequest, _queue_pb2.PurgeResponse]  # type: ignore[assignment]
     """Discards the group's ready, waiting, delayed and unseen messages. Leased and parked messages
     stay, and so do the records.
@@ -406,6 +416,17 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.DropParkedResponse, _abc.Awaitable[_queue_pb2.DropParkedResponse]]:
         """Discards parked messages from this group. The records stay in the topic."""
+
+    @_abc_1.abstractmethod
+    def MoveBack(
+        self,
+        request: _queue_pb2.MoveBackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_queue_pb2.MoveBackResponse, _abc.Awaitable[_queue_pb2.MoveBackResponse]]:
+        """Moves the ready messages of a dead-letter queue back to the topics that they came from. Each is
+        acknowledged only after its copy is committed, and a retry creates no duplicates. It fails with
+        FAILED_PRECONDITION unless some queue group moves its dead letters to this topic.
+        """
 
     @_abc_1.abstractmethod
     def Purge(

@@ -1,11 +1,11 @@
-"""Rows of the table for raftmq.v1.Monitoring and raftmq.v1.Plans."""
+"""Rows of the table for the services Monitoring, Connections and Plans."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raftmq.v1 import connections_pb2, plans_pb2, queue_pb2
 from raftmq.v1 import monitoring_pb2 as wire
-from raftmq.v1 import plans_pb2
 from tests.hostile.node import TOPIC
 from tests.hostile.rows import Row, row
 
@@ -53,7 +53,24 @@ def monitoring_rows() -> Iterator[Row]:
     )
     nobodys = wire.DescribeSettingsRequest(of_queue_groups=True, group="g")
     yield row(f"{MONITORING}/DescribeSettings", "a group of no topic", nobodys, "INVALID_ARGUMENT", "topic")
+    history = wire.GetHistoryRequest(queue={"topic": TOPIC, "group": "missing"})
+    yield row(f"{MONITORING}/GetHistory", "an unknown queue", history, "UNKNOWN_QUEUE_GROUP", "group")
+    move = queue_pb2.MoveBackRequest(topic=TOPIC, group="missing")
+    yield row("/raftmq.v1.Queue/MoveBack", "an unknown queue", move, "UNKNOWN_QUEUE_GROUP", "group")
+    yield from _connection_rows()
     yield from _plan_rows()
+
+
+def _connection_rows() -> Iterator[Row]:
+    listing, closing = "/raftmq.v1.Connections/ListConnections", "/raftmq.v1.Connections/CloseConnection"
+    to_list, to_close = connections_pb2.ListConnectionsRequest, connections_pb2.CloseConnectionRequest
+    yield row(listing, "an unknown node", to_list(node_id=99), "UNKNOWN_NODE", "node_id")
+    yield row(listing, "an unknown protocol", to_list(protocol="mqtt"), "INVALID_ARGUMENT", "protocol")
+    yield row(listing, "a million rows", to_list(limit=10**6), "INVALID_ARGUMENT", "limit")
+    yield row(listing, "sorted by a list", to_list(sort_by="consumers"), "INVALID_ARGUMENT", "sort_by")
+    yield row(closing, "no id", to_close(), "INVALID_ARGUMENT", "id")
+    yield row(closing, "an id of an unknown node", to_close(id="99-1-1"), "NOT_FOUND", "id")
+    yield row(closing, "a long reason", to_close(id="1-1-1", reason="é" * 101), "INVALID_ARGUMENT", "reason")
 
 
 def _plan_rows() -> Iterator[Row]:

@@ -9,6 +9,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.runtime import Target, client_command
 from raftmq.client import Client
+from raftmq.client.plans import Plan
 from raftmq.errors import RaftmqError, Unimplemented
 
 
@@ -30,6 +31,11 @@ async def offer(client: Client, **change: Any) -> None:
     except RaftmqError as error:
         output.notice(f"no plan was made: {error.message}")
         return
+    show_plan(plan)
+
+
+def show_plan(plan: Plan) -> None:
+    """Print a plan, and how to apply it."""
     for line in (f"plan {plan.id}: {plan.summary}", *(f"  {detail}" for detail in plan.details)):
         output.notice(output.printable(line))
     output.notice(

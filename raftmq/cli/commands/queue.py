@@ -25,6 +25,7 @@ from raftmq.cli.commands.queue_messages import (
     release,
     retry,
 )
+from raftmq.cli.commands.queue_move_back import move_back
 from raftmq.cli.durations import duration_option
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.positions import check_reached, now_of, start_of
@@ -51,7 +52,7 @@ app = typer.Typer(
     help="Use topics as queues: receive messages, and manage queue groups and dead letters.", no_args_is_help=True
 )
 
-for command in (receive, ack, release, retry, park, extend, peek, pipe, processed):
+for command in (receive, ack, release, retry, park, extend, peek, pipe, processed, move_back):
     app.command()(command)
 
 

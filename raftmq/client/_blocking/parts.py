@@ -16,6 +16,7 @@ from raftmq.client.access_rules import Users
 from raftmq.client.admin import Admin
 from raftmq.client.client import Client
 from raftmq.client.cluster import Cluster
+from raftmq.client.connections import Connections
 from raftmq.client.exchanges import Exchanges
 from raftmq.client.groups import Groups
 from raftmq.client.monitoring import Monitoring
@@ -215,6 +216,13 @@ class BlockingGroups(_Part[Groups]):
     delete_offsets = waited(Groups.delete_offsets)
 
 
+class BlockingConnections(_Part[Connections]):
+    """The blocking version of `Connections`, available as ``client.sync.connections``."""
+
+    list = waited(Connections.list)
+    close = waited(Connections.close)
+
+
 class BlockingMonitoring(_Part[Monitoring]):
     """The blocking version of `Monitoring`, available as ``client.sync.monitoring``."""
 
@@ -251,6 +259,7 @@ class BlockingQueues(_Part[Queues]):
     redrive = waited(Queues.redrive)
     drop_parked = waited(Queues.drop_parked)
     find_processed = waited(Queues.find_processed)
+    move_back = waited(Queues.move_back)
     purge = waited(Queues.purge)
     seek = waited(Queues.seek)
     resume = waited(Queues.resume)
@@ -286,6 +295,7 @@ class WaitingParts:
         self.cluster = BlockingCluster(client.cluster, thread)
         self.exchanges = BlockingExchanges(client.exchanges, thread)
         self.groups = BlockingGroups(client.groups, thread)
+        self.connections = BlockingConnections(client.connections, thread)
         self.monitoring = BlockingMonitoring(client.monitoring, thread)
         self.plans = BlockingPlans(client.plans, thread)
         self.queues = BlockingQueues(client.queues, thread)

@@ -26,6 +26,7 @@ from raftmq.v1 import (
     broker_pb2,
     broker_pb2_grpc,
     cluster_pb2_grpc,
+    connections_pb2_grpc,
     exchanges_pb2_grpc,
     groups_pb2_grpc,
     monitoring_pb2_grpc,
@@ -144,6 +145,7 @@ class NodeChannel:
         self.groups = groups_pb2_grpc.GroupsStub(methods)
         self.backup = backup_pb2_grpc.BackupStub(methods)
         self.access = access_pb2_grpc.AccessStub(methods)
+        self.connections = connections_pb2_grpc.ConnectionsStub(methods)
         self.monitoring = monitoring_pb2_grpc.MonitoringStub(methods)
         self.plans = plans_pb2_grpc.PlansStub(methods)
         self.transactions = transactions_pb2_grpc.TransactionsStub(methods)

@@ -75,6 +75,7 @@ RECORD_IDS = 12  # leaders may append batches with an id for each record (``reco
 SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
 LARGE_BATCHES = 13  # a topic's `max_batch_bytes` may exceed ``SMALL_BATCH_BYTES``
 REJECT_PUBLISH_DLX = 13  # AMQP queues may be declared with this overflow policy, which older nodes cannot parse
+CONSUMER_TIMEOUTS = 13  # the stored declaration of an AMQP queue may have ``x-consumer-timeout``
 SEALS = 13  # all nodes seal the headers that they vouch for, so a secured cluster may require seals
 AMQP_HEADERS = 13  # records of AMQP messages store each header once, without the legacy envelope
 SNS_ATTRIBUTES = 13  # SNS topics may have a policy, a size limit, a tracing mode and a signature version

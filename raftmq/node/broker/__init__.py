@@ -15,6 +15,7 @@ from raftmq.node.broker.access import AccessService
 from raftmq.node.broker.admin import AdminService
 from raftmq.node.broker.broker_service import BrokerService, ServerFacts
 from raftmq.node.broker.cluster_service import ClusterService, NodeHealth, OtherNodes, SecurityStatus
+from raftmq.node.broker.connections import ConnectionService
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
 from raftmq.node.broker.dispatch.methods import MethodHandler, StreamHandler
@@ -30,7 +31,9 @@ from raftmq.node.broker.operations import BackupService, OperationService
 from raftmq.node.broker.plans.service import PlanService
 from raftmq.node.broker.poll import PollMethod
 from raftmq.node.broker.queues.admin import QueueAdminMethods
+from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.broker.queues.move_back import MoveBackMethod
 from raftmq.node.broker.queues.receive import ReceiveMethod
 from raftmq.node.broker.queues.settle import SettleMethods
 from raftmq.node.broker.queues.temporary import TemporaryQueueMethod
@@ -64,6 +67,7 @@ def register_services(
     security: SecurityStatus,
     clock: Clock,
     rng: Random,
+    consumer_timeout_ms: int = 0,
 ) -> None:
     """Build all services, and register their methods with `dispatcher`.
 
@@ -78,9 +82,10 @@ def register_services(
         **ClusterService(view, store, nodes, health, security).entries(),
         **OperationService(view, operations, recovery).entries(),
         **queue_groups.entries(),
-        **SettleMethods(view, queue_groups).entries(),
+        **SettleMethods(view, queue_groups, ConsumerTimeout(consumer_timeout_ms, clock.wall_ms)).entries(),
         **QueueAdminMethods(view, queue_groups).entries(),
         **ReceiveMethod(view, queue_groups, dispatcher, rng).entries(),
+        **MoveBackMethod(view, queue_groups, dispatcher).entries(),
         **TemporaryQueueMethod(view, dispatcher).entries(),
         "Queue.Work": StreamHandler(serve_work),
         **ExchangeService(view, publishing, dispatcher).entries(),
@@ -90,6 +95,7 @@ def register_services(
         **MonitoringService(view, activity, nodes, dispatcher, copies, clock).entries(),
         **SearchMethods(view, dispatcher).entries(),
         **DeadLetterMethods(view, dispatcher, queue_groups).entries(),
+        **ConnectionService(view, activity, nodes, dispatcher, facts.boot_count).entries(),
         **PlanService(view, nodes, dispatcher).entries(),
         **AccessService(view, authenticator, authorizer, security.tls.authorities).entries(),
         **GroupAdminService(view, dispatcher, groups, coordinator, clock).entries(),

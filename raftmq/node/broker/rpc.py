@@ -107,6 +107,8 @@ if TYPE_CHECKING:
         DropParkedResponse,
         ExtendRequest,
         ExtendResponse,
+        MoveBackRequest,
+        MoveBackResponse,
         ParkRequest,
         ParkResponse,
         PurgeRequest,
@@ -199,6 +201,7 @@ DELETE_GROUP: Rpc[DeleteGroupRequest, DeleteGroupResponse] = Rpc("/raftmq.v1.Que
 DESCRIBE_GROUP: Rpc[DescribeGroupRequest, DescribeGroupResponse] = Rpc("/raftmq.v1.Queue/DescribeGroup")
 REDRIVE: Rpc[RedriveRequest, RedriveResponse] = Rpc("/raftmq.v1.Queue/Redrive")
 DROP_PARKED: Rpc[DropParkedRequest, DropParkedResponse] = Rpc("/raftmq.v1.Queue/DropParked")
+MOVE_BACK: Rpc[MoveBackRequest, MoveBackResponse] = Rpc("/raftmq.v1.Queue/MoveBack")
 PURGE: Rpc[PurgeRequest, PurgeResponse] = Rpc("/raftmq.v1.Queue/Purge")
 SEEK_GROUP: Rpc[SeekGroupRequest, SeekGroupResponse] = Rpc("/raftmq.v1.Queue/SeekGroup")
 RESUME_GROUP: Rpc[ResumeGroupRequest, ResumeGroupResponse] = Rpc("/raftmq.v1.Queue/ResumeGroup")

@@ -32,6 +32,12 @@ def origin(peer: str) -> str:
     return _origins.get(peer, peer)
 
 
+def port_of(peer: str) -> int:
+    """Return the port of a peer in gRPC's format, or 0 if it has none."""
+    port = peer.rpartition(":")[2]
+    return int(port) if port.isdecimal() else 0
+
+
 def peer_host(host: str) -> str:
     """Return gRPC's name for a peer at this address, without the port."""
     host = host.removeprefix(_MAPPED)

@@ -11,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from typing import Any
 
+from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.protocols.amqp import methods
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.flow import FlowControl
@@ -25,6 +26,7 @@ class BaseConnection(FlowControl, ABC):
     """A connection, as its channels see it."""
 
     session: Session
+    activity: ClientActivity
 
     def __init__(self, vhost: VirtualHost) -> None:
         super().__init__(vhost.context)

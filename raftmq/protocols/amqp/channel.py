@@ -270,6 +270,8 @@ class Channel(BaseChannel):
             name = self._queue_name(request.name)
             queue = await self._topology.queue(self._session, name, permissions.to_see(own_name(name)))
         else:
+            if self.connection.context.cluster.image.cluster_version < features.CONSUMER_TIMEOUTS:
+                request.arguments.pop(declarations.CONSUMER_TIMEOUT, None)
             wanted = declarations.declared_queue(
                 name, request.durable, request.exclusive, request.auto_delete, request.arguments
             )

@@ -21,6 +21,7 @@ from raftmq.common.auth.audit import client_address
 from raftmq.core.metadata import features
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import methods
+from raftmq.protocols.amqp.activity import AmqpActivity
 from raftmq.protocols.amqp.base import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.channel import Channel, closing_fields
 from raftmq.protocols.amqp.consuming import UNACKNOWLEDGED_MAX
@@ -77,6 +78,8 @@ class Connection(BaseConnection):
     If `registry` is full, it waits in `rejected` until the handshake has come far enough to tell the client why.
     """
 
+    activity: AmqpActivity
+
     def __init__(
         self, vhost: VirtualHost, registry: ConnectionRegistry[Connection], rejected: ConnectionRegistry[Connection]
     ) -> None:
@@ -103,6 +106,9 @@ class Connection(BaseConnection):
         peer = peer_of(transport)
         self._variables.run(client_address.set, peer.host)  # for the audit log
         self.session = Session(self.context, peer.host, peer.caller, is_encrypted=peer.is_encrypted)
+        self.activity = AmqpActivity(
+            transport, self._close_for, lambda: self.session.caller.name, self.channels.values()
+        )
         self._transport.set_write_buffer_limits(WRITE_BYTES)
         self._is_rejected = self._registry.is_full and not self._rejected.is_full
         if self._is_rejected:
@@ -112,6 +118,9 @@ class Connection(BaseConnection):
 
     def abort(self) -> None:
         self._transport.abort()
+
+    def _close_for(self, reason: str) -> None:
+        self.close_with(AmqpError(Code.CONNECTION_FORCED, reason))
 
     def _after(self, delay_s: float, action: Any) -> None:
         if self._timer is not None:
@@ -237,6 +246,7 @@ class Connection(BaseConnection):
             self.close_with(error)
 
     async def _authenticate(self, request: requests.ConnectionStartOk) -> None:
+        self.activity.introduce(request.properties)
         capabilities = request.properties.get("capabilities")
         self._client = capabilities if isinstance(capabilities, dict) else {}
         await self.vhost.until_ready()

@@ -6,14 +6,15 @@ import asyncio
 import secrets
 import struct
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from raftmq.protocols.amqp import deaths, fields, methods, permissions
 from raftmq.protocols.amqp.base import BaseChannel
-from raftmq.protocols.amqp.declarations import Declaration, consumer_priority, own_name
+from raftmq.protocols.amqp.consumer_timeout import AcknowledgementTimer
+from raftmq.protocols.amqp.declarations import CONSUMER_TIMEOUT, Declaration, consumer_priority, own_name
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
 from raftmq.protocols.amqp.queue import Message, Queue, Settlement
@@ -35,7 +36,8 @@ _QUEUE_AND_CONSUMER = itemgetter(0, 1)
 _TAG = struct.Struct(">Q?")
 _COUNTED = {Settlement.ACK: "acknowledged", Settlement.REQUEUE: "requeued", Settlement.REJECT: "rejected"}
 
-Unacknowledged = tuple[Queue, "Consumer | None", Message]
+Unacknowledged = tuple[Queue, "Consumer | None", Message, float]
+"""A delivered message, with its queue, its consumer and the event loop's time of the delivery."""
 
 
 class Consumer:
@@ -53,6 +55,8 @@ class Consumer:
         self.unsettled = 0
         self.head = _DELIVER + fields.short(request.tag)
         """The first bytes of each of its ``basic.deliver`` methods."""
+        self.timeout_ms: int = request.arguments.get(CONSUMER_TIMEOUT, 0)
+        self.prefetch = subscriber.prefetch
         self._limit = subscriber.prefetch or UNACKNOWLEDGED_MAX
         self._subscriber = subscriber
         self._no_ack = request.no_ack
@@ -100,6 +104,10 @@ class ChannelSubscriber:
         """Queues whose dead letters may still be in flight."""
         self._unacknowledged: OrderedDict[int, Unacknowledged] = OrderedDict()
         self._acknowledged: list[Unacknowledged] = []
+        self._timer = AcknowledgementTimer(
+            lambda: ((at, self._timeout_ms(queue, consumer)) for queue, consumer, _, at in self.unacknowledged()),
+            channel.close_with,
+        )
         self._tag = 0
         self._turn = 0
         self._to_feed: dict[Queue, None] = {}
@@ -223,6 +231,7 @@ class ChannelSubscriber:
             methods.content,
         )
         waiting, too_late, tag, frames = self._unacknowledged, self._too_late, self._tag, []
+        now = self.connection.activity.now()
         for message in messages:
             tag += 1
             envelope, deliveries = deaths.for_client(message.envelope), message.deliveries
@@ -231,11 +240,14 @@ class ChannelSubscriber:
             method = b"".join((head, pack(tag, deliveries > 0), envelope.route, tail))
             frames.append(content(number, method, envelope.written, message.body, frame_bytes))
             if not no_ack:
-                waiting[tag], message.too_late = (queue, consumer, message), too_late
+                waiting[tag], message.too_late = (queue, consumer, message, now), too_late
             if not queue.keeps_content:
                 message.envelope, message.body = NO_ENVELOPE, b""
         self._tag = tag
         self._counts["delivered"] += len(messages)
+        self.connection.activity.delivered += len(messages)
+        if not no_ack and (timeout_ms := self._timeout_ms(queue, consumer)):
+            self._timer.check_at(now + timeout_ms / 1000)
         if no_ack:
             self.touched[queue] = None
             queue.settle(Settlement.ACK, messages)
@@ -243,6 +255,21 @@ class ChannelSubscriber:
             consumer.unsettled += len(messages)
             self.unsettled += len(messages)
         self.connection.write_message(b"".join(frames), len(frames))
+
+    def _timeout_ms(self, queue: Queue, consumer: Consumer | None) -> int:
+        """Return the consumer timeout: the consumer's, or else the queue's, or else the cluster's. 0 means none."""
+        own = 0 if consumer is None else consumer.timeout_ms
+        return own or queue.declared.arguments.get(CONSUMER_TIMEOUT, 0) or self._vhost.context.consumer_timeout_ms
+
+    def unacknowledged(self) -> Iterator[Unacknowledged]:
+        """Yield the delivered messages, oldest first, and then those whose settlement waits for ``tx.commit``."""
+        yield from self._unacknowledged.values()
+        for _, settled in self.held or ():
+            yield from settled.values()
+
+    @property
+    def unacknowledged_count(self) -> int:
+        return len(self._unacknowledged) + sum(len(settled) for _, settled in self.held or ())
 
     def acknowledge(self, tag: int) -> None:
         """Acknowledge one message.
@@ -275,7 +302,7 @@ class ChannelSubscriber:
 
     def _settle(self, settlement: Settlement, settled: Iterable[Unacknowledged]) -> None:
         for (queue, consumer), run in groupby(settled, _QUEUE_AND_CONSUMER):
-            messages = [message for _, _, message in run]
+            messages = [message for _, _, message, _ in run]
             if consumer is not None:
                 if self.unsettled >= self.limit:
                     self.resume_all()
@@ -354,6 +381,7 @@ class ChannelSubscriber:
         self._settle(Settlement.REQUEUE, waiting.values())
 
     def end(self) -> None:
+        self._timer.cancel()
         self.pass_on()
         queues = dict.fromkeys(consumer.queue for consumer in self.consumers.values())
         while self.consumers:

@@ -49,6 +49,7 @@ class AmqpContext:
         is_connected: Callable[[NodeId], bool],
     ) -> None:
         self.limits = config.limits
+        self.consumer_timeout_ms = config.timeouts.consumer_timeout_ms
         self.view = view
         self.cluster = view.controller
         self.calls = calls

@@ -42,6 +42,7 @@ BUILT_IN = {
     "amq.match": "headers",
 }  # fmt: skip
 DELAYED = "x-delayed-message"
+CONSUMER_TIMEOUT = "x-consumer-timeout"
 _KINDS = {kind.name.lower(): kind for kind in ExchangeKind}
 _NAME_MAX = 249
 _DEPTH_MAX = 2**62
@@ -172,9 +173,10 @@ _OF_QUEUES: Mapping[str, Rule] = {
     "x-single-active-consumer": _is_flag,
     "x-dead-letter-exchange": _is_name,
     "x-dead-letter-routing-key": _is_name,
+    CONSUMER_TIMEOUT: _number(0, TTL_MS_MAX),
 }
 _OF_EXCHANGES: Mapping[str, Rule] = {"alternate-exchange": _is_name, "x-delayed-type": _one_of(*_KINDS)}
-_OF_CONSUMERS: Mapping[str, Rule] = {"x-priority": _number(-(2**63))}
+_OF_CONSUMERS: Mapping[str, Rule] = {"x-priority": _number(-(2**63)), CONSUMER_TIMEOUT: _number(0, TTL_MS_MAX)}
 WITHOUT_EFFECT = frozenset({
     "x-queue-mode", "x-queue-version", "x-queue-master-locator", "x-queue-leader-locator", "x-ha-policy",
     "x-quorum-initial-group-size", "x-quorum-target-group-size", "x-max-in-memory-length", "x-max-in-memory-bytes",
@@ -229,12 +231,13 @@ def expect_same(present: Declaration, wanted: Declaration) -> None:
     """Raise AmqpError if a redeclaration is not equivalent to the existing one.
 
     The queue type is not compared: it makes no difference here, so programs that disagree about it can share a queue.
+    Nor is the consumer timeout, which a queue from an earlier release lacks even if it was declared with one.
     """
     flags = ["type", "durable", "auto_delete", "internal"]
     if wanted.exclusive:
         flags.remove("durable")  # it ends with its connection anyway
     pairs = [(name, getattr(wanted, name), getattr(present, name)) for name in flags]
-    names = sorted({*wanted.arguments, *present.arguments} - {"x-queue-type"})
+    names = sorted({*wanted.arguments, *present.arguments} - {"x-queue-type", CONSUMER_TIMEOUT})
     pairs += [(name, wanted.arguments.get(name), present.arguments.get(name)) for name in names]
     for name, new, old in pairs:
         if new != old:

@@ -216,6 +216,7 @@ class ChannelPublisher:
         delay_ms = route.delay_ms(envelope) if route.may_delay else 0
         for target in route.targets:
             target.put(envelope, body, receipt, delay_ms)
+        self._connection.activity.published += 1
         self._context.messages["published" if route.targets else "unroutable"] += 1
         if is_mandatory and not route.targets:
             code, exchange = Code.NO_ROUTE, envelope.route[1 : 1 + envelope.route[0]]

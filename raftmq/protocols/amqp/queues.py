@@ -55,6 +55,11 @@ def is_generated(name: str) -> bool:
     return _GENERATED_NAME.fullmatch(name) is not None
 
 
+def redacted(name: str) -> str:
+    """Return a queue's name for listings. A generated name is shortened, because knowing it grants access."""
+    return f"{name[:-_HIDDEN]}..." if is_generated(name) else name
+
+
 class Queues:
     """The queues that this node knows, keyed by ``own_name``."""
 
@@ -167,7 +172,7 @@ class Queues:
             yield (
                 key,
                 queue_pb2.TemporaryQueue(
-                    name=f"{key[:-_HIDDEN]}..." if is_generated(key) else declared.name,
+                    name=redacted(declared.name),
                     node_id=self._directory.me,
                     exclusive=declared.exclusive,
                     auto_delete=declared.auto_delete,

@@ -22,6 +22,7 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.grpc_server import ANSWER_BYTES
 from raftmq.node.net.interceptor import CallCounts, forget_frames
 from raftmq.node.replica.resources import MemoryBudget, Share
+from raftmq.protocols.activity import TransportActivity
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.encoding import Malformed
 from raftmq.protocols.kafka.errors import CloseConnection
@@ -109,6 +110,9 @@ class _Connection:
         self._server = server
         self._session = session
         self._writer = writer
+        self.activity = session.activity = TransportActivity(
+            "kafka", writer.transport, self._disconnect, lambda: (session.caller.name, session.client_id)
+        )
         self._frames = FrameReader(reader, server.budget, lambda: server.request_bytes_max(session))
         self._in_flight: set[asyncio.Task[bytes | None]] = set()
         self._takes_records = False
@@ -117,6 +121,11 @@ class _Connection:
 
     def abort(self) -> None:
         self._writer.transport.abort()
+
+    def _disconnect(self, _reason: str) -> None:
+        """Close the connection, and cancel its requests, which may be long polls."""
+        self.abort()
+        self.task.cancel()
 
     async def run(self) -> None:
         """Serve the connection until the client disconnects, stays idle for too long or sends a malformed request."""

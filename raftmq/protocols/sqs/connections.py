@@ -15,6 +15,7 @@ from aiohttp.http import HttpProcessingError
 
 from raftmq.common.auth.callers import ANONYMOUS
 from raftmq.errors import Overloaded
+from raftmq.protocols.activity import TransportActivity
 from raftmq.protocols.listener import ConnectionRegistry, peer_of
 from raftmq.protocols.sqs.context import SqsContext
 from raftmq.protocols.sqs.errors import SqsError
@@ -64,6 +65,7 @@ class Connection(web.RequestHandler):
         super().connection_made(transport)
         peer = peer_of(transport)
         self.host, self.certified = peer.host, peer.caller
+        self.activity = TransportActivity("sqs", transport, lambda _reason: self.abort())
         if self._registry.admit(self, peer.host):
             self._registry.mark_idle(self)
 

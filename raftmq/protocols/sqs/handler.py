@@ -64,6 +64,8 @@ class RequestHandler:
             if name == "ReceiveMessage":
                 connection.require_memory(0)
             session = Session(self._context, caller, connection.host, *_place(request), _trace(request))
+            activity = session.activity = connection.activity
+            activity.user, activity.client_name = caller.name, request.headers.get("User-Agent", "")
             session.invocation_id = request.headers.get("amz-sdk-invocation-id", "")
             operation = (sns.OPERATIONS if service is query.SNS else OPERATIONS)[name](session, params)
             result = await (

@@ -148,6 +148,7 @@ async def _queues(call: Caller, topic: str) -> None:
     assert not (await call("Queue.ResumeGroup", **queue)).failures
     await call("Queue.SeekGroup", **queue, earliest=True)
     assert (await call("Queue.Purge", **queue)).purged
+    await call.rejected(PreconditionFailed.reason, "Queue.MoveBack", **queue)
     await call("Queue.ListTemporaryQueues")
     await call("Queue.DeleteGroup", **queue)
 
@@ -159,6 +160,9 @@ async def _monitoring(call: Caller, queue: dict[str, str]) -> None:
     for kind in ("Topic", "Group", "Queue"):
         await call(f"Monitoring.List{kind}Activity")
     await call("Monitoring.Explain", queue=queue)
+    await call("Monitoring.GetHistory", queue=queue)
+    assert (await call("Connections.ListConnections", protocol="grpc")).connections
+    await call.rejected("NOT_FOUND", "Connections.CloseConnection", id="99-1-1")
     await call("Monitoring.TraceRecord", topic=topic, partition=0, offset=0)
     assert not (await call("Monitoring.SearchRecords", topic=topic)).silent_partitions
     assert (await call("Monitoring.ScanPartition", search={"topic": topic, "ranges": [{"end": 5}]})).records

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import product
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,13 +27,23 @@ from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.users import UserSet
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated, UnknownTopic
+from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.dispatch.methods import full_name, services
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.monitoring.activity import Activity
 from raftmq.node.broker.security.admission import Admission
 from raftmq.node.broker.security.authorizer import EVERY_NAME, ITSELF, LISTS, NEEDS, WAITING, Authorizer
 from raftmq.settings import QueueSettings
-from raftmq.v1 import access_pb2, admin_pb2, broker_pb2, exchanges_pb2, groups_pb2, queue_pb2, types_pb2
+from raftmq.v1 import (
+    access_pb2,
+    admin_pb2,
+    broker_pb2,
+    connections_pb2,
+    exchanges_pb2,
+    groups_pb2,
+    queue_pb2,
+    types_pb2,
+)
 from tests.clock import LoopClock
 from tests.node.broker.cluster import Node
 from tests.support.broker.authorizer import (
@@ -340,3 +351,23 @@ async def test_the_slowest_group_is_one_that_may_be_seen(guarded: Node) -> None:
     assert [row.slowest_group for row in activity.topics(["single"])] == ["hidden"]
     (row,) = activity.topics(["single"], lambda _, name: name == "seen")
     assert (row.slowest_group, row.lag, row.lag_time.ToMilliseconds()) == ("seen", 1, 10)
+
+
+async def test_connections_show_only_the_consumers_that_the_caller_may_describe(guarded: Node) -> None:
+    activity = ClientActivity("kafka", "10.0.0.7", 5000, lambda _: None)
+    for topic in ("orders", "salaries"):
+        activity.begin(broker_pb2.FetchRequest(topic=topic))
+    guarded.calls.connections.include([SimpleNamespace(activity=activity)])
+    allow(guarded, Rule("billing", TOPIC, "orders", READ))
+    allow(guarded, Rule("billing", Resource.CLUSTER, "*", int(Operation.DESCRIBE)))
+
+    async def consumed(**filters: str) -> list[list[str]]:
+        request = connections_pb2.ListConnectionsRequest(**filters)  # type: ignore[arg-type]
+        data = await called(guarded, "Connections.ListConnections", request, BILLING)
+        rows = connections_pb2.ListConnectionsResponse.FromString(data).connections
+        return [[consumer.topic for consumer in row.consumers] for row in rows]
+
+    assert await consumed() == [["orders"]]
+    assert await consumed(topic="salaries") == await consumed(name_contains="salar") == []
+    closing = connections_pb2.CloseConnectionRequest(id="1-1-1")
+    assert isinstance(await refused(guarded, "Connections.CloseConnection", closing, BILLING), PermissionDenied)

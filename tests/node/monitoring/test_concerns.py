@@ -12,7 +12,8 @@ import pytest
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.monitoring import alerts, paging
-from raftmq.node.broker.monitoring.activity import declared_name, progress
+from raftmq.node.broker.monitoring.activity import progress
+from raftmq.node.broker.monitoring.queue_names import declared_name
 from raftmq.node.broker.monitoring.trends import SAMPLES, QueueSample, QueueTrends
 from raftmq.v1 import monitoring_pb2 as wire
 from raftmq.v1.transactions_pb2 import TransactionListing
@@ -50,8 +51,8 @@ def test_the_worst_comes_first() -> None:
         ("Group billing is stuck", "group", "UNSPECIFIED"),
         ("1,400 dead letters in mail out", "queue", "REDRIVE"),
         ("The circuit breaker of broken (t) is open", "queue", "CLOSE_BREAKER"),
-        ("Group slow is 80 min behind", "group", "UNSPECIFIED"),
         ("Queue left (t) has no active consumers", "queue", "UNSPECIFIED"),
+        ("Group slow is 80 min behind", "group", "UNSPECIFIED"),
         ("Queue paused (t) is paused", "queue", "RESUME"),
         ("1 dead letter in paused (t)", "queue", "REDRIVE"),
     ]
@@ -77,6 +78,23 @@ def test_partitions_are_counted_over_all_nodes() -> None:
     (found,) = alerts.of_partitions(wire.PartitionCount(), parts)
     assert found.title == "5 partitions under-replicated"
     assert found.detail.startswith("orders/0, orders/1, orders/2 and 2 more")
+    alerts.note(parts[0].under_replicated, "__groups", 0)
+    (found,) = alerts.of_partitions(wire.PartitionCount(), parts)
+    assert found.title == "5 partitions and 1 internal partition under-replicated"
+
+
+def test_the_age_of_a_groups_oldest_record_is_not_how_long_its_alert_has_lasted() -> None:
+    group = wire.GroupActivity(group="new", lag=3, lag_time=LONG, progress=wire.GROUP_PROGRESS_ABANDONED)
+    (found,) = alerts.of_groups([group])
+    assert (found.HasField("lasting"), "the oldest is 40 min old" in found.detail) == (False, True)
+
+
+def test_a_dead_letter_queue_needs_no_consumers() -> None:
+    queue = wire.QueueActivity(declared_name="jobs.dead", ready=3, unattended_for=LONG)
+    queue.dead_letter_sources.add(declared_name="jobs")
+    (found,) = alerts.of_queues([queue])
+    assert found.title == "3 messages in dead-letter queue jobs.dead"
+    assert found.detail == "It receives the dead letters of jobs."
 
 
 @pytest.mark.parametrize(
@@ -89,7 +107,7 @@ def test_partitions_are_counted_over_all_nodes() -> None:
         (1, Lag(9, 1, 600_000), 500, "STUCK"),
     ],
 )
-def test_a_stuck_group_is_told_from_a_slow_one(members: int, lag: Lag, committed_s_ago: int, expected: str) -> None:
+def test_a_stuck_group_differs_from_a_slow_one(members: int, lag: Lag, committed_s_ago: int, expected: str) -> None:
     group = fake(size=members, offsets={TopicPartition(1, 0): fake(wall_ms=10**6 - 1000 * committed_s_ago)})
     found = progress(group, {("orders", 0): lag}, fake(topics={"orders": fake(topic_id=1)}), 10**6)
     assert wire.GroupProgress.Name(found) == f"GROUP_PROGRESS_{expected}"

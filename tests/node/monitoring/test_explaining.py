@@ -57,7 +57,7 @@ def test_partitions(seen: Snapshot, level: Level, cause: str, command: str) -> N
         (snapshot(), "is healthy", ""),
         (snapshot(2), "down or unreachable", "raftmq serve --node 2"),
         (snapshot(2, heard=True), "other nodes can reach it", ""),
-        (snapshot(disk="low"), "nearly full", "retention"),
+        (snapshot(disk="low"), "nearly full", "topic list"),
         (snapshot(leaving=True), "drained", "cluster remove-node 2"),
         (snapshot(replicas=0), "has no replicas", "cluster balance"),
     ],
@@ -179,7 +179,7 @@ def test_consumer_groups(seen: groups_pb2.DescribeConsumerGroupResponse, cause: 
             "circuit breaker",
             "queue resume orders packing",
         ),
-        ({"unseen": 5}, {}, "no consumer is receiving them", "queue receive orders packing"),
+        ({"unseen": 5}, {}, "no consumer is receiving them", "queue peek orders packing --state ready"),
         ({"parked": 2}, {}, "has 2 dead letters", "queue redrive orders packing"),
         ({"waiting": 50, "leased": 1}, {}, "with the same key", "--state leased"),
         ({"ready": 500, "leased": 2}, {}, "may be too few", ""),
@@ -192,6 +192,12 @@ def test_queue_groups(counts: dict[str, object], settings: dict[str, object], ca
     found = explain_queue(described)
     assert cause in found.cause, found
     assert command in commands(found)
+
+
+def test_a_queue_whose_consumer_holds_a_message_for_long_points_to_its_consumers() -> None:
+    described = queue_pb2.DescribeGroupResponse(partitions=[queue_pb2.QueueCounts(ready=5, leased=2)])
+    found = explain_queue(described, held_ms=240_000)
+    assert ("held a message for 4 min" in found.cause, "raftmq connection list" in commands(found)) == (True, True)
 
 
 def test_lengths_of_time_are_for_people() -> None:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+from types import SimpleNamespace
+from typing import Any
 
 from raftmq.common.histogram import Histogram
-from raftmq.node.broker.monitoring.activity import quantile
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.node.broker.monitoring.activity import Activity, Usage, quantile
 from raftmq.node.broker.monitoring.history import INTERVAL_MS, SAMPLES, History, join
 from raftmq.v1 import monitoring_pb2
 
@@ -61,3 +65,16 @@ def test_a_quantile_is_of_what_came_since() -> None:
     assert quantile(histogram.spread(), before, 0.5) == 3.0
     histogram.add(100.0)
     assert quantile(histogram.spread(), (*histogram.spread().counts[:-1], 0), 0.99) == 4.0
+
+
+async def test_the_first_cpu_sample_excludes_the_start_of_the_process() -> None:
+    ticks = iter((0, 0, 10_000))
+    cpu_s = iter((40.0, 41.0))
+    node: Any = SimpleNamespace(image=MetadataImage(), replicas=SimpleNamespace(groups={}))
+    clock: Any = SimpleNamespace(tick=lambda: next(ticks), wall_ms=lambda: 0)
+    activity = Activity(node, node, node, clock, measure=lambda: Usage(next(cpu_s)))
+    sampling = asyncio.create_task(activity.run())
+    await asyncio.sleep(0)
+    sampling.cancel()
+    activity.sample()
+    assert activity.history.newest["cpu"] == 0.1

@@ -103,7 +103,7 @@ def test_a_new_queue_takes_the_largest_batches_that_the_cluster_version_allows(c
 
 
 def test_unknown_arguments_are_ignored() -> None:
-    unknown = {"x-consumer-timeout": 7_200_000, "x-description": "orders", "x-max-retries": 3}
+    unknown = {"x-description": "orders", "x-max-retries": 3}
     assert declared_queue("q", True, False, False, unknown) == lasting()
     assert declarations.declared_exchange("x", "topic", True, False, False, unknown).arguments == {}
     assert declarations.consumer_priority(unknown, "q") == 0

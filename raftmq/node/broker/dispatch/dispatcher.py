@@ -34,6 +34,8 @@ from raftmq.errors import (
     UnknownQueueGroup,
     UnknownTopic,
 )
+from raftmq.node.broker.dispatch.client_activity import DELIVERING, ClientActivity
+from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.dispatch.deadlines import UNKNOWN_NAME_WAIT_MS, CallContext, LeaderRetry, answer_within_ms
 from raftmq.node.broker.dispatch.fan_out import fan_out
 from raftmq.node.broker.dispatch.methods import (
@@ -97,6 +99,7 @@ class CallDispatcher:
         self.authenticator = authenticator
         self.quotas = Quotas(controller, time.monotonic)
         self.readers = Readers()
+        self.connections = ConnectionTable()
         self._open: dict[Stream, None] = {}
 
     @property
@@ -111,12 +114,19 @@ class CallDispatcher:
     # -- one request, one response -----------------------------------------------------------------------------------
 
     async def serve(
-        self, name: str, data: bytes, remaining_ms: float | None, caller: Caller, *, forwarded: bool = False
+        self,
+        name: str,
+        data: bytes,
+        remaining_ms: float | None,
+        caller: Caller,
+        *,
+        forwarded: bool = False,
+        activity: ClientActivity | None = None,
     ) -> bytes:
         """Answer the request `data` of the method `name`.
 
         `remaining_ms` is the caller's remaining time, or None without a deadline. `forwarded` marks a call from another
-        node. Raises RaftmqError; whatever else it raises is a bug.
+        node, and `activity` is that of the client's connection. Raises RaftmqError; whatever else it raises is a bug.
         """
         method = self.methods.get(name)
         if method is None:
@@ -128,7 +138,7 @@ class CallDispatcher:
         answer: Awaitable[Answer] = _in_time(method, context, self._call(method, request, data, context))
         if self.authorizer is not None and self.authorizer.notes(name, forwarded=forwarded):
             answer = self.authorizer.noted(name, request, caller, answer)
-        response = await answer
+        response = await (answer if activity is None else _observed(method, request, answer, activity))
         return response if isinstance(response, bytes) else response.SerializeToString()
 
     async def _call(self, method: Method, request: Message, data: bytes | None, context: CallContext) -> Answer:
@@ -402,6 +412,19 @@ class CallDispatcher:
 
     def leader_retry(self, context: CallContext) -> LeaderRetry:
         return LeaderRetry(context, self._rng)
+
+
+async def _observed(method: Method, request: Message, answer: Awaitable[Answer], activity: ClientActivity) -> Answer:
+    """Await `answer`, and record the call in the activity of the client's connection."""
+    source = activity.begin(request)
+    try:
+        response = await answer
+        if method.response_class in DELIVERING:
+            parsed = method.response_class.FromString(response) if isinstance(response, bytes) else response
+            activity.responded(source, parsed)
+        return response
+    finally:
+        activity.end(source)
 
 
 async def _in_time(method: Method, context: CallContext, answer: Awaitable[Answer]) -> Answer:

@@ -245,7 +245,8 @@ class ClientServer:
             quotas, client = dispatcher.quotas, _client.get()
             if quotas.active:
                 quotas.admit(client.quota, method.name, len(request))
-            response = await dispatcher.serve(method.name, request, remaining_ms, client.caller)
+            with dispatcher.connections.grpc_call(context, client) as activity:
+                response = await dispatcher.serve(method.name, request, remaining_ms, client.caller, activity=activity)
             if may_wait and client.authorization:
                 await identification.check(client)  # the user may have been deleted meanwhile
             if quotas.active:
@@ -272,10 +273,11 @@ class ClientServer:
                 requests = quotas.paced(requests, quota_principal, method.name)
             allowance = Allowance(quotas, budget, quota_principal, method.name)
             try:
-                await dispatcher.serve_stream(
-                    method.name, requests, send, allowance, client.caller, client.address,
-                    partial(identification.check, client),
-                )  # fmt: skip
+                with dispatcher.connections.grpc_call(context, client) as activity:
+                    check = partial(identification.check, client)
+                    await dispatcher.serve_stream(
+                        method.name, requests, send, allowance, client.caller, client.address, check, activity
+                    )
             finally:
                 allowance.end()
 

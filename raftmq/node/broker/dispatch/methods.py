@@ -24,6 +24,7 @@ from raftmq.v1 import (
     backup_pb2,
     broker_pb2,
     cluster_pb2,
+    connections_pb2,
     exchanges_pb2,
     groups_pb2,
     monitoring_pb2,
@@ -35,7 +36,7 @@ from raftmq.v1 import (
 FILES: tuple[FileDescriptor, ...] = (
     broker_pb2.DESCRIPTOR, admin_pb2.DESCRIPTOR, cluster_pb2.DESCRIPTOR, exchanges_pb2.DESCRIPTOR,
     queue_pb2.DESCRIPTOR, groups_pb2.DESCRIPTOR, backup_pb2.DESCRIPTOR, access_pb2.DESCRIPTOR,
-    monitoring_pb2.DESCRIPTOR, transactions_pb2.DESCRIPTOR, plans_pb2.DESCRIPTOR,
+    monitoring_pb2.DESCRIPTOR, transactions_pb2.DESCRIPTOR, plans_pb2.DESCRIPTOR, connections_pb2.DESCRIPTOR,
 )  # fmt: skip
 
 

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 
 from raftmq.common.auth.callers import Caller
 from raftmq.core.records.wire import parse_request
+from raftmq.node.broker.dispatch.client_activity import ClientActivity, Source
 from raftmq.node.broker.dispatch.methods import StreamMethod
 from raftmq.node.broker.security.quotas import Allowance
 
@@ -42,8 +43,9 @@ class Stream:
         caller: Caller,
         address: str = "",
         check_caller: CheckCaller = _no_check,
+        activity: ClientActivity | None = None,
     ) -> None:
-        """Create a stream. `address` is the client's host, without the port."""
+        """Create a stream. `address` is the client's host without the port, and `activity` its connection's."""
         self.name = method.name
         self.caller = caller
         self.address = address
@@ -52,6 +54,8 @@ class Stream:
         self._request_class = method.request_class
         self._requests = requests
         self._send = send
+        self._activity = activity
+        self._source: Source | None = None
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def requests(self) -> AsyncIterator[Any]:
@@ -59,10 +63,14 @@ class Stream:
         async for data in self._requests:
             request = parse_request(self._request_class, data)
             del data
+            if self._activity is not None and self._source is None:  # only the first subscription counts
+                self._source = self._activity.begin(request)
             yield request
             del request  # the next one may be a long time in coming
 
     async def send(self, response: Message) -> None:
+        if self._activity is not None:
+            self._activity.responded(self._source, response)
         await self._send(response.SerializeToString())
 
     def end(self, error: Exception) -> None:
@@ -86,6 +94,9 @@ class Stream:
 
     def close(self) -> None:
         """Clean up after the handler has finished."""
+        activity, self._activity = self._activity, None
+        if activity is not None:
+            activity.end(self._source)
         if self._ended.done():
             self._ended.exception()  # retrieved, whether the handler raised it or not
         else:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -16,14 +15,18 @@ from raftmq.common.histogram import Spread
 from raftmq.common.ids import GroupId
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.shared_queues import AMQP
 from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.group import GroupCounts, QueueGroup, RecordState
+from raftmq.core.partition.queues.group import GroupCounts, QueueCounter, QueueGroup, RecordState
 from raftmq.core.records.state import TopicKind
+from raftmq.node.broker.dispatch.client_activity import ACTIVE_S
+from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.monitoring.alerts import note
 from raftmq.node.broker.monitoring.explaining_groups import BEHIND_MS, is_stuck
 from raftmq.node.broker.monitoring.history import INTERVAL_MS, History
+from raftmq.node.broker.monitoring.queue_history import QueueHistory, QueueLevels
 from raftmq.node.broker.monitoring.trends import SAMPLES, QueueSample, QueueTrends
 from raftmq.node.controller.controller import Controller
 from raftmq.node.coordinator.coordinator import Coordinator
@@ -32,7 +35,7 @@ from raftmq.node.replica.leader.append import Flow, Traffic
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.queues.queue_leader import log_tick_now
 from raftmq.node.replica.replica import Replica
-from raftmq.v1 import monitoring_pb2
+from raftmq.v1 import connections_pb2, monitoring_pb2
 
 KnownLags = Callable[[], Sequence[tuple[str, str, int, Lag]]]
 """Returns the recent (group, topic, partition, lag) of the consumer groups that this node coordinates."""
@@ -63,6 +66,10 @@ class Rates:
 
 
 RATES = ("records_in", "bytes_in", "records_out", "bytes_out")
+_SUMMED = (
+    *("ready", "waiting", "leased", "delayed", "parked", "unseen", "open_breakers", "parked_lately"),
+    *("consumers", "published_per_s", "acknowledged_per_s"),
+)
 
 
 class Activity:
@@ -78,8 +85,13 @@ class Activity:
         traffic: Traffic | None = None,
         lags: KnownLags = tuple,
         measure: Callable[[], Usage] = Usage,
+        connections: ConnectionTable | None = None,
     ) -> None:
         self.history = History()
+        self.queue_history = QueueHistory()
+        self._connections = connections or ConnectionTable()
+        self._acknowledged: Mapping[tuple[int, int], int] = {}
+        """The acknowledgement counts at the last sample, by queue group and Raft group."""
         self.measure = measure
         self._local_partitions = local_partitions
         self._controller = controller
@@ -99,6 +111,7 @@ class Activity:
 
     async def run(self) -> None:
         """Take a sample at the end of each interval."""
+        self._usage, self._sampled_at = self.measure(), self._clock.tick()  # exclude the start of the process
         while True:
             await asyncio.sleep((INTERVAL_MS - self._clock.wall_ms() % INTERVAL_MS) / 1000 + 0.001)
             self.sample()
@@ -136,6 +149,24 @@ class Activity:
         }
         self._latencies = spread.counts
         self.history.add(self._clock.wall_ms(), values)
+        self._sample_queues(seconds)
+        self._connections.sample()
+
+    def _sample_queues(self, seconds: float) -> None:
+        image, before, acknowledged = self._controller.image, self._acknowledged, {}
+        levels: dict[int, QueueLevels] = {}
+        for key, group, machine, replica in self._led_queues():
+            count = acknowledged[key] = group.counters[QueueCounter.ACKED]
+            rates = self.rates.get(image.groups[replica.id][0])
+            ready = group.ready + replica.extents.hidden.visible(group.frontier, machine.next_offset)
+            total = levels.get(key[0]) or QueueLevels(0, 0, rates.records_in if rates else 0, 0)
+            levels[key[0]] = total._replace(
+                ready=total.ready + ready + len(group.waiting),
+                unacknowledged=total.unacknowledged + group.leases.outstanding,
+                acknowledged_per_s=total.acknowledged_per_s + max(0, count - before.get(key, count)) / seconds,
+            )
+        self._acknowledged = acknowledged
+        self.queue_history.add(self._clock.wall_ms(), levels)
 
     def usage(self) -> monitoring_pb2.NodeUsage:
         """Return the resource usage at the last sample."""
@@ -207,9 +238,9 @@ class Activity:
         return found
 
     def queues(self) -> list[monitoring_pb2.QueueActivity]:
-        """Return the queue groups, counting only the partitions that this node leads."""
+        """Return the counts of the queue groups' partitions that this node leads, and their consumers here."""
         image, tick = self._controller.image, self._clock.tick()
-        found: dict[int, monitoring_pb2.QueueActivity] = {}
+        found: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
         for key, group, machine, replica in self._led_queues():
             known, counts = image.queue_groups[key[0]], GroupCounts.of(group)
             sample = self._sample(key, group, replica)
@@ -226,12 +257,52 @@ class Activity:
                 unseen=unseen,
                 parked_lately=self._trends.parked_lately(key, sample),
                 open_breakers=int(group.breaker_until > log_tick_now(replica, machine, self._clock)),
+                workers=() if known.name == AMQP else group.leases.holders,  # nodes lease for AMQP consumers
             )
             if unattended_ms := self._trends.unattended_ms(key, sample, tick):
                 part.unattended_for.FromMilliseconds(unattended_ms)
-            if found.setdefault(known.id, part) is not part:
-                add_queue(found[known.id], part)
+            if (row := found.setdefault((part.topic, part.group), part)) is not part:
+                add_queue(row, part)
+            elif (levels := self.queue_history.latest(known.id)) is not None:
+                row.published_per_s, row.acknowledged_per_s = levels.published_per_s, levels.acknowledged_per_s
+        self._add_consumers(found)
         return list(found.values())
+
+    def _add_consumers(self, rows: dict[tuple[str, str], monitoring_pb2.QueueActivity]) -> None:
+        for connection in self._connections:
+            for consumer in connection.consumers():
+                if consumer.is_queue and not consumer.is_transient and consumer.idle_s < ACTIVE_S:
+                    topic, group = consumer.topic, consumer.group
+                    if (topic, group) not in rows:
+                        rows[topic, group] = monitoring_pb2.QueueActivity(topic=topic, group=group)
+                    if connection.protocol == AMQP:
+                        rows[topic, group].consumers += 1
+                    else:
+                        rows[topic, group].workers.append(consumer.name)
+
+    def lease_holders(self, topic: str = "") -> Iterator[connections_pb2.LeaseHolder]:
+        """Yield the workers that hold messages in the partitions led here, of `topic` or of all topics."""
+        image, now_ms = self._controller.image, self._clock.wall_ms()
+        for (queue_id, group_id), group, _, _ in self._led_queues():
+            name, partition = image.groups[GroupId(group_id)]
+            if not group.leases.outstanding or topic not in ("", name):
+                continue
+            held, oldest_ms = Counter[str](), dict[str, int]()
+            for _, lease in group.leases:
+                if lease.outstanding:
+                    held[lease.worker] += lease.outstanding.bit_count()
+                    oldest_ms.setdefault(lease.worker, now_ms)
+                    oldest_ms[lease.worker] = min(oldest_ms[lease.worker], lease.granted_ms or now_ms)
+            for worker, count in held.items():
+                holder = connections_pb2.LeaseHolder(
+                    topic=name,
+                    group=image.queue_groups[queue_id].name,
+                    partition=partition,
+                    worker=worker,
+                    unacknowledged=count,
+                )
+                holder.oldest_unacknowledged.FromMilliseconds(now_ms - oldest_ms[worker])
+                yield holder
 
     def _sample(self, key: tuple[int, int], group: QueueGroup, replica: Replica) -> QueueSample:
         parked, recent = len(group.parked.offsets), list[int]()
@@ -272,8 +343,9 @@ class Activity:
 
 def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
     """Add the counts of `part`, which covers other partitions, to `row`."""
-    for column in ("ready", "waiting", "leased", "delayed", "parked", "unseen", "open_breakers", "parked_lately"):
+    for column in _SUMMED:
         setattr(row, column, getattr(row, column) + getattr(part, column))
+    row.workers.extend(part.workers)
     if row.leased:
         row.ClearField("unattended_for")
     elif part.unattended_for.ToMilliseconds() > row.unattended_for.ToMilliseconds():
@@ -291,19 +363,12 @@ def progress(
         return monitoring_pb2.GROUP_PROGRESS_ABANDONED if behind else monitoring_pb2.GROUP_PROGRESS_IDLE
     for (topic, partition), lag in behind.items():
         committed = group.offsets.get(TopicPartition(image.topics[topic].topic_id, partition))
+        if committed is None:  # a Kafka consumer may not have reached this partition yet
+            committed = max(group.offsets.values(), key=lambda offset: offset.wall_ms, default=None)
         if is_stuck(lag.age_ms, None if committed is None else now_ms - committed.wall_ms):
             return monitoring_pb2.GROUP_PROGRESS_STUCK
     is_slow = any(lag.age_ms >= BEHIND_MS for lag in behind.values())
     return monitoring_pb2.GROUP_PROGRESS_SLOW if is_slow else monitoring_pb2.GROUP_PROGRESS_KEEPS_UP
-
-
-def declared_name(topic: TopicRecord) -> str:
-    """Return the queue name under which an AMQP client declared `topic`, or an empty string."""
-    try:
-        name = json.loads(topic.settings.amqp_settings or "{}")["name"]
-    except (ValueError, LookupError, TypeError, RecursionError):
-        return ""
-    return name.encode(errors="replace").decode() if isinstance(name, str) else ""
 
 
 def by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict[str, Flow]:

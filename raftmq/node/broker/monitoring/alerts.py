@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from raftmq.common.auth.rules import is_own
 from raftmq.common.health.health import Snapshot, count, duration, findings
 from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.monitoring.explaining_groups import name_sources
 from raftmq.v1 import monitoring_pb2, transactions_pb2
 from raftmq.v1.monitoring_pb2 import URGENCY_NOW, URGENCY_SOON, Concern
 
@@ -49,6 +51,7 @@ def _split(text: str) -> tuple[str, str]:
 def note(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> None:
     """Count a partition, and keep it as an example if there are fewer than `EXAMPLES`."""
     counted.count += 1
+    counted.internal += is_own(topic)
     if len(counted.examples) < EXAMPLES:
         counted.examples.add(topic=topic, partition=partition)
 
@@ -66,20 +69,27 @@ def of_partitions(
         if total := sum(part.count for part in parts):
             examples = sorted(
                 (one for part in parts for one in part.examples),
-                key=lambda one: (one.topic.startswith("__"), one.topic, one.partition),
+                key=lambda one: (is_own(one.topic), one.topic, one.partition),
             )[:EXAMPLES]
             named = ", ".join(f"{one.topic}/{one.partition}" for one in examples)
             more = f" and {total - len(examples):,} more" * (total > len(examples))
-            title = f"{count(total, 'partition')} {what}"
+            title = f"{_partitions(total, sum(part.internal for part in parts))} {what}"
             yield Concern(urgency=urgency, title=title, detail=f"{named}{more}: {means}.", partition=examples[0])
 
 
+def _partitions(total: int, internal: int) -> str:
+    """Count internal partitions separately, because the cluster's partition count excludes them."""
+    counts = ((total - internal, "partition"), (internal, "internal partition"))
+    return " and ".join(count(number, noun) for number, noun in counts if number)
+
+
 def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concern]:
-    for group in groups:
+    """Yield alerts for lagging groups. How long they have lagged is unknown: a new group can have old records."""
+    for group in sorted(groups, key=lambda group: -group.lag_time.ToMilliseconds()):
         lag_ms = group.lag_time.ToMilliseconds()
         if not group.lag or lag_ms < GRACE_PERIOD_MS:
             continue
-        waiting = f"Its lag is {count(group.lag, 'record')}."
+        waiting = f"Its lag is {count(group.lag, 'record')}, and the oldest is {duration(lag_ms)} old."
         match group.progress:
             case monitoring_pb2.GROUP_PROGRESS_STUCK:
                 urgency, what, why = (
@@ -96,7 +106,6 @@ def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concer
             title=f"Group {group.group} {what}",
             detail=f"{why}. {waiting}",
             group=group.group,
-            lasting=group.lag_time,
         )
 
 
@@ -105,6 +114,7 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
         name = queue.declared_name or f"{queue.group} ({queue.topic})"
         about: dict[str, Any] = {"queue": monitoring_pb2.QueueSubject(topic=queue.topic, group=queue.group)}
         ready = f"{count(queue.ready + queue.unseen, 'message')} ready"
+        is_unattended = queue.unattended_for.ToMilliseconds() >= GRACE_PERIOD_MS
         if queue.paused:
             yield Concern(
                 urgency=URGENCY_SOON,
@@ -121,7 +131,14 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
                 remedy=monitoring_pb2.REMEDY_CLOSE_BREAKER,
                 **about,
             )
-        elif queue.unattended_for.ToMilliseconds() >= GRACE_PERIOD_MS:
+        elif is_unattended and queue.dead_letter_sources:  # a delay queue has no consumers either, but keeps moving
+            yield Concern(
+                urgency=URGENCY_SOON,
+                title=f"{count(queue.ready + queue.unseen, 'message')} in dead-letter queue {name}",
+                detail=f"It receives the dead letters of {name_sources(queue.dead_letter_sources)}.",
+                **about,
+            )
+        elif is_unattended:
             yield Concern(
                 urgency=URGENCY_SOON,
                 title=f"Queue {name} has no active consumers",

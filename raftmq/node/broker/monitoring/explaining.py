@@ -1,7 +1,7 @@
 """Diagnostics for the cluster, a partition, a node or an operation: cause, evidence and next steps.
 
-These are pure functions. Each reports the most severe cause that applies. No suggested step loses an acknowledged
-record unless its text says so.
+These are pure functions. Each reports the most severe cause that applies. A suggested command never deletes,
+acknowledges or skips a committed message, because operators run advice without reading it twice.
 """
 
 from __future__ import annotations
@@ -135,7 +135,10 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
         cause = f"the node's disk is {'nearly ' * (node.disk == 'low')}full, so it rejects writes"
         steps = [
             ("free disk space, or enlarge the disk", ""),
-            ("or keep records for a shorter time (removes the oldest)", "raftmq topic alter TOPIC retention=7d"),
+            (
+                "or find topics whose retention can be shortened, which deletes their oldest records",
+                "raftmq topic list",
+            ),
         ]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     if view is not None and view.slow_sync_ms:

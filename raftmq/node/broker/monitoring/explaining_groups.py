@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from shlex import quote
 
 from raftmq.common.health.health import Level, count, duration
 from raftmq.node.broker.monitoring.explaining import Explanation
 from raftmq.node.broker.monitoring.hanging_transactions import Position
-from raftmq.v1 import groups_pb2, queue_pb2
+from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
 
 BEHIND_MS = 10_000
 """A group counts as up to date while its oldest unread record is younger than this."""
 PARTITIONS_SHOWN = 5
+SOURCES_SHOWN = 3
+HELD_LONG_MS = 60_000
+"""A message that is unacknowledged for this long is mentioned. That is no fault, because some work takes longer."""
 
 
 # -- consumer groups ---------------------------------------------------------------------------------------------------
@@ -31,8 +35,8 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
         if not lag:
             return Explanation(Level.HEALTHY, "the group has no members and no lag", evidence)
         steps = [
-            ("start a program that reads in this group", f"raftmq consume {behind[0].topic} --group {quote(name)}"),
-            ("or forget the group, if it is not needed any more", f"raftmq group delete {quote(name)}"),
+            ("start the application that consumes in this group, or delete the group if it is obsolete", ""),
+            ("show its next record without committing it", _next_record(behind[0])),
         ]
         return Explanation(Level.DEGRADED, "the group has no members, and records are waiting", evidence, steps)
     silent = [
@@ -80,19 +84,27 @@ def _slow_group(
     where = f"{worst.topic}/{worst.partition}"
     reader = next((member for member in group.members if member.member_id == worst.member_id), None)
     who = "an unknown member" if reader is None else f"member {reader.client_id or reader.member_id}"
-    silence_ms = now_ms - worst.committed_at.ToMilliseconds() if worst.HasField("committed_at") else None
+    # Without a commit here, the latest one elsewhere counts: a Kafka consumer may not have reached this partition yet.
+    compared = [worst] if worst.HasField("committed_at") else group.partitions
+    commits = [part.committed_at.ToMilliseconds() for part in compared if part.HasField("committed_at")]
+    silence_ms = now_ms - max(commits) if commits else None
     if is_stuck(worst.lag_time.ToMilliseconds(), silence_ms):
         since = "yet" if silence_ms is None else f"for {duration(silence_ms)}"
         cause = f"{who} reads {where}, and has committed nothing {since}: it is stuck, or commits rarely"
         look = "check the application's log, because it may be failing on the next record"
-        record = f"raftmq consume {worst.topic} -p {worst.partition} --from {worst.committed_offset} --max 1"
-        return Explanation(Level.DEGRADED, cause, evidence, [(look, record)])
+        return Explanation(Level.DEGRADED, cause, evidence, [(look, _next_record(worst))])
     cause = f"the group consumes more slowly than records arrive, and {where} lags most"
     if len(group.members) < len(group.partitions):
         more = f"add consumers: up to {len(group.partitions)} can share its partitions"
         return Explanation(Level.DEGRADED, cause, evidence, [(more, "")])
     steps = [("every partition already has its own member: speed up the application, or add partitions", "")]
     return Explanation(Level.DEGRADED, cause, evidence, steps)
+
+
+def _next_record(part: groups_pb2.GroupPartition) -> str:
+    """Return a command that prints the group's next record. It joins no group, so it commits nothing."""
+    start = part.high_watermark - part.lag if part.HasField("high_watermark") else part.committed_offset
+    return f"raftmq consume {part.topic} -p {part.partition} --from {start} --max 1"
 
 
 def _partition_line(part: groups_pb2.GroupPartition, now_ms: int) -> str:
@@ -114,7 +126,20 @@ def unseen(group: queue_pb2.DescribeGroupResponse) -> list[Position]:
     return found[:PARTITIONS_SHOWN]
 
 
-def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
+def name_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:
+    """Name the first queues that send their dead letters to a dead-letter queue."""
+    names = [source.declared_name or f"{source.group} ({source.topic})" for source in sources[:SOURCES_SHOWN]]
+    return ", ".join(names) + " and others" * (len(sources) > len(names))
+
+
+def explain_queue(
+    group: queue_pb2.DescribeGroupResponse, sources: Sequence[monitoring_pb2.DeadLetterSource] = (), held_ms: int = 0
+) -> Explanation:
+    """Diagnose a queue group.
+
+    `sources` are the groups that send their dead letters to its topic, and `held_ms` is the age of its oldest
+    unacknowledged message.
+    """
     topic, name, settings = group.group.topic, group.group.group, group.group.settings
 
     def total(column: str) -> int:
@@ -142,9 +167,16 @@ def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
             ("once the cause is fixed, close the circuit breaker", f"raftmq queue resume {topic} {name}"),
         ]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
+    show_ready = ("show the messages without consuming them", f"raftmq queue peek {topic} {name} --state ready")
+    show_consumers = ("list the queue's consumers", f"raftmq connection list --topic {topic} --group {name}")
+    if ready and not leased and sources:
+        cause = f"this is the dead-letter queue of {name_sources(sources)}, and it holds {count(ready, 'message')}"
+        move = ("once the cause is fixed, preview moving them back", f"raftmq queue move-back {topic} {name} --dry-run")
+        steps = [show_ready, *[move] * any(source.removes for source in sources), *dead_letters]
+        return Explanation(Level.DEGRADED, cause, evidence, steps)
     if ready and not leased:
         cause = "messages are ready, but no consumer is receiving them"
-        steps = [("start a worker", f"raftmq queue receive {topic} {name}"), *dead_letters]
+        steps = [("start the application that consumes this queue", ""), show_ready, *dead_letters]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     if parked and settings.dead_letter_exchange and settings.dead_letter_remove:
         cause = f"exchange {settings.dead_letter_exchange} has not yet accepted {count(parked, 'dead letter')}"
@@ -155,9 +187,15 @@ def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
         return Explanation(Level.DEGRADED, cause, evidence, dead_letters)
     if waiting > ready + leased:
         cause = "most messages are blocked by an unacknowledged earlier message with the same key"
-        steps = [("show which consumers hold those messages", f"raftmq queue peek {topic} {name} --state leased")]
+        steps = [
+            ("show which consumers hold those messages", f"raftmq queue peek {topic} {name} --state leased"),
+            show_consumers,
+        ]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
+    if held_ms >= HELD_LONG_MS:
+        cause = f"a consumer has held a message for {duration(held_ms)} without acknowledging it, and may be hung"
+        return Explanation(Level.HEALTHY, cause, evidence, [show_consumers])
     if ready > 10 * max(1, leased):
         cause = "consumers are active, but the backlog is large: there may be too few of them"
-        return Explanation(Level.HEALTHY, cause, evidence, [("add consumers if the backlog grows", "")])
+        return Explanation(Level.HEALTHY, cause, evidence, [("add consumers if the backlog grows", ""), show_consumers])
     return Explanation(Level.HEALTHY, "the queue is healthy", evidence)

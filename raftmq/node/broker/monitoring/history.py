@@ -47,7 +47,7 @@ class History:
             if interval >= first:
                 for name, value in values.items():
                     columns[name][interval - first] = value
-        return _history(last, columns)
+        return history_of(last, columns)
 
 
 def join(histories: Iterable[monitoring_pb2.History]) -> monitoring_pb2.History:
@@ -65,7 +65,7 @@ def join(histories: Iterable[monitoring_pb2.History]) -> monitoring_pb2.History:
                 if back > length:
                     break
                 column[-back] = _joined(series.name, column[-back], value)
-    return _history(last, columns)
+    return history_of(last, columns)
 
 
 def _joined(name: str, one: float, other: float) -> float:
@@ -78,7 +78,7 @@ def _interval(history: monitoring_pb2.History) -> int:
     return history.until.ToMilliseconds() // INTERVAL_MS
 
 
-def _history(last: int, columns: Mapping[str, list[float]]) -> monitoring_pb2.History:
+def history_of(last: int, columns: Mapping[str, list[float]]) -> monitoring_pb2.History:
     history = monitoring_pb2.History(
         series=[monitoring_pb2.Series(name=name, values=values) for name, values in sorted(columns.items())]
     )

@@ -10,16 +10,17 @@ from google.protobuf.message import Message
 
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.fields import expect_at_most
-from raftmq.v1 import monitoring_pb2
+from raftmq.v1 import connections_pb2, monitoring_pb2
 
 ROWS, ROWS_MAX = 100, 1_000
 
 Row = TypeVar("Row")
-ListRequest = (
+ActivityRequest = (
     monitoring_pb2.ListTopicActivityRequest
     | monitoring_pb2.ListGroupActivityRequest
     | monitoring_pb2.ListQueueActivityRequest
 )
+ListRequest = ActivityRequest | connections_pb2.ListConnectionsRequest
 
 
 def check(request: ListRequest, row: type[Message]) -> None:
@@ -34,14 +35,19 @@ def cut(request: ListRequest, rows: list[Row]) -> list[Row]:
     return rows[request.skip : request.skip + (request.limit or ROWS)]
 
 
+def by_column(request: ListRequest, rows: Iterable[Row]) -> list[Row]:
+    """Sort `rows` by the request's `sort_by`, keeping the order of ties, and return the requested page."""
+    return cut(request, sorted(rows, key=lambda row: _column(row, request.sort_by), reverse=request.descending))
+
+
 def page(
-    request: ListRequest, rows: Iterable[Row], name: Callable[[Row], Any], busiest: Callable[[Row], Any]
+    request: ActivityRequest, rows: Iterable[Row], name: Callable[[Row], Any], busiest: Callable[[Row], Any]
 ) -> list[Row]:
     """Sort `rows` and return the requested page. `name` and `busiest` are the sort keys for each ``ActivityOrder``."""
     ordered = sorted(rows, key=name)
     if request.sort_by:
-        ordered.sort(key=lambda row: _column(row, request.sort_by), reverse=request.descending)
-    elif request.order == monitoring_pb2.ACTIVITY_ORDER_BUSIEST:
+        return by_column(request, ordered)
+    if request.order == monitoring_pb2.ACTIVITY_ORDER_BUSIEST:
         ordered.sort(key=busiest)
     return cut(request, ordered)
 
@@ -49,5 +55,5 @@ def page(
 def _column(row: Any, field: str) -> Any:
     value = getattr(row, field)
     if field == "ready":
-        return value + row.unseen
+        return value + row.unseen + row.waiting
     return value.ToMilliseconds() if isinstance(value, Duration) else value

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from copy import deepcopy
 from dataclasses import replace
-from typing import Any
+from itertools import islice
 
-from google.protobuf.message import Message
-
-from raftmq.common.auth.callers import NODE, Caller
+from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.rules import Resource
 from raftmq.common.health import convert
 from raftmq.common.health.health import Level, Snapshot
@@ -25,24 +23,25 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.methods import MethodHandler, Responders, Target
 from raftmq.node.broker.monitoring import alerts, declarations, explaining, explaining_groups, history, paging, tracing
-from raftmq.node.broker.monitoring.activity import Activity, add_queue, declared_name
+from raftmq.node.broker.monitoring.activity import Activity, add_queue
+from raftmq.node.broker.monitoring.all_nodes import PART_MS, AllNodes
+from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues
 from raftmq.node.broker.monitoring.explaining import Explanation
 from raftmq.node.broker.monitoring.hanging_transactions import Position, find_holding
 from raftmq.node.broker.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
+from raftmq.node.broker.monitoring.queue_history import QueueLevels
+from raftmq.node.broker.monitoring.queue_names import declared_name, queue_name
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.security.authorizer import full_name
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.interfaces import Clock
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
-from raftmq.v1 import cluster_pb2, groups_pb2, monitoring_pb2, queue_pb2, transactions_pb2
+from raftmq.v1 import cluster_pb2, connections_pb2, groups_pb2, monitoring_pb2, queue_pb2, transactions_pb2
 
 LIMIT_MS = 15_000
-PART_MS = 2_000
-"""Timeout for another node's part of a response. A late part is omitted."""
 CONCERNS_MAX = 100
-AMQP_GROUP = "amqp"
-"""The queue group of a topic that RabbitMQ's clients have declared as a queue."""
+SOURCES_LISTED = 10
 GROUPS_ASKED = 100
 """Maximum number of consumer groups that a trace checks for having read a record."""
 
@@ -65,6 +64,8 @@ class MonitoringService:
         self._dispatcher = dispatcher
         self._copies = copies
         self._clock = clock
+        self._all_nodes = AllNodes(view, nodes, dispatcher)
+        self._dead_letter_queues: DeadLetterQueues | None = None
         self._snapshots = ClusterSnapshots(nodes, dispatcher)
         self._node_snapshots = ClusterSnapshots(nodes, dispatcher, without_topics=True)
 
@@ -82,33 +83,6 @@ class MonitoringService:
             "Monitoring.DescribeSettings": MethodHandler(self.describe_settings, reads=True),
         }
 
-    def _asker(self, context: CallContext) -> Caller:
-        """Return the identity for sub-requests: the caller if ACLs are enforced, and otherwise this node."""
-        return NODE if self._dispatcher.authorizer is None else context.caller
-
-    async def _parts(
-        self, method: str, request: Message, context: CallContext, asker: Caller | None = None
-    ) -> list[Any]:
-        """Call `method` on every node and return the responses that arrive in time. `asker` defaults to `_asker`."""
-        asker = asker or self._asker(context)
-
-        async def ask(node: NodeId) -> Any:
-            part: Any = deepcopy(request)
-            part.node_id = node
-            own = CallContext.starting(context.within(PART_MS), asker, wait_for_leader=False)
-            try:
-                return await self._dispatcher.call(full_name(method), part, own)
-            except RaftmqError:
-                return None
-
-        answers = await asyncio.gather(*map(ask, self._nodes.with_me()))
-        return [answer for answer in answers if answer is not None]
-
-    def _silent(self, parts: Iterable[Any]) -> list[NodeId]:
-        """Return the cluster members that contributed none of `parts`."""
-        heard, nodes = {part.header.node_id for part in parts}, self._view.controller.image.nodes
-        return [node for node in self._nodes.with_me() if node not in heard and node in nodes]
-
     # -- the cluster -------------------------------------------------------------------------------------------------
 
     async def get_overview(
@@ -120,7 +94,9 @@ class MonitoringService:
             self.get_history(monitoring_pb2.GetHistoryRequest(), context),
             self.list_groups(furthest_behind, context),
             # Called as the node: the result is a cluster-wide total that reveals no names.
-            self._parts("Monitoring.ListQueueActivity", monitoring_pb2.ListQueueActivityRequest(), context, NODE),
+            self._all_nodes.call(
+                "Monitoring.ListQueueActivity", monitoring_pb2.ListQueueActivityRequest(), context, NODE
+            ),
         )
         response = overview(snapshot, past.usages)
         response.header.CopyFrom(self._view.controller_header())
@@ -134,12 +110,27 @@ class MonitoringService:
     async def get_history(
         self, request: monitoring_pb2.GetHistoryRequest, context: CallContext
     ) -> monitoring_pb2.GetHistoryResponse:
-        if request.node_id:
+        if request.HasField("queue"):
+            past, usages = await self._queue_history(request, context), []
+        elif request.node_id:
             past, usages = self._activity.history.to_proto(), [self._activity.usage()]
         else:
-            parts = await self._parts("Monitoring.GetHistory", request, context)
+            parts = await self._all_nodes.call("Monitoring.GetHistory", request, context)
             past, usages = history.join(part.history for part in parts), [one for part in parts for one in part.usages]
         return monitoring_pb2.GetHistoryResponse(header=self._view.controller_header(), history=past, usages=usages)
+
+    async def _queue_history(
+        self, request: monitoring_pb2.GetHistoryRequest, context: CallContext
+    ) -> monitoring_pb2.History:
+        self._view.topic(request.queue.topic, "queue.topic")
+        group = QueueGroupMethods(self._view).group(request.queue.topic, request.queue.group)
+        if request.node_id:
+            return self._activity.queue_history.to_proto(group.id)
+        parts = await self._all_nodes.call("Monitoring.GetHistory", request, context)
+        # Nodes of earlier releases ignore the queue, and send their own series.
+        return history.join(
+            part.history for part in parts if all(one.name in QueueLevels._fields for one in part.history.series)
+        )
 
     async def list_concerns(
         self, request: monitoring_pb2.ListConcernsRequest, context: CallContext
@@ -150,8 +141,8 @@ class MonitoringService:
             return response
         (snapshot, leaderless), parts, groups, (queues, _), transactions = await asyncio.gather(
             self._of_nodes(),
-            self._parts("Monitoring.ListConcerns", request, context),
-            self._parts("Monitoring.ListGroupActivity", monitoring_pb2.ListGroupActivityRequest(), context),
+            self._all_nodes.call("Monitoring.ListConcerns", request, context),
+            self._all_nodes.call("Monitoring.ListGroupActivity", monitoring_pb2.ListGroupActivityRequest(), context),
             self._queues(monitoring_pb2.ListQueueActivityRequest(), context),
             self._open_transactions(context),
         )
@@ -196,7 +187,7 @@ class MonitoringService:
 
     async def _open_transactions(self, context: CallContext) -> Sequence[transactions_pb2.TransactionListing]:
         request = transactions_pb2.ListTransactionsRequest(states=[transactions_pb2.TRANSACTION_STATE_OPEN])
-        own = CallContext.starting(context.within(PART_MS), self._asker(context), wait_for_leader=False)
+        own = CallContext.starting(context.within(PART_MS), self._all_nodes.caller(context), wait_for_leader=False)
         try:
             answer = await self._dispatcher.call(full_name("Transactions.ListTransactions"), request, own)
         except RaftmqError:
@@ -242,8 +233,8 @@ class MonitoringService:
         if is_by_name or len(names) <= paging.ROWS_MAX < len(image.topics):
             part.topics.extend(names)  # so that a page costs the same however many topics there are
         rows = {name: self._topic_row(image.topics[name]) for name in names}
-        parts = await self._parts("Monitoring.ListTopicActivity", part, context) if names else []
-        response.silent_node_ids.extend(self._silent(parts) if names else ())
+        parts = await self._all_nodes.call("Monitoring.ListTopicActivity", part, context) if names else []
+        response.silent_node_ids.extend(self._all_nodes.missing(parts) if names else ())
         for answer in parts:
             for activity in answer.topics:
                 if activity.topic in rows:
@@ -275,8 +266,8 @@ class MonitoringService:
             response.groups.extend(self._activity.groups(self._dispatcher.sees(context.caller)))
             return response
         paging.check(request, monitoring_pb2.GroupActivity)
-        parts = await self._parts("Monitoring.ListGroupActivity", request, context)
-        response.silent_node_ids.extend(self._silent(parts))
+        parts = await self._all_nodes.call("Monitoring.ListGroupActivity", request, context)
+        response.silent_node_ids.extend(self._all_nodes.missing(parts))
         wanted = request.name_contains.lower()
         rows = [group for part in parts for group in part.groups if wanted in group.group.lower()]
         rows = [group for group in rows if not request.topic or request.topic in group.topics]
@@ -315,19 +306,43 @@ class MonitoringService:
         for group in image.queue_groups.values():
             topic = topics.get(group.topic_id)
             if topic is not None and sees(Resource.TOPIC, topic.name) and sees(Resource.GROUP, group.name):
-                declared = declared_name(topic) if group.name == AMQP_GROUP else ""
+                declared = queue_name(topic, group.name)
                 if wanted in f"{topic.name} {group.name} {declared}".lower():
                     rows[topic.name, group.name] = monitoring_pb2.QueueActivity(
-                        topic=topic.name, group=group.name, paused=group.settings.paused, declared_name=declared
+                        topic=topic.name,
+                        group=group.name,
+                        paused=group.settings.paused,
+                        declared_name=declared,
+                        dead_letter_sources=self._dead_letter_sources(topic.name, sees),
                     )
         if not rows:
             return [], []
-        parts = await self._parts("Monitoring.ListQueueActivity", request, context)
+        parts = await self._all_nodes.call("Monitoring.ListQueueActivity", request, context)
         for part in parts:
             for queue in part.queues:
                 if (queue.topic, queue.group) in rows:
                     add_queue(rows[queue.topic, queue.group], queue)
-        return list(rows.values()), self._silent(parts)
+        for row in rows.values():
+            row.consumers += len(set(row.workers))
+            del row.workers[:]
+        return list(rows.values()), self._all_nodes.missing(parts)
+
+    def _dead_letter_sources(self, topic: str, sees: Sees) -> list[monitoring_pb2.DeadLetterSource]:
+        """Return the first visible queue groups that send their dead letters to `topic`."""
+        image = self._view.controller.image
+        if self._dead_letter_queues is None or self._dead_letter_queues.image is not image:
+            self._dead_letter_queues = DeadLetterQueues(image)
+        sources = (
+            monitoring_pb2.DeadLetterSource(
+                topic=source.topic.name,
+                group=source.group.name,
+                declared_name=queue_name(source.topic, source.group.name),
+                removes=source.group.settings.dead_letter_remove,
+            )
+            for source in self._dead_letter_queues.sources(topic)
+            if sees(Resource.TOPIC, source.topic.name) and sees(Resource.GROUP, source.group.name)
+        )
+        return list(islice(sources, SOURCES_LISTED))
 
     # -- explanations ------------------------------------------------------------------------------------------------
 
@@ -344,7 +359,10 @@ class MonitoringService:
         )
 
     async def _explained(self, request: monitoring_pb2.ExplainRequest, context: CallContext) -> Explanation:
-        dispatcher, own = self._dispatcher, CallContext.starting(context.within(LIMIT_MS), self._asker(context))
+        dispatcher, own = (
+            self._dispatcher,
+            CallContext.starting(context.within(LIMIT_MS), self._all_nodes.caller(context)),
+        )
         match request.WhichOneof("subject"):
             case "partition":
                 wanted = request.partition
@@ -365,7 +383,13 @@ class MonitoringService:
             case "queue":
                 asked_queue = queue_pb2.DescribeGroupRequest(topic=request.queue.topic, group=request.queue.group)
                 queue = await dispatcher.call(full_name("Queue.DescribeGroup"), asked_queue, own)
-                state, unseen = explaining_groups.explain_queue(queue), explaining_groups.unseen(queue)
+                sources = self._dead_letter_sources(request.queue.topic, dispatcher.sees(context.caller))
+                is_leased = any(part.leased for part in queue.partitions)
+                held_ms = await self._oldest_unacknowledged_ms(request.queue, context) if is_leased else 0
+                state, unseen = (
+                    explaining_groups.explain_queue(queue, sources, held_ms),
+                    explaining_groups.unseen(queue),
+                )
                 return await self._unless_held(state, unseen, own) if state.level is Level.DEGRADED else state
             case "node_id":
                 found = explaining.explain_node((await self._of_nodes())[0], request.node_id)
@@ -378,6 +402,13 @@ class MonitoringService:
                 return explaining.explain_operation(convert.operation(answer.operation), self._clock.wall_ms())
             case _:
                 return explaining.explain_cluster(await self._snapshot())
+
+    async def _oldest_unacknowledged_ms(self, queue: monitoring_pb2.QueueSubject, context: CallContext) -> int:
+        """Return the age of a queue's oldest unacknowledged message. It asks as the node, and reveals no client."""
+        request = connections_pb2.ListConnectionsRequest(topic=queue.topic, group=queue.group, limit=1)
+        own = CallContext.starting(context.within(LIMIT_MS), NODE)
+        response = await self._dispatcher.call(full_name("Connections.ListConnections"), request, own)
+        return max((row.oldest_unacknowledged.ToMilliseconds() for row in response.connections), default=0)
 
     async def _unless_held(
         self, state: Explanation, positions: Sequence[Position], context: CallContext

@@ -8,11 +8,13 @@ from functools import partial
 from typing import Any
 
 from raftmq.common import grpc_status
+from raftmq.common.auth.rules import Resource
 from raftmq.common.health.health import count, numbers
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, Unavailable
 from raftmq.node.broker import rpc
 from raftmq.node.broker.monitoring.dead_letters import CHOSEN_MAX
+from raftmq.node.broker.monitoring.queue_names import declared_name, queue_name
 from raftmq.node.broker.plans.draft import (
     Draft,
     PlanContext,
@@ -25,10 +27,12 @@ from raftmq.node.broker.plans.draft import (
 )
 from raftmq.node.broker.queues.admin import OFFSETS_MAX
 from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
+from raftmq.node.broker.queues.move_back import destinations_of
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 from raftmq.v1 import monitoring_pb2, plans_pb2, queue_pb2
 
 CAUSES_SHOWN = 3
+DESTINATIONS_SHOWN = 10
 
 # -- groups ------------------------------------------------------------------------------------------------------------
 
@@ -70,11 +74,12 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
         f"Queue group {group.name} will be changed without interrupting its consumers.",
         "Saved the settings.",
     )
+    label = _label(planning, change.topic, group.name)
     if values == {"paused": True}:
-        summary = f"Delivery to {group.name} will pause. Consumers can still settle the messages that they hold."
-        outcome = f"Paused {group.name}."
+        summary = f"Delivery to {label} will pause. Consumers can still settle the messages that they hold."
+        outcome = f"Paused {label}."
     elif values == {"paused": False}:
-        summary, outcome = f"Delivery to {group.name} will resume.", f"Resumed {group.name}."
+        summary, outcome = f"Delivery to {label} will resume.", f"Resumed {label}."
     losses = _losses(group.settings, after)
     return Draft(
         summary,
@@ -97,9 +102,13 @@ def _losses(before: QueueSettings, after: QueueSettings) -> list[str]:
     is_new = (after.message_ttl_ms, after.at_expiry) != (before.message_ttl_ms, before.at_expiry)
     if is_new and after.message_ttl_ms and after.at_expiry == "drop":
         losses.append("Messages older than message_ttl_ms will be dropped, including existing ones.")
-    if after.at_overflow == "drop" and after.depth and not after.depth.holds_back and after.depth != before.depth:
+    if _drops_on_overflow(after) and after.depth != before.depth:
         losses.append("Messages beyond the depth limit will be dropped.")
     return losses
+
+
+def _drops_on_overflow(settings: QueueSettings) -> bool:
+    return settings.at_overflow == "drop" and bool(settings.depth) and not settings.depth.holds_back
 
 
 def _set_command(change: plans_pb2.QueueGroupChange, values: dict[str, Any]) -> str:
@@ -143,11 +152,10 @@ async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupReq
 async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft:
     await planning.authorize(rpc.PURGE, request)
     group = _group(planning, request.topic, request.group)
-    asked = queue_pb2.DescribeGroupRequest(topic=request.topic, group=request.group, partitions=request.partitions)
-    parts = (await planning.read_as_node(rpc.DESCRIBE_GROUP, asked)).partitions
-    waiting = sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
+    waiting = await _waiting(planning, request.topic, request.group, request.partitions)
     return Draft(
-        f"All waiting messages of {group.name} will be purged: {waiting:,} now, plus any that arrive meanwhile.",
+        f"All waiting messages of {_label(planning, request.topic, group.name)} will be purged: {waiting:,} now, "
+        "plus any that arrive meanwhile.",
         rpc.PURGE,
         [request],
         lambda answers: f"Purged {count(answers[0].purged, 'message')}.",
@@ -156,6 +164,18 @@ async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft
         loses_data=True,
         guard=_the_same(request.topic, group),
     )
+
+
+async def _waiting(planning: PlanContext, topic: str, group: str, partitions: Sequence[int] = ()) -> int:
+    """Return the number of messages that are neither leased nor parked."""
+    request = queue_pb2.DescribeGroupRequest(topic=topic, group=group, partitions=partitions)
+    parts = (await planning.read_as_node(rpc.DESCRIBE_GROUP, request)).partitions
+    return sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
+
+
+def _label(planning: PlanContext, topic: str, group: str) -> str:
+    """Return the name by which users know a queue group."""
+    return queue_name(planning.view.topic(topic), group) or group
 
 
 def _group(planning: PlanContext, topic: str, name: str) -> QueueGroupRecord:
@@ -208,6 +228,37 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
         _details(counted, counted.total - number),
         loses_data=True,
         guard=partial(_still_parked, requests),
+    )
+
+
+async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -> Draft:
+    await planning.authorize(rpc.MOVE_BACK, request)
+    group, image = _group(planning, request.topic, request.group), planning.view.controller.image
+    topics = [one for one in destinations_of(image, request.topic).values() if planning.sees(Resource.TOPIC, one.name)]
+    waiting, limit = await _waiting(planning, request.topic, request.group), request.max_messages
+    if not waiting:
+        raise PreconditionFailed("the dead-letter queue has no messages to move", field="topic")
+    request.max_messages = min(waiting, limit or waiting, 2**32 - 1)
+    details = [f"Possible destination: {declared_name(one) or one.name}" for one in topics[:DESTINATIONS_SHOWN]]
+    details.append("They are appended as new messages, so every group that reads a destination receives them.")
+    drops = any(_drops_on_overflow(other.settings) for one in topics for other in image.queue_groups_of(one.topic_id))
+    details += ["A destination has a length limit, and drops messages that exceed it."] * drops
+
+    def outcome(responses: Sequence[queue_pb2.MoveBackResponse]) -> str:
+        (response,) = responses
+        skipped = f" Left {response.skipped:,} whose origin is unknown." * (response.skipped > 0)
+        return f"Moved {count(response.moved, 'message')} back.{skipped}" + " More remain." * (not response.is_complete)
+
+    return Draft(
+        f"{count(request.max_messages, 'message')} will be moved from {_label(planning, request.topic, group.name)} "
+        "back to the queues that they came from.",
+        rpc.MOVE_BACK,
+        [request],
+        outcome,
+        command("queue move-back", request.topic, request.group, max=limit or None),
+        details,
+        loses_data=drops,
+        guard=_the_same(request.topic, group),
     )
 
 

@@ -42,7 +42,7 @@ MAKERS: Mapping[str, Callable[[PlanContext, Any], Awaitable[Draft]]] = {
     for maker in (
         topics.create_topic, topics.alter_topic, topics.delete_topic,
         queues.create_queue_group, queues.alter_queue_group, queues.delete_queue_group, queues.close_breaker,
-        queues.purge, queues.redrive, queues.drop,
+        queues.purge, queues.redrive, queues.drop, queues.move_back,
         groups.reset_offsets, groups.delete_consumer_group, groups.abort_transaction,
         exchanges.declare_exchange, exchanges.delete_exchange, exchanges.bind, exchanges.unbind,
         nodes.drain_node, nodes.add_node, nodes.move_replica, nodes.transfer_leader, nodes.balance,

@@ -19,6 +19,7 @@ from hashlib import sha256
 from typing import Any
 
 from raftmq.common import grpc_status
+from raftmq.common.auth.callers import CallerKind
 from raftmq.common.ids import GroupId, PartitionId, ProducerId
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, SettleKind, Status
@@ -30,6 +31,7 @@ from raftmq.node.broker.dispatch.fan_out import Answers, partial
 from raftmq.node.broker.dispatch.fields import check_transaction, duration_ms, expect_named, milliseconds
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, receipt_of
+from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.receive import add_statuses, common_partition, lease_ms_of, partition_of, unpack_tokens
 from raftmq.node.broker.view import MetadataView
@@ -70,8 +72,9 @@ _RESPONSES: dict[type[Any], type[Any]] = {
 
 
 class SettleMethods:
-    def __init__(self, view: MetadataView, groups: QueueGroupMethods) -> None:
+    def __init__(self, view: MetadataView, groups: QueueGroupMethods, consumer_timeout: ConsumerTimeout) -> None:
         self._view = view
+        self._consumer_timeout = consumer_timeout
         self._groups = groups
 
     def entries(self) -> dict[str, MethodHandler]:
@@ -117,7 +120,12 @@ class SettleMethods:
         left_ms: int | None = None
         if isinstance(request, queue_pb2.ExtendRequest):
             lease_ms = lease_ms_of(request, record.settings.lease_ms)
-            statuses, left_ms = await group.extend(ExtendRequest(tokens, lease_ms, timeout_ms, request.alone))
+            extend = ExtendRequest(tokens, lease_ms, timeout_ms, request.alone)
+            # The AMQP front end has its own timeout, and `alone` sets an explicit deadline, as SQS clients do.
+            is_exempt = request.alone or context.caller.kind is CallerKind.NODE
+            statuses, left_ms = await (
+                group.extend(extend) if is_exempt else self._consumer_timeout.extend(group, extend)
+            )
         elif isinstance(request, queue_pb2.AckRequest) and request.HasField("transaction"):
             key = TopicPartition(topic.topic_id, partition_of(request.tokens[0], 0))
             statuses = await self._reserve(partition, key, group, request.transaction, tokens, context)

@@ -207,6 +207,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Queue.Purge": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
     "Queue.SeekGroup": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
     "Queue.ResumeGroup": _ALTER_QUEUE,
+    "Queue.MoveBack": (*_ALTER_QUEUE, *_WORK),  # and WRITE on the destinations, which it appends to as the caller
     # Without a group, the message is cancelled for all groups. Permission to write includes cancelling.
     "Queue.CancelScheduled": (*_ALTER_QUEUE, Need(WRITE, TOPIC, "topic", UnknownTopic, _is_of_one_group)),
     "Groups.Heartbeat": (Need(READ, GROUP, "group"), _topic(READ, "topics[]")),
@@ -242,7 +243,10 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Access.DeleteAccessKey": _ADMINISTER,
     "Access.ListAccessKeys": (Need(DESCRIBE, CLUSTER, unless=_is_about_caller),),
     "Monitoring.GetOverview": _SEE_CLUSTER,
-    "Monitoring.GetHistory": _SEE_CLUSTER,
+    "Monitoring.GetHistory": (
+        Need(DESCRIBE, CLUSTER, unless=_names_a_thing),
+        Need(DESCRIBE, GROUP, "queue.group", UnknownQueueGroup), _topic(DESCRIBE, "queue.topic"),
+    ),
     "Monitoring.ListTopicActivity": SIGNED_IN,
     "Monitoring.ListGroupActivity": SIGNED_IN,
     "Monitoring.ListQueueActivity": SIGNED_IN,
@@ -259,6 +263,8 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Monitoring.CountDeadLetters": _WORK,
     "Monitoring.ListMessages": _WORK,
     "Monitoring.DescribeSettings": (Need(DESCRIBE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
+    "Connections.ListConnections": _SEE_CLUSTER,  # and it omits consumers that the caller may not describe
+    "Connections.CloseConnection": _OPERATE,
     "Plans.MakePlan": SIGNED_IN,  # and what the calls of the plan need
     "Plans.ApplyPlan": SIGNED_IN,
     "Backup.GetLogEnd": _ADMINISTER,

@@ -49,7 +49,7 @@ FETCHING = frozenset(
         "/raftmq.v1.Queue/Work",
     }
 )
-FREE = ("/raftmq.v1.Access/", "/raftmq.v1.Admin/", "/raftmq.v1.Cluster/")
+FREE = ("/raftmq.v1.Access/", "/raftmq.v1.Admin/", "/raftmq.v1.Cluster/", "/raftmq.v1.Connections/Close")
 """Services exempt from quotas and the memory budget, so that operators and logins are never blocked."""
 
 

@@ -1,0 +1,91 @@
+"""``raftmq connection`` lists and closes the client connections of all protocols."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.runtime import JsonOption, Target, Work, YesOption, client_command, confirm
+from raftmq.client.connections import ConnectionDescription, ConnectionProtocol, ConsumerDescription
+from raftmq.common.health.health import duration, name_nodes
+
+app = typer.Typer(help="List and close the client connections of all protocols.", no_args_is_help=True)
+
+CONSUMERS_SHOWN = 3
+_COLUMNS = ("id", "protocol", "address", "user", "client", "consumes", "#unacked", "#oldest", "#in/s", "#out/s")
+
+
+@app.command("list")
+@client_command
+async def list_connections(
+    target: Target,
+    text: Annotated[
+        str, typer.Argument(metavar="[TEXT]", help="Text to find in the address, user, client name or queues.")
+    ] = "",
+    protocol: Annotated[ConnectionProtocol | None, typer.Option(help="List only this protocol's connections.")] = None,
+    topic: Annotated[str, typer.Option(metavar="NAME", help="List only the consumers of this topic.")] = "",
+    group: Annotated[str, typer.Option(metavar="NAME", help="List only the consumers in this group.")] = "",
+    limit: Annotated[int, typer.Option("--max", min=1, max=1_000, help="Maximum number of connections to list.")] = 100,
+    as_json: JsonOption = False,
+) -> None:
+    """List connections and their consumers.
+
+    The connection with the oldest unacknowledged message comes first, so a hung consumer is at the top.
+    """
+    async with target.look_up() as client:
+        found = await client.connections.list(protocol=protocol, topic=topic, group=group, containing=text, limit=limit)
+    output.show_list(found.connections, _COLUMNS, _row, as_json=as_json, nothing="no connections")
+    if more := found.total - len(found.connections):
+        output.notice(f"{more:,} more are not shown: use --max or a filter")
+    if found.unreachable_nodes:
+        output.notice(f"no response from {name_nodes(found.unreachable_nodes)}, so the list may be incomplete")
+
+
+@app.command()
+@client_command
+def close(
+    target: Target,
+    id: Annotated[str, typer.Argument(metavar="ID", help="The connection's id, from 'raftmq connection list'.")],
+    reason: Annotated[str, typer.Option(metavar="TEXT", help="An explanation that the client receives.")] = "",
+    yes: YesOption = False,
+) -> Work:
+    """Close a connection. Most clients reconnect automatically.
+
+    No message is lost. An AMQP consumer's unacknowledged messages are requeued at once, and those of gRPC and SQS
+    consumers when their leases expire. Asks for confirmation unless --yes is given.
+    """
+    if not yes:
+        confirm(f"Close connection {id}?")
+
+    async def work() -> None:
+        async with target.client() as client:
+            await client.connections.close(id, reason=reason)
+        output.say(f"closed connection {id}")
+
+    return work()
+
+
+def _row(one: ConnectionDescription) -> tuple[object, ...]:
+    consumed = list(dict.fromkeys(map(_consumed, one.consumers)))
+    more = f" and {len(consumed) - CONSUMERS_SHOWN} more" * (len(consumed) > CONSUMERS_SHOWN)
+    return (
+        one.id,
+        one.protocol,
+        one.address,
+        output.printable(one.user) or "-",
+        output.printable(one.client_name[:40]) or "-",
+        output.printable(", ".join(consumed[:CONSUMERS_SHOWN]) + more) or "-",
+        f"{one.unacknowledged:,}",
+        duration(one.oldest_unacknowledged_ms) if one.unacknowledged else "-",
+        f"{one.published_per_s:,.0f}",
+        f"{one.delivered_per_s:,.0f}",
+    )
+
+
+def _consumed(consumer: ConsumerDescription) -> str:
+    if consumer.queue_name:
+        return consumer.queue_name
+    partitions = f"/{','.join(map(str, consumer.partitions))}" if consumer.partitions else ""
+    return f"{consumer.topic}{partitions}" + f" ({consumer.group})" * bool(consumer.group)

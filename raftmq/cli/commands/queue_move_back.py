@@ -1,0 +1,46 @@
+"""``raftmq queue move-back`` returns the messages of a dead-letter queue to the queues that they came from."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.amqp_queues import topic_of
+from raftmq.cli.commands.apply import show_plan
+from raftmq.cli.runtime import GroupArgument, JsonOption, Target, TopicArgument, client_command
+
+
+@client_command
+async def move_back(
+    target: Target,
+    name: TopicArgument,
+    group: GroupArgument,
+    limit: Annotated[
+        int | None, typer.Option("--max", min=1, max=2**32 - 1, help="Maximum number of messages to move.")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan without moving anything.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Move the messages of a dead-letter queue back to the queues that they came from.
+
+    TOPIC is the dead-letter queue, and GROUP is 'amqp' or 'sqs' for the queues of those protocols. For dead letters
+    that are parked in their own queue group, use 'raftmq queue redrive'.
+    """
+    topic = topic_of(name, group)
+    async with target.client() as client:
+        if dry_run:
+            plan = await client.plans.make(move_back={"topic": topic, "group": group, "max_messages": limit})
+            if as_json:
+                output.show_json(asdict(plan))
+            else:
+                show_plan(plan)
+            return
+        result = await client.queues.move_back(topic, group, max_messages=limit or 0)
+    output.show_result(asdict(result), f"moved {output.plural(result.moved, 'message')} back", as_json=as_json)
+    if result.skipped:
+        output.notice(f"left {output.plural(result.skipped, 'message')} whose origin is unknown")
+    if not result.is_complete:
+        output.notice("more messages remain: run the command again")

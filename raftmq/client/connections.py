@@ -1,0 +1,136 @@
+"""Provides ``client.connections``, which lists and closes the client connections of all protocols."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from raftmq.client._net.convert import checked
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.v1 import connections_pb2
+
+ConnectionProtocol = Literal["grpc", "kafka", "amqp", "sqs"]
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerDescription:
+    """A connection's subscription to a queue, or its reading of a topic."""
+
+    topic: str
+    group: str
+    """The queue group or consumer group. It is empty for a plain fetch, such as a Kafka client's."""
+    queue_name: str
+    """The name under which AMQP or SQS clients know the queue, or an empty string."""
+    name: str
+    """The AMQP consumer tag, or the worker name."""
+    partitions: tuple[int, ...]
+    """The partitions that it reads. Empty means any partition."""
+    unacknowledged: int
+    oldest_unacknowledged_ms: int
+    """How long ago the oldest unacknowledged message was delivered, or 0 if there is none."""
+    prefetch: int
+    """The AMQP prefetch limit, or 0 if there is none."""
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionDescription:
+    """A client's connection to one node."""
+
+    id: str
+    node_id: int
+    protocol: str
+    address: str
+    user: str
+    """The authenticated user, or an empty string."""
+    client_name: str
+    """The client id, AMQP connection name or user agent that the client reports."""
+    connected_ms: int
+    """How long it has been connected."""
+    published: int
+    delivered: int
+    published_per_s: float
+    delivered_per_s: float
+    unacknowledged: int
+    oldest_unacknowledged_ms: int
+    consumers: tuple[ConsumerDescription, ...]
+    """At most 100 consumers, starting with the one that has the oldest unacknowledged message."""
+    consumer_count: int
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionList:
+    """The result of `Connections.list`."""
+
+    connections: tuple[ConnectionDescription, ...]
+    total: int
+    """The number of matching connections, including those beyond the limit."""
+    unreachable_nodes: tuple[int, ...]
+    """The nodes that did not respond, whose connections are missing."""
+
+
+class Connections(ClientPart):
+    """Lists and closes the client connections of all protocols, as ``client.connections``."""
+
+    async def list(
+        self,
+        *,
+        protocol: ConnectionProtocol | None = None,
+        topic: str = "",
+        group: str = "",
+        containing: str = "",
+        limit: int = 100,
+        skip: int = 0,
+        timeout_ms: int = DEFAULT_TIMEOUT_MS,
+    ) -> ConnectionList:
+        """Return up to `limit` (at most 1,000) connections, starting with the oldest unacknowledged message.
+
+        `topic` and `group` select the connections that consume them. `containing` is text to find in a connection's id,
+        address, user, client name or consumed queues.
+        """
+        request = checked(connections_pb2.ListConnectionsRequest)(
+            protocol=protocol or "", topic=topic, group=group, name_contains=containing, limit=limit, skip=skip
+        )
+        response = await self._read(lambda node: node.connections.ListConnections, request, timeout_ms)
+        connections = tuple(map(_connection, response.connections))
+        return ConnectionList(connections, response.total, tuple(response.silent_node_ids))
+
+    async def close(self, id: str, *, reason: str = "", timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
+        """Close a connection. AMQP and gRPC clients receive the `reason`. Raises NotFound if it has already ended.
+
+        An AMQP connection's unacknowledged messages are requeued at once, and others when their leases expire.
+        """
+        request = checked(connections_pb2.CloseConnectionRequest)(id=id, reason=reason)
+        await self._write(lambda node: node.connections.CloseConnection, request, timeout_ms)
+
+
+def _connection(row: connections_pb2.Connection) -> ConnectionDescription:
+    return ConnectionDescription(
+        id=row.id,
+        node_id=row.node_id,
+        protocol=row.protocol,
+        address=row.address,
+        user=row.user,
+        client_name=row.client_name,
+        connected_ms=row.connected_for.ToMilliseconds(),
+        published=row.published,
+        delivered=row.delivered,
+        published_per_s=row.published_per_s,
+        delivered_per_s=row.delivered_per_s,
+        unacknowledged=row.unacknowledged,
+        oldest_unacknowledged_ms=row.oldest_unacknowledged.ToMilliseconds(),
+        consumers=tuple(map(_consumer, row.consumers)),
+        consumer_count=row.consumer_count,
+    )
+
+
+def _consumer(row: connections_pb2.Consumer) -> ConsumerDescription:
+    return ConsumerDescription(
+        topic=row.topic,
+        group=row.group,
+        queue_name=row.queue_name,
+        name=row.name,
+        partitions=tuple(row.partitions),
+        unacknowledged=row.unacknowledged,
+        oldest_unacknowledged_ms=row.oldest_unacknowledged.ToMilliseconds(),
+        prefetch=row.prefetch,
+    )

@@ -1,0 +1,216 @@
+"""The methods of ``raftmq.v1.Connections``.
+
+Each node reports its own connections, and the leases in the partitions that it leads. The node that a client calls
+joins the two by worker name, which gives the unacknowledged messages of gRPC and SQS consumers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+
+import structlog
+
+from raftmq.common.auth.permissions import Sees
+from raftmq.common.auth.rules import Resource
+from raftmq.common.ids import NodeId
+from raftmq.errors import InvalidArgument, NotFound
+from raftmq.node.broker.cluster_service import OtherNodes
+from raftmq.node.broker.dispatch.client_activity import ACTIVE_S, ClientActivity, ConsumerState
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
+from raftmq.node.broker.monitoring import paging
+from raftmq.node.broker.monitoring.activity import Activity
+from raftmq.node.broker.monitoring.all_nodes import AllNodes
+from raftmq.node.broker.monitoring.queue_names import queue_name
+from raftmq.node.broker.view import MetadataView
+from raftmq.v1.connections_pb2 import (
+    CloseConnectionRequest,
+    CloseConnectionResponse,
+    Connection,
+    Consumer,
+    LeaseHolder,
+    ListConnectionsRequest,
+    ListConnectionsResponse,
+)
+
+_log = structlog.get_logger(__name__)
+
+PROTOCOLS = ("grpc", "kafka", "amqp", "sqs")
+CONSUMERS_LISTED = 100
+CLIENT_NAME_MAX = 200
+REASON_BYTES_MAX = 200
+ROWS_PER_TURN = 200
+"""Number of connections that are described before other tasks get a turn."""
+_ID = re.compile(r"([0-9]{1,9})-[0-9]{1,20}-[0-9]{1,20}")
+
+Holders = Mapping[tuple[str, str, str], Sequence[LeaseHolder]]
+"""Lease holders by topic, group and worker."""
+
+
+class ConnectionService:
+    """Lists and closes connections. `boot_count` keeps the ids of this process apart from those of earlier ones."""
+
+    def __init__(
+        self, view: MetadataView, activity: Activity, nodes: OtherNodes, dispatcher: CallDispatcher, boot_count: int
+    ) -> None:
+        self._view = view
+        self._activity = activity
+        self._nodes = nodes
+        self._dispatcher = dispatcher
+        self._all_nodes = AllNodes(view, nodes, dispatcher)
+        self._boot_count = boot_count
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Connections.ListConnections": MethodHandler(self.list_connections, reads=True, target=self._nodes.target),
+            "Connections.CloseConnection": MethodHandler(self.close_connection, reads=False, target=self._owner),
+        }
+
+    def _id(self, activity: ClientActivity) -> str:
+        return f"{self._view.controller.node_id}-{self._boot_count}-{activity.number}"
+
+    # -- listing -----------------------------------------------------------------------------------------------------
+
+    async def list_connections(self, request: ListConnectionsRequest, context: CallContext) -> ListConnectionsResponse:
+        paging.check(request, Connection)
+        if request.protocol and request.protocol not in PROTOCOLS:
+            raise InvalidArgument(f"must be one of {', '.join(PROTOCOLS)}", field="protocol")
+        if request.node_id:
+            return await self._own(request, self._dispatcher.sees(context.caller))
+        parts = await self._all_nodes.call("Connections.ListConnections", request, context)
+        holders = defaultdict[tuple[str, str, str], list[LeaseHolder]](list)
+        for holder in (holder for part in parts for holder in part.lease_holders):
+            holders[holder.topic, holder.group, holder.worker].append(holder)
+        rows = []
+        for position, row in enumerate((row for part in parts for row in part.connections), 1):
+            add_leases(row, holders)
+            if row.consumers or not (request.topic or request.group or row.idle_for.seconds >= ACTIVE_S):
+                rows.append(row)
+            if not position % ROWS_PER_TURN:
+                await asyncio.sleep(0)
+        if not request.sort_by:
+            request.sort_by, request.descending = "oldest_unacknowledged", True
+        return ListConnectionsResponse(
+            header=self._view.controller_header(),
+            connections=paging.by_column(request, sorted(rows, key=lambda row: (row.protocol, row.address, row.id))),
+            total=len(rows),
+            silent_node_ids=self._all_nodes.missing(parts),
+        )
+
+    async def _own(self, request: ListConnectionsRequest, sees: Sees) -> ListConnectionsResponse:
+        def is_wanted(one: ConsumerState | LeaseHolder) -> bool:
+            return (
+                request.topic in ("", one.topic)
+                and request.group in ("", one.group)
+                and sees(Resource.TOPIC, one.topic)
+                and (not one.group or sees(Resource.GROUP, one.group))
+            )
+
+        response, text = ListConnectionsResponse(header=self._view.controller_header()), request.name_contains.lower()
+        response.lease_holders.extend(filter(is_wanted, self._activity.lease_holders(request.topic)))
+        for position, activity in enumerate(self._dispatcher.connections, 1):
+            if not position % ROWS_PER_TURN:
+                await asyncio.sleep(0)
+            if request.protocol not in ("", activity.protocol):
+                continue
+            consumers = [state for state in activity.consumers() if is_wanted(state)]
+            if consumers or not (request.topic or request.group):
+                row = self._connection(activity, consumers)
+                names = [row.id, row.address, row.user, row.client_name]
+                names += [one.queue_name or one.topic for one in row.consumers]
+                if any(text in name.lower() for name in names):
+                    response.connections.append(row)
+        return response
+
+    def _connection(self, activity: ClientActivity, consumers: Iterable[ConsumerState]) -> Connection:
+        user, client_name = activity.identity()
+        return Connection(
+            id=self._id(activity),
+            node_id=self._view.controller.node_id,
+            protocol=activity.protocol,
+            address=activity.address,
+            user=_text(user),
+            client_name=_text(client_name[:CLIENT_NAME_MAX]),
+            connected_for=milliseconds(int(1000 * (activity.now() - activity.connected_s))),
+            idle_for=milliseconds(int(1000 * activity.idle_s)) if activity.idle_s else None,
+            published=activity.published,
+            delivered=activity.delivered,
+            published_per_s=activity.published_per_s,
+            delivered_per_s=activity.delivered_per_s,
+            consumers=map(self._consumer, consumers),
+        )
+
+    def _consumer(self, state: ConsumerState) -> Consumer:
+        topic = self._view.controller.image.topics.get(state.topic)
+        known_as = queue_name(topic, state.group) if state.is_queue and topic is not None else ""
+        return Consumer(
+            topic=state.topic,
+            group=state.group,
+            is_queue=state.is_queue,
+            queue_name=_text(state.queue_name) or known_as,
+            is_transient=state.is_transient,
+            name=_text(state.name),
+            partitions=sorted(state.partitions),
+            unacknowledged=state.unacknowledged,
+            oldest_unacknowledged=milliseconds(int(1000 * state.oldest_s)) if state.unacknowledged else None,
+            prefetch=state.prefetch,
+            idle_for=milliseconds(int(1000 * state.idle_s)) if state.idle_s else None,
+        )
+
+    # -- closing -----------------------------------------------------------------------------------------------------
+
+    def _owner(self, request: CloseConnectionRequest) -> AtNode | None:
+        if (found := _ID.fullmatch(request.id)) is None:
+            raise InvalidArgument("must be the id of a connection, such as 2-1-17", field="id")
+        if len(request.reason.encode()) > REASON_BYTES_MAX:
+            raise InvalidArgument(f"must have at most {REASON_BYTES_MAX} bytes", field="reason")
+        node = NodeId(int(found[1]))
+        return AtNode(node) if node != self._view.controller.node_id and node in self._nodes.with_me() else None
+
+    async def close_connection(self, request: CloseConnectionRequest, context: CallContext) -> CloseConnectionResponse:
+        activity = next((one for one in self._dispatcher.connections if self._id(one) == request.id), None)
+        if activity is None:
+            raise NotFound(f"there is no connection {request.id}: it may have ended already", field="id")
+        _log.info(
+            "connection closed by an operator",
+            connection=request.id,
+            protocol=activity.protocol,
+            address=activity.address,
+            operator=context.caller.name,
+        )
+        activity.disconnect(": ".join(filter(None, ("closed by an operator", request.reason))))
+        return CloseConnectionResponse(header=self._view.controller_header())
+
+
+def add_leases(row: Connection, holders: Holders) -> None:
+    """Add the leased messages of a connection's workers, drop idle consumers without any, and fill in the totals."""
+    kept = []
+    for consumer in row.consumers:
+        if consumer.is_queue and row.protocol != "amqp":  # AMQP connections count their own messages
+            workers = holders.get((consumer.topic, consumer.group, consumer.name), ())
+            held = [one for one in workers if not consumer.partitions or one.partition in consumer.partitions]
+            if held:
+                consumer.unacknowledged = sum(one.unacknowledged for one in held)
+                consumer.oldest_unacknowledged.FromMilliseconds(max(map(_oldest_ms, held)))
+        if consumer.unacknowledged or consumer.idle_for.seconds < ACTIVE_S:
+            kept.append(consumer)
+    kept.sort(key=lambda one: (-_oldest_ms(one), one.topic, one.group, one.name))
+    row.consumer_count, row.unacknowledged = len(kept), sum(one.unacknowledged for one in kept)
+    if row.unacknowledged:
+        row.oldest_unacknowledged.FromMilliseconds(_oldest_ms(kept[0]))
+    del row.consumers[:]
+    row.consumers.extend(kept[:CONSUMERS_LISTED])
+
+
+def _oldest_ms(one: Consumer | LeaseHolder) -> int:
+    return one.oldest_unacknowledged.ToMilliseconds()
+
+
+def _text(name: str) -> str:
+    """Return a client's text as valid UTF-8, which protobuf requires."""
+    return name.encode(errors="replace").decode()

@@ -1,0 +1,186 @@
+"""What one client connection does: its message counts, its rates and the topics that it consumes.
+
+Requests and responses are observed as a whole, so the cost is per batch. Unacknowledged messages are not counted here,
+because a client may settle them through another connection. The partitions' leaders report them by worker name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any, NamedTuple
+
+from raftmq.v1 import broker_pb2, exchanges_pb2, groups_pb2, queue_pb2
+
+ACTIVE_S = 30.0
+"""A consumer or gRPC connection counts as active for this long after its last request."""
+WORKER_KEPT_S = 900.0
+"""How long an idle queue worker is remembered. It may be hung, and still hold messages."""
+SOURCES_MAX = 5_000
+"""The maximum number of partitions and workers that are remembered per connection."""
+DELIVERING = frozenset({broker_pb2.FetchResponse, queue_pb2.ReceiveResponse, groups_pb2.PollResponse})
+"""The unary responses that carry messages."""
+_NAMES_MAX = 1_024
+_numbers = count(1)
+
+
+@dataclass(slots=True)
+class ConsumerState:
+    """A consumer, as its connection knows it. ``Consumer`` in the API describes the fields."""
+
+    topic: str
+    group: str = ""
+    name: str = ""
+    is_queue: bool = False
+    partitions: list[int] = field(default_factory=list)
+    idle_s: float = 0.0
+    queue_name: str = ""
+    is_transient: bool = False
+    prefetch: int = 0
+    unacknowledged: int = 0
+    oldest_s: float = 0.0
+
+
+class Source(NamedTuple):
+    """What a request reads from. `worker` is None unless it is a queue, and `partition` is None for any partition."""
+
+    topic: str
+    group: str
+    worker: str | None
+    partition: int | None
+
+
+@dataclass(slots=True)
+class _Use:
+    last_s: float
+    in_flight: int = 0
+
+
+class ClientActivity:
+    """The activity of one connection. `disconnect` closes the connection, and passes a reason on if it can."""
+
+    def __init__(self, protocol: str, host: str, port: int, disconnect: Callable[[str], None]) -> None:
+        self.number = next(_numbers)
+        """A number that no other connection of this process has."""
+        self.protocol = protocol
+        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.disconnect = disconnect
+        self.user = self.client_name = ""
+        self.published = self.delivered = 0
+        self.published_per_s = self.delivered_per_s = 0.0
+        self.now = asyncio.get_running_loop().time
+        self.connected_s = self.now()
+        self._sampled = (self.connected_s, 0, 0)
+        self._sources: dict[Source, _Use] = {}
+        self._extended_s = 0.0
+        """When a lease was last extended. That keeps all workers of the connection from being forgotten."""
+
+    def identity(self) -> tuple[str, str]:
+        """Return the user and the client's name."""
+        return self.user, self.client_name
+
+    @property
+    def idle_s(self) -> float:
+        """The time for which it is unknown whether the connection is still open."""
+        return 0.0
+
+    # -- observing ---------------------------------------------------------------------------------------------------
+
+    def begin(self, request: Any) -> Source | None:
+        """Observe a request. If it returns a source, pass that to ``end`` when the call or stream has ended."""
+        if type(request) is broker_pb2.ProduceStreamRequest:
+            request = request.produce
+        kind: type[Any] = type(request)
+        if kind is broker_pb2.ProduceRequest or kind is exchanges_pb2.PublishRequest:
+            self.published += request.batch.header.count or len(request.records)
+            return None
+        if kind is queue_pb2.ExtendRequest:
+            self._extended_s = self.now()
+            return None
+        source = _source(request)
+        if source is None or len(source.topic) + len(source.group) + len(source.worker or "") > _NAMES_MAX:
+            return None
+        if (use := self._sources.get(source)) is None:
+            if len(self._sources) >= SOURCES_MAX:
+                return None
+            use = self._sources[source] = _Use(0.0)
+        use.in_flight += 1
+        return source
+
+    def end(self, source: Source | None) -> None:
+        """End what ``begin`` has started. A source that has never given a response is forgotten."""
+        if source is not None:
+            use = self._sources[source]
+            use.in_flight -= 1
+            if not use.in_flight and not use.last_s:
+                del self._sources[source]
+
+    def responded(self, source: Source | None, response: Any) -> None:
+        """Observe a successful response, or one message of a stream."""
+        if source is not None:
+            self._sources[source].last_s = self.now()
+        kind = type(response)
+        if kind is broker_pb2.FetchResponse:
+            self.delivered += len(response.records) + sum(batch.header.count for batch in response.batches)
+        elif kind is queue_pb2.ReceiveResponse:
+            self.delivered += len(response.messages)
+        elif kind is queue_pb2.WorkResponse:
+            self.delivered += len(response.messages.messages)
+        elif kind is groups_pb2.PollResponse and response.records:
+            self.delivered += len(response.records)
+            if source is not None and len(self._sources) < SOURCES_MAX:
+                read = source._replace(topic=response.next.topic, partition=response.next.partition)
+                self._sources.setdefault(read, _Use(0.0)).last_s = self.now()
+
+    # -- reporting ---------------------------------------------------------------------------------------------------
+
+    def sample(self) -> None:
+        """Update the rates, and forget the sources that are no longer read."""
+        now = self.now()
+        then, published, delivered = self._sampled
+        self._sampled, seconds = (now, self.published, self.delivered), max(1.0, now - then)
+        self.published_per_s = (self.published - published) / seconds
+        self.delivered_per_s = (self.delivered - delivered) / seconds
+        self._sources = {
+            source: use
+            for source, use in self._sources.items()
+            if use.in_flight
+            or now - use.last_s < ACTIVE_S
+            or (source.worker is not None and now - max(use.last_s, self._extended_s) < WORKER_KEPT_S)
+        }
+
+    @property
+    def has_sources(self) -> bool:
+        return bool(self._sources)
+
+    def consumers(self) -> Iterator[ConsumerState]:
+        """Yield one consumer for each topic, group and worker, including idle workers."""
+        now = self.now()
+        found: dict[tuple[str, str, str | None], ConsumerState] = {}
+        for (topic, group, worker, partition), use in self._sources.items():
+            idle_s = 0.0 if use.in_flight else now - use.last_s
+            state = ConsumerState(topic, group, worker or "", worker is not None, idle_s=idle_s)
+            state = found.setdefault((topic, group, worker), state)
+            state.idle_s = min(state.idle_s, idle_s)
+            if partition is not None:
+                state.partitions.append(partition)
+        return (state for state in found.values() if state.topic)
+
+
+def _source(request: Any) -> Source | None:
+    kind = type(request)
+    if kind is queue_pb2.WorkRequest or kind is broker_pb2.SubscribeRequest:
+        if not request.HasField("subscription"):
+            return None
+        request = request.subscription
+        kind = type(request)
+    if kind is groups_pb2.PollRequest:
+        return Source("", request.group, None, None)  # only the response names a topic
+    if kind is queue_pb2.ReceiveRequest:
+        partition = request.partition if request.HasField("partition") else None
+        return Source(request.topic, request.group, request.worker, partition)
+    if kind is broker_pb2.FetchRequest or kind is broker_pb2.Subscription:
+        return Source(request.topic, "", None, request.partition)
+    return None

@@ -1,0 +1,94 @@
+"""The client connections of one node, across all protocols."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, Protocol
+
+from raftmq.errors import Outcome, Unavailable
+from raftmq.node.broker.dispatch.client_activity import ACTIVE_S, ClientActivity
+from raftmq.node.broker.security.identity import Client
+from raftmq.node.broker.security.quotas import CLIENT_ID_METADATA
+from raftmq.node.net.interceptor import Context
+from raftmq.node.net.tls_sniffing import origin, port_of
+
+GRPC_CONNECTIONS_MAX = 20_000
+"""The maximum number of gRPC connections that are remembered. Further ones are served, but not listed."""
+
+
+class ClientConnection(Protocol):
+    """A connection of a protocol front end."""
+
+    @property
+    def activity(self) -> ClientActivity: ...
+
+
+class GrpcActivity(ClientActivity):
+    """The activity of a gRPC connection.
+
+    gRPC neither reports the end of a connection nor lets a server close one. So a connection is known by its calls,
+    and closing it cancels them.
+    """
+
+    def __init__(self, host: str, port: int) -> None:
+        super().__init__("grpc", host, port, self._cancel_calls)
+        self.calls: dict[asyncio.Task[Any], str] = {}
+        """The tasks of the calls in flight, each with the reason for which it was cancelled, if it was."""
+        self.last_call_s = self.connected_s
+
+    @property
+    def idle_s(self) -> float:
+        return 0.0 if self.calls else self.now() - self.last_call_s
+
+    def _cancel_calls(self, reason: str) -> None:
+        for task, earlier in self.calls.items():
+            if not earlier and task is not asyncio.current_task():
+                self.calls[task] = reason
+                task.cancel()
+
+
+class ConnectionTable:
+    """Iterates over the activity of all connections: those of gRPC, and those in the front ends' registries."""
+
+    def __init__(self) -> None:
+        self._registries: list[Iterable[ClientConnection]] = []
+        self._grpc: dict[str, GrpcActivity] = {}
+
+    def include(self, registry: Iterable[ClientConnection]) -> None:
+        """Add the open connections of a front end. `registry` is iterated again for each listing."""
+        self._registries.append(registry)
+
+    def __iter__(self) -> Iterator[ClientActivity]:
+        """Iterate over a copy, so that the caller may wait in the loop."""
+        others = [connection.activity for registry in self._registries for connection in registry]
+        return iter([*self._grpc.values(), *others])
+
+    def sample(self) -> None:
+        """Update all rates, and forget the gRPC connections that seem to have ended."""
+        for activity in self:
+            activity.sample()
+        self._grpc = {peer: one for peer, one in self._grpc.items() if one.idle_s < ACTIVE_S or one.has_sources}
+
+    @contextmanager
+    def grpc_call(self, context: Context, client: Client) -> Iterator[ClientActivity]:
+        """Attribute the current task to its gRPC connection. Raise Unavailable if an operator closes that."""
+        peer, task = origin(context.peer()), asyncio.current_task()
+        assert task is not None
+        if (activity := self._grpc.get(peer)) is None:
+            activity = GrpcActivity(client.address, port_of(peer))
+            metadata = dict(tuple(context.invocation_metadata() or ()))
+            activity.client_name = str(metadata.get(CLIENT_ID_METADATA) or metadata.get("user-agent", ""))
+            if len(self._grpc) < GRPC_CONNECTIONS_MAX:
+                self._grpc[peer] = activity
+        activity.user, activity.calls[task] = client.caller.name, ""
+        try:
+            yield activity
+        except asyncio.CancelledError:
+            if (reason := activity.calls[task]) and not task.uncancel():
+                raise Unavailable(reason, outcome=Outcome.UNKNOWN) from None
+            raise
+        finally:
+            del activity.calls[task]
+            activity.last_call_s = activity.now()

@@ -1,0 +1,58 @@
+"""Sends a request to every node, for methods whose response is merged from each node's own data."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from copy import deepcopy
+from typing import Any
+
+from google.protobuf.message import Message
+
+from raftmq.common.auth.callers import NODE, Caller
+from raftmq.common.ids import NodeId
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.cluster_service import OtherNodes
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.security.authorizer import full_name
+from raftmq.node.broker.view import MetadataView
+
+PART_MS = 2_000
+"""Timeout for another node's part of a response. A late part is omitted."""
+
+
+class AllNodes:
+    """Calls a method on all nodes, by setting the `node_id` of its request."""
+
+    def __init__(self, view: MetadataView, nodes: OtherNodes, dispatcher: CallDispatcher) -> None:
+        self._view = view
+        self._nodes = nodes
+        self._dispatcher = dispatcher
+
+    def caller(self, context: CallContext) -> Caller:
+        """Return the identity for sub-requests: the caller if ACLs are enforced, and otherwise this node."""
+        return NODE if self._dispatcher.authorizer is None else context.caller
+
+    async def call(
+        self, method: str, request: Message, context: CallContext, caller: Caller | None = None
+    ) -> list[Any]:
+        """Call `method` on every node and return the responses that arrive in time."""
+        caller = caller or self.caller(context)
+
+        async def ask(node: NodeId) -> Any:
+            part: Any = deepcopy(request)
+            part.node_id = node
+            own = CallContext.starting(context.within(PART_MS), caller, wait_for_leader=False)
+            try:
+                return await self._dispatcher.call(full_name(method), part, own)
+            except RaftmqError:
+                return None
+
+        responses = await asyncio.gather(*map(ask, self._nodes.with_me()))
+        return [response for response in responses if response is not None]
+
+    def missing(self, parts: Iterable[Any]) -> list[NodeId]:
+        """Return the cluster members that contributed none of `parts`."""
+        responded, nodes = {part.header.node_id for part in parts}, self._view.controller.image.nodes
+        return [node for node in self._nodes.with_me() if node not in responded and node in nodes]

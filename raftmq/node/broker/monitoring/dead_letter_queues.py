@@ -1,0 +1,68 @@
+"""Finds the topics that receive dead letters, from the settings of the queue groups that send them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+
+from raftmq.common.frozen import frozen
+from raftmq.core.exchanges import Router
+from raftmq.core.metadata.exchanges import ExchangeKind
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.node.broker.monitoring.queue_names import declared_name
+
+AMQP_DEFAULT_EXCHANGE = "amq.default"
+"""The exchange that routes to the queue named by the routing key. The metadata has no bindings for it."""
+
+
+@frozen
+class DeadLetterSource:
+    """A queue group that sends its dead letters to another topic."""
+
+    topic: TopicRecord
+    group: QueueGroupRecord
+
+
+class DeadLetterQueues:
+    """An index of the dead-letter queues in one metadata image.
+
+    If dead letters keep their own routing keys or are routed by headers, all topics that the exchange reaches count.
+    """
+
+    def __init__(self, image: MetadataImage) -> None:
+        self.image = image
+        self._router = Router(image.exchanges)
+        self._declared: dict[str, str] | None = None
+        by_route = defaultdict[tuple[str, str, str], list[DeadLetterSource]](list)
+        for group in image.queue_groups.values():
+            settings, topic = group.settings, image.topic_by_id(group.topic_id)
+            route = (settings.dead_letter_topic, settings.dead_letter_exchange, settings.dead_letter_routing_key)
+            if any(route) and topic is not None:
+                by_route[route].append(DeadLetterSource(topic, group))
+        # Lists are shared, because a thousand queues may have one exchange that leads to a thousand others.
+        self._sources = defaultdict[str, list[list[DeadLetterSource]]](list)
+        for (name, exchange, key), sources in by_route.items():
+            for destination in (name,) if name else self._destinations(exchange, key):
+                self._sources[destination].append(sources)
+
+    def sources(self, topic: str) -> Iterator[DeadLetterSource]:
+        """Yield the queue groups of other topics whose dead letters can arrive in `topic`."""
+        return (one for shared in self._sources.get(topic, ()) for one in shared if one.topic.name != topic)
+
+    def _destinations(self, exchange: str, key: str) -> Iterable[str]:
+        exchanges = self.image.exchanges
+        if exchange == AMQP_DEFAULT_EXCHANGE and exchange not in exchanges:
+            if self._declared is None:
+                self._declared = {declared_name(topic): name for name, topic in self.image.topics.items()}
+            return (self._declared.get(key, key),) if key else ()
+        if key and exchange in exchanges and exchanges[exchange].kind is not ExchangeKind.HEADERS:
+            return self._router.route(exchange, key).topics
+        topics, reached, pending = dict[str, None](), {exchange}, [exchange]
+        while pending:
+            if (record := exchanges.get(pending.pop())) is not None:
+                topics.update((binding.topic, None) for binding in record.bindings if binding.topic)
+                further = {record.alternate, *(binding.exchange for binding in record.bindings)} - reached
+                reached |= further
+                pending += sorted(further)
+        return topics

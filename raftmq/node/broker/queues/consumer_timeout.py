@@ -1,0 +1,35 @@
+"""The consumer timeout of gRPC workers, which keep their messages by extending leases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import LeaseId
+from raftmq.core.partition.queues.commands import Status
+from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.requests import ExtendRequest
+
+
+@frozen
+class ConsumerTimeout:
+    """Stops extending a lease once it is `timeout_ms` old, so that it expires. 0 means no timeout.
+
+    The leader decides this before it proposes anything, so replicas need not agree on the setting.
+    """
+
+    timeout_ms: int = 0
+    wall_ms: Callable[[], int] = int
+
+    async def extend(self, group: QueueGroupLeader, request: ExtendRequest) -> tuple[list[Status], int | None]:
+        """Extend as ``QueueGroupLeader.extend`` does, but report the overdue leases as expired."""
+        if not self.timeout_ms or (state := group.state) is None:
+            return await group.extend(request)
+        limit_ms = self.wall_ms() - self.timeout_ms
+        leases = {number: state.leases.get(LeaseId(number)) for number in {token.lease for token in request.tokens}}
+        overdue = {number for number, lease in leases.items() if lease and 0 < lease.granted_ms <= limit_ms}
+        kept = [token for token in request.tokens if token.lease not in overdue]
+        statuses, left_ms = await group.extend(replace(request, tokens=kept)) if kept else ([], None)
+        results = iter(statuses)
+        return [Status.LEASE_EXPIRED if token.lease in overdue else next(results) for token in request.tokens], left_ms

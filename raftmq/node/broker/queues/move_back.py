@@ -1,0 +1,193 @@
+"""MoveBack: returns the messages of a dead-letter queue to the queues that they came from.
+
+    lease ──> append a copy, with an id derived from the original's position ──> acknowledge
+
+Nothing is acknowledged before its copy is committed, so no message is lost. If a call fails in between, the next one
+appends the copy with the same id, and the destination drops it within its deduplication window.
+
+All calls are made with the caller's permissions. Publishers can forge the AMQP header that names a message's origin, so
+a message goes only to a queue that really sends its dead letters here.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from raftmq.common.auth.callers import NODE
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.records.batch import partition_for_key
+from raftmq.core.records.headers import DEAD_LETTER_PREFIX
+from raftmq.core.records.seals import DEAD_LETTER_SEAL
+from raftmq.errors import Outcome, PreconditionFailed, RaftmqError
+from raftmq.node.broker import rpc
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.methods import MethodHandler
+from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues
+from raftmq.node.broker.monitoring.queue_names import declared_name
+from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.broker.view import MetadataView
+from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
+
+WORK_MS = 20_000
+"""A call starts no further batch after this time."""
+LEASE_MS = 60_000
+RELEASE_MS = 5_000
+BATCH_MESSAGES = 500
+BATCH_BYTES = 512 * 1024
+HELD_MAX = 5_000
+"""The maximum number of messages that a call passes over. It holds their leases, so as not to receive them again."""
+_SOURCE_TOPIC = DEAD_LETTER_PREFIX + "topic"
+_SOURCE_QUEUE = "x-last-death-queue"
+
+
+def destinations_of(image: MetadataImage, topic: str) -> dict[str, TopicRecord]:
+    """Return the topics to which the messages of `topic` can return, by name. Raise PreconditionFailed if none."""
+    sources = list(DeadLetterQueues(image).sources(topic))
+    if not sources:
+        raise PreconditionFailed(
+            f"{topic} is not a dead-letter queue: no queue sends dead letters to it", field="topic"
+        )
+    found = {source.topic.name: source.topic for source in sources if source.group.settings.dead_letter_remove}
+    if not found:
+        raise PreconditionFailed(
+            f"{topic} has only copies of dead letters: redrive the originals in their own queue group", field="topic"
+        )
+    return found
+
+
+class MoveBackMethod:
+    def __init__(self, view: MetadataView, groups: QueueGroupMethods, dispatcher: CallDispatcher) -> None:
+        self._view = view
+        self._groups = groups
+        self._dispatcher = dispatcher
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {"Queue.MoveBack": MethodHandler(self.move_back, reads=False, target=self._check)}
+
+    def _check(self, request: queue_pb2.MoveBackRequest) -> None:
+        self._view.topic(request.topic)
+        self._groups.group(request.topic, request.group)
+
+    async def move_back(self, request: queue_pb2.MoveBackRequest, context: CallContext) -> queue_pb2.MoveBackResponse:
+        move = _Move(self._view, self._dispatcher, request, CallContext(context.deadline, context.caller))
+        try:
+            await move.run(self._groups.group(request.topic, request.group).id)
+        except RaftmqError as error:
+            if move.response.moved:
+                error.outcome = Outcome.UNKNOWN
+                error.message = f"stopped after {move.response.moved:,} messages: {error.message}"
+            raise
+        finally:
+            await move.release()
+        return move.response
+
+
+class _Move:
+    """The state of one call."""
+
+    def __init__(
+        self, view: MetadataView, dispatcher: CallDispatcher, request: queue_pb2.MoveBackRequest, context: CallContext
+    ) -> None:
+        self.response = queue_pb2.MoveBackResponse(header=view.header())
+        self._dispatcher = dispatcher
+        self._request = request
+        self._context = context
+        self._seals = view.controller.image.users.seals
+        self._by_topic = destinations_of(view.controller.image, request.topic)
+        self._by_queue = {declared_name(topic) or name: topic for name, topic in self._by_topic.items()}
+        self._held: set[bytes] = set()
+
+    async def run(self, group_id: int) -> None:
+        request, call, context = self._request, self._dispatcher.call, self._context
+        working = context.narrowed(min(WORK_MS, context.remaining_ms // 2))
+        bounds = await call(rpc.LIST_OFFSETS.name, broker_pb2.ListOffsetsRequest(topic=request.topic), context)
+        ends = {part.partition: part.high_watermark for part in bounds.partitions}
+        while working.remaining_ms and len(self._held) < HELD_MAX:
+            wanted = min(
+                BATCH_MESSAGES, request.max_messages - self.response.moved if request.max_messages else HELD_MAX
+            )
+            messages = await self._receive(wanted) if wanted else ()
+            if not messages:
+                self.response.is_complete = True
+                return
+            self._held.update(message.token for message in messages)
+            # Later messages stay, or one that is dead-lettered again at once would be moved forever.
+            due = [message for message in messages if message.offset < ends.get(message.partition, 0)]
+            for (topic, partition), batch in self._by_destination(due).items():
+                produce = broker_pb2.ProduceRequest(
+                    topic=topic,
+                    partition=partition,
+                    records=[_restored(message.record) for message in batch],
+                    record_ids=[f"move back {group_id} {message.partition} {message.offset}" for message in batch],
+                )
+                await call(rpc.PRODUCE.name, produce, context)
+                tokens = [message.token for message in batch]
+                self.response.moved += len(tokens)
+                await call(
+                    rpc.ACK.name, queue_pb2.AckRequest(topic=request.topic, group=request.group, tokens=tokens), context
+                )
+                self._held.difference_update(tokens)
+
+    async def _receive(self, count: int) -> Sequence[queue_pb2.QueueMessage]:
+        smallest = min(topic.settings.max_batch_bytes for topic in self._by_topic.values())
+        request = queue_pb2.ReceiveRequest(
+            topic=self._request.topic,
+            group=self._request.group,
+            max_messages=count,
+            max_bytes=min(BATCH_BYTES, smallest // 2),
+            lease=milliseconds(LEASE_MS),
+            worker="move back",
+            key_run_max=count,
+            only_existing_group=True,
+        )
+        response: queue_pb2.ReceiveResponse = await self._dispatcher.call(rpc.RECEIVE.name, request, self._context)
+        return response.messages
+
+    def _by_destination(
+        self, messages: Sequence[queue_pb2.QueueMessage]
+    ) -> Mapping[tuple[str, int], Sequence[queue_pb2.QueueMessage]]:
+        """Group messages by topic and partition, and count those without a known origin. A retry groups them alike."""
+        found = defaultdict[tuple[str, int], list[queue_pb2.QueueMessage]](list)
+        for message in messages:
+            if (topic := self._origin(message)) is None:
+                self.response.skipped += 1
+                continue
+            count, record = len(topic.partitions), message.record
+            partition = partition_for_key(record.key, count) if record.HasField("key") else message.offset % count
+            found[topic.name, partition].append(message)
+        return found
+
+    def _origin(self, message: queue_pb2.QueueMessage) -> TopicRecord | None:
+        names = {
+            header.name: header.value.decode(errors="replace")
+            for header in message.record.headers
+            if header.name in (_SOURCE_TOPIC, _SOURCE_QUEUE)
+        }
+        topic = self._by_topic.get(names.get(_SOURCE_TOPIC, ""))
+        if topic is not None and self._seals.vouch_for(DEAD_LETTER_SEAL, message.record, message.append_time_ms):
+            return topic
+        return self._by_queue.get(names.get(_SOURCE_QUEUE, ""))
+
+    async def release(self) -> None:
+        """Release the messages that were not moved, without counting a delivery. Otherwise their leases expire."""
+        if self._held:
+            request = queue_pb2.ReleaseRequest(
+                topic=self._request.topic, group=self._request.group, tokens=sorted(self._held), undelivered=True
+            )
+            with suppress(RaftmqError):
+                await self._dispatcher.call(rpc.RELEASE.name, request, CallContext.starting(RELEASE_MS, NODE))
+
+
+def _restored(record: types_pb2.Record) -> types_pb2.Record:
+    """Return a dead letter without its dead-letter headers, delay and expiry. The sender's seals stay valid."""
+    return types_pb2.Record(
+        key=record.key if record.HasField("key") else None,
+        value=record.value if record.HasField("value") else None,
+        headers=[header for header in record.headers if not header.name.startswith(DEAD_LETTER_PREFIX)],
+        timestamp_ms=record.timestamp_ms,
+        priority=record.priority,
+    )

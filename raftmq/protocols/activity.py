@@ -1,0 +1,32 @@
+"""The activity of a front end's connection, as ``raftmq.v1.Connections`` reports it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raftmq.node.broker.dispatch.client_activity import ClientActivity
+from raftmq.node.broker.security.identity import address_of
+from raftmq.node.net.tls_sniffing import origin, port_of
+
+
+class TransportActivity(ClientActivity):
+    """The activity of the client at the other end of `transport`.
+
+    `identity` returns its user and name, if the connection keeps them itself.
+    """
+
+    def __init__(
+        self,
+        protocol: str,
+        transport: asyncio.BaseTransport,
+        disconnect: Callable[[str], None],
+        identity: Callable[[], tuple[str, str]] | None = None,
+    ) -> None:
+        host, port, *_ = transport.get_extra_info("peername") or ("?", 0)
+        peer = origin(f"ipv4:{host}:{port}")
+        super().__init__(protocol, address_of(peer), port_of(peer), disconnect)
+        self._identity = identity
+
+    def identity(self) -> tuple[str, str]:
+        return super().identity() if self._identity is None else self._identity()

@@ -1,0 +1,74 @@
+"""The consumers of an AMQP connection, as ``raftmq.v1.Connections`` reports them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+
+from raftmq.node.broker.dispatch.client_activity import ConsumerState
+from raftmq.protocols.activity import TransportActivity
+from raftmq.protocols.amqp.channel import Channel
+from raftmq.protocols.amqp.consuming import ChannelSubscriber, Consumer
+from raftmq.protocols.amqp.declarations import GROUP
+from raftmq.protocols.amqp.fields import Table
+from raftmq.protocols.amqp.queue import Queue
+from raftmq.protocols.amqp.queues import redacted
+
+
+class AmqpActivity(TransportActivity):
+    """Reads consumers and unacknowledged messages from the connection's `channels` when they are listed."""
+
+    def __init__(
+        self,
+        transport: asyncio.BaseTransport,
+        disconnect: Callable[[str], None],
+        user: Callable[[], str],
+        channels: Iterable[Channel],
+    ) -> None:
+        super().__init__("amqp", transport, disconnect, lambda: (user(), self.client_name))
+        self._channels = channels
+
+    def introduce(self, properties: Table) -> None:
+        """Take the client's name from the properties that it has sent in the handshake."""
+        names = (properties.get("connection_name"), properties.get("product"))
+        self.client_name = next((name for name in names if name and isinstance(name, str)), "")
+
+    def consumers(self) -> Iterator[ConsumerState]:
+        for channel in self._channels:
+            yield from _consumers_of(channel.subscriber, self.now())
+
+
+def _consumers_of(subscriber: ChannelSubscriber, now: float) -> Iterable[ConsumerState]:
+    """Return a channel's consumers, and an unnamed one for each queue whose messages it holds from ``basic.get``.
+
+    The scan ends once every message is accounted for, which is usually after one message per consumer.
+    """
+    states: dict[tuple[Queue, Consumer | None], ConsumerState] = {
+        (consumer.queue, consumer): _state(consumer.queue, consumer) for consumer in subscriber.consumers.values()
+    }
+    remaining = subscriber.unacknowledged_count
+    for queue, consumer, _, delivered_s in subscriber.unacknowledged():
+        if remaining <= 0:
+            break
+        if (state := states.get((queue, consumer))) is None:
+            state = states[queue, consumer] = _state(queue, consumer)
+        state.oldest_s = max(state.oldest_s, now - delivered_s)
+        if consumer is None:
+            state.unacknowledged += 1
+            remaining -= 1
+        elif not state.unacknowledged:
+            state.unacknowledged = consumer.unsettled
+            remaining -= consumer.unsettled
+    return states.values()
+
+
+def _state(queue: Queue, consumer: Consumer | None) -> ConsumerState:
+    return ConsumerState(
+        topic=queue.key if queue.declared.is_durable else redacted(queue.key),
+        group=GROUP,
+        name="" if consumer is None else consumer.tag,
+        is_queue=True,
+        queue_name=redacted(queue.declared.name),
+        is_transient=not queue.declared.is_durable,
+        prefetch=0 if consumer is None else consumer.prefetch,
+    )

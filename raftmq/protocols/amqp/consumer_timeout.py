@@ -1,0 +1,48 @@
+"""The consumer timeout, which closes a channel that holds a message for too long without acknowledging it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from raftmq.protocols.amqp.errors import AmqpError, precondition_failed
+
+CHECK_PAUSE_S = 1.0
+"""The minimum time between two checks, each of which visits all unacknowledged messages of the channel."""
+
+
+class AcknowledgementTimer:
+    """One timer for all unacknowledged messages of a channel. Acknowledgements never touch it.
+
+    `deliveries` returns the delivery time and the timeout of each such message, and `expired` closes the channel.
+    """
+
+    def __init__(
+        self, deliveries: Callable[[], Iterable[tuple[float, int]]], expired: Callable[[AmqpError], None]
+    ) -> None:
+        self._deliveries = deliveries
+        self._expired = expired
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_s = 0.0
+
+    def check_at(self, due_s: float) -> None:
+        """Check the channel at this time of the event loop, unless an earlier check is scheduled."""
+        if self._timer is None or due_s < self._due_s:
+            self.cancel()
+            self._timer, self._due_s = asyncio.get_running_loop().call_at(due_s, self._check), due_s
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _check(self) -> None:
+        self._timer, now = None, asyncio.get_running_loop().time()
+        deadlines = ((at + limit_ms / 1000, limit_ms) for at, limit_ms in self._deliveries() if limit_ms)
+        due_s, timeout_ms = min(deadlines, default=(0.0, 0))
+        if timeout_ms and due_s <= now:
+            self._expired(
+                precondition_failed(f"delivery acknowledgement timed out after {timeout_ms} ms (consumer timeout)")
+            )
+        elif timeout_ms:
+            self.check_at(max(due_s, now + CHECK_PAUSE_S))

@@ -1,0 +1,76 @@
+"""Moving the messages of a dead-letter queue back, on simulated nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raftmq.errors import PreconditionFailed, QueueFull, Unavailable
+from raftmq.node.broker import rpc
+from raftmq.v1 import types_pb2
+from tests.node.broker.queue_nodes import Queues, running, values
+
+HEADERS = [types_pb2.Header(name="tenant", value=b"7")]
+
+
+@pytest.fixture
+def queues() -> Iterator[Queues]:
+    """Messages 0 to 2 of "orders" have been moved to "dead"."""
+    with running() as cluster:
+        cluster.declare("dead")
+        cluster.declare(dead_letter_topic="dead", dead_letter_remove=True)
+        cluster.send(0, 1, 2, key=b"k", headers=HEADERS)
+        for _ in range(3):
+            cluster.settle_all("Park", cluster.take(1), reason="BAD")
+            cluster.until(lambda: not cluster.parked())
+        yield cluster
+
+
+def test_messages_return_as_they_were_sent_and_others_stay(queues: Queues) -> None:
+    queues.send(8, topic="dead")
+    queues.send(9, topic="dead", headers=[types_pb2.Header(name="x-last-death-queue", value=b"dead")])
+    assert queues.ask("MoveBack", "dead", max_messages=1).moved == 1
+    response = queues.ask("MoveBack", "dead")
+    assert (response.moved, response.skipped, response.is_complete) == (2, 2, True)
+    returned, left = queues.take(), queues.take(topic="dead")
+    assert values(returned) == [0, 1, 2]
+    assert all((one.record.key, list(one.record.headers)) == (b"k", HEADERS) for one in returned)
+    assert (values(left), [one.attempt for one in left]) == ([8, 9], [1, 1])
+
+
+def test_a_retry_after_a_lost_acknowledgement_makes_no_duplicates(
+    queues: Queues, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dispatcher = queues.node_core(queues.lead).dispatcher
+    call = dispatcher.call
+
+    async def failing(name: str, *arguments: Any) -> Any:
+        if name == rpc.ACK.name:
+            raise Unavailable("the leader is gone")
+        return await call(name, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(dispatcher, "call", failing)
+        with pytest.raises(Unavailable, match="stopped after 3 messages"):
+            queues.ask("MoveBack", "dead")
+    assert queues.ask("MoveBack", "dead").moved == 3
+    assert (values(queues.take()), values(queues.take(topic="dead"))) == ([0, 1, 2], [])
+
+
+def test_messages_stay_if_their_queue_is_full(queues: Queues) -> None:
+    queues.declare(dead_letter_topic="dead", dead_letter_remove=True, max_depth_records=1)
+    queues.send(5)
+    queues.pass_time(1)
+    with pytest.raises(QueueFull):
+        queues.ask("MoveBack", "dead")
+    assert values(queues.take(topic="dead")) == [0, 1, 2]
+
+
+def test_only_a_dead_letter_queue_with_the_originals_is_moved(queues: Queues) -> None:
+    with pytest.raises(PreconditionFailed, match="not a dead-letter queue"):
+        queues.ask("MoveBack")
+    queues.declare(dead_letter_topic="dead")
+    with pytest.raises(PreconditionFailed, match="only copies"):
+        queues.ask("MoveBack", "dead")
