@@ -15,13 +15,30 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 LONG = "long-" * 40
 PAGES = {
-    "": "dead letter", "topics": LONG, f"topics/{LONG}": "order", f"topics/{LONG}/0@0": "its replicas",
-    f"topics/{LONG}/readers": "Dead letters", f"topics/{LONG}/partitions?open=0": "is the leader",
-    f"topics/{LONG}/settings": "retention_ms", "topics?form=open": "Replication factor", "keys?key=k": "Searched the latest",
-    "groups": LONG, f"groups/{LONG}": "no members", "queues": LONG, f"queues/{LONG}/{LONG}": "Select",
-    f"queues/{LONG}/{LONG}?open=0@0&ask=drop": "permanently", f"queues/{LONG}/{LONG}/settings": "lease_ms",
-    "exchanges": "Unbind", "transactions": "No open transactions", "operations": "No operations", "nodes/2": "Last hour",
-}  # fmt: skip
+    "": "dead letter",
+    "topics": LONG,
+    f"topics/{LONG}": "order",
+    f"topics/{LONG}/0@0": "its replicas",
+    f"topics/{LONG}/readers": "Dead letters",
+    f"topics/{LONG}/partitions?open=0": "is the leader",
+    f"topics/{LONG}/settings": "retention_ms",
+    "topics?form=open": "Replication factor",
+    "keys?key=k": "Searched the latest",
+    "groups": LONG,
+    f"groups/{LONG}": "no members",
+    "queues": LONG,
+    f"queues/{LONG}/{LONG}": "Select",
+    f"queues/{LONG}/{LONG}?open=0@0&ask=drop": "permanently",
+    f"queues/{LONG}/{LONG}/settings": "lease_ms",
+    "exchanges": "Unbind",
+    "transactions": "No open transactions",
+    "operations": "No operations",
+    "nodes/2": "Last hour",
+    "connections": "Protocol",
+    f"queues/{LONG}/{LONG}/consumers": "Depth",
+    "access?form=open": "Users",
+    "access/acls?form=open": "not enforced",
+}
 """With a text that is there when the page is."""
 
 

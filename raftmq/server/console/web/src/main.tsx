@@ -7,9 +7,11 @@ import { RouterProvider } from "react-router/dom";
 import { queries } from "./api/queries";
 import { Frame } from "./frame/Frame";
 import { restoreTheme } from "./frame/theme";
+import { Access } from "./pages/access/Access";
 import { NodePage } from "./pages/cluster/NodePage";
 import { Operations } from "./pages/cluster/Operations";
 import { Transactions } from "./pages/cluster/Transactions";
+import { Connections } from "./pages/connections/Connections";
 import { Exchanges } from "./pages/exchanges/Exchanges";
 import { GroupPage } from "./pages/groups/GroupPage";
 import { Groups } from "./pages/groups/Groups";
@@ -41,6 +43,8 @@ const pages = [
   { path: "/queues", Component: Queues },
   { path: "/queues/:topic/:group/:tab?", Component: QueuePage },
   { path: "/exchanges", Component: Exchanges },
+  { path: "/connections", Component: Connections },
+  { path: "/access/:tab?", Component: Access },
   { path: "/transactions", Component: Transactions },
   { path: "/operations", Component: Operations },
   { path: "/nodes/:id", Component: NodePage },

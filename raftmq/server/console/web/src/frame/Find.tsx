@@ -87,7 +87,7 @@ export function Find() {
       type !== useCombobox.stateChangeTypes.InputBlur && go(selectedItem),
   });
   const input = box.getInputProps({
-    placeholder: "Topic, queue, group or key",
+    placeholder: "Topic, queue, key",
     spellCheck: false,
     onChange: (event) => setTyped(event.currentTarget.value),
     onKeyDown: async ({ key }) => {

@@ -19,8 +19,10 @@ const PAGES = [
   ],
   ["/queues", "Queues", "M3 13l3-8h12l3 8v6H3zM3 13h5l1 3h6l1-3h5"],
   ["/exchanges", "Exchanges", "M3 12h7l5-6h6M10 12l5 6h6M18 3l3 3-3 3M18 15l3 3-3 3"],
+  ["/connections", "Connections", "M9 3v5M15 3v5M6 8h12v3a6 6 0 0 1-12 0zM12 17v4"],
   ["/transactions", "Transactions", "M8 4H5v16h3M16 4h3v16h-3M9 12l2 2 4-4"],
   ["/operations", "Operations", "M4 8h15M16 5l3 3-3 3M20 16H5M8 13l-3 3 3 3"],
+  ["/access", "Users and ACLs", "M6 11h12v9H6zM8.5 11V8a3.5 3.5 0 0 1 7 0v3"],
 ] as const;
 
 export function Menu({ session }: { session: Session }) {

@@ -11,11 +11,13 @@ export function decode(base64: string): Bytes {
   return data;
 }
 
-export function encode(text: string): string {
+export function toBase64(data: Uint8Array): string {
   let characters = "";
-  for (const byte of new TextEncoder().encode(text)) characters += String.fromCharCode(byte);
+  for (const byte of data) characters += String.fromCharCode(byte);
   return btoa(characters);
 }
+
+export const encode = (text: string) => toBase64(new TextEncoder().encode(text));
 
 const isControl = (byte: number) => byte < 9 || (byte > 13 && byte < 32);
 
@@ -59,6 +61,6 @@ export const headerLines = (text: string) => text.split("\n").filter((line) => l
 export function parseHeaders(text: string): Header[] {
   return headerLines(text).map((line) => {
     const [name = "", ...value] = line.split("=");
-    return { name: name.trim(), value: encode(value.join("=")) };
+    return { name: name.trim(), value: encode(value.join("=")), noValue: false };
   });
 }

@@ -10,6 +10,7 @@ export const paths = {
   group: (group: string) => path("groups", group),
   queue: (topic: string, group: string) => path("queues", topic, group),
   exchange: (name: string) => `/exchanges?${new URLSearchParams({ name })}`,
+  connection: (open: string) => `/connections?${new URLSearchParams({ open })}`,
   node: (node: number | string) => path("nodes", node),
   key: (key: string) => `/keys?${new URLSearchParams({ key })}`,
 };

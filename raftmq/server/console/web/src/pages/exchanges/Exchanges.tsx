@@ -10,6 +10,7 @@ import { Loaded } from "../../parts/Loaded";
 import { Empty, Page, Section } from "../../parts/Page";
 import { FormOpener, FormPanel } from "../../parts/Panel";
 import { useUrl } from "../../parts/url";
+import { unescaped } from "../../text/names";
 import { count } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { conditionOf, kindOf } from "./bindings";
@@ -67,7 +68,7 @@ function Opened({ exchanges, open }: { exchanges: ExchangeInfo[]; open: Exchange
       <div className="toolbar">
         <Select
           label="Exchange"
-          choices={exchanges.map(({ name }) => name)}
+          choices={exchanges.map(({ name }): [string, string] => [name, unescaped(name)])}
           value={open.name}
           set={(name) => url.set({ name })}
         />
@@ -75,7 +76,7 @@ function Opened({ exchanges, open }: { exchanges: ExchangeInfo[]; open: Exchange
         <PlanButton name="Delete exchange" className="quiet push" change={{ deleteExchange: { name: open.name } }} />
       </div>
       <Section
-        title={`Bindings of ${open.name}`}
+        title={`Bindings of ${unescaped(open.name)}`}
         beside={<span className="soft">{`${kindOf(open)} exchange · ${count(open.bindings.length, "binding")}`}</span>}
       >
         <ul className="bindings">
@@ -96,7 +97,7 @@ function Opened({ exchanges, open }: { exchanges: ExchangeInfo[]; open: Exchange
 const Destination = ({ topic, exchange = "" }: Pick<Binding, "topic" | "exchange">) => (
   <>
     <span className="soft wide">{topic ? "topic" : "exchange"}</span>{" "}
-    <Link to={topic ? paths.topic(topic) : paths.exchange(exchange)}>{topic ?? exchange}</Link>
+    <Link to={topic ? paths.topic(topic) : paths.exchange(exchange)}>{unescaped(topic ?? exchange)}</Link>
   </>
 );
 

@@ -5,6 +5,7 @@ import type { ExchangeInfo, ExchangeKind, HeaderMatch } from "../../api/schema";
 import { PlanButton } from "../../parts/Confirmation";
 import { Form, Input, Select, TextArea, useFields } from "../../parts/Fields";
 import { parseHeaders } from "../../text/bytes";
+import { unescaped } from "../../text/names";
 import { paths } from "../../text/paths";
 import { TopicInput } from "../topics/TopicInput";
 import { kindOf } from "./bindings";
@@ -50,7 +51,7 @@ export function NewBinding({ exchanges, from }: { exchanges: ExchangeInfo[]; fro
   };
   return (
     <Form>
-      <h2>New binding from {from.name}</h2>
+      <h2>New binding from {unescaped(from.name)}</h2>
       <div className="pair">
         <Select label="Destination type" choices={others.length ? ["topic", "exchange"] : ["topic"]} {...field("to")} />
         {values.to === "topic" ? (

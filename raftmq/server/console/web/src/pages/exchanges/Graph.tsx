@@ -4,6 +4,7 @@ import { Graph as Layout, layout } from "@dagrejs/dagre";
 import { useMemo } from "react";
 import { Link } from "react-router";
 import type { ExchangeInfo, TraceRouteResponse } from "../../api/schema";
+import { unescaped } from "../../text/names";
 import { paths } from "../../text/paths";
 import { conditionOf, kindOf } from "./bindings";
 
@@ -50,7 +51,12 @@ function laidOut(exchanges: ExchangeInfo[], open: string) {
     const name = id.slice(id.indexOf(" ") + 1);
     const known = id.startsWith("exchange") ? exchanges.find((exchange) => exchange.name === name) : undefined;
     const kind = known ? `${kindOf(known)} exchange` : id.slice(0, id.indexOf(" "));
-    graph.setNode(id, { name, kind, width: Math.max(112, 24 + LETTER * cut(name, 22).length), height: HEIGHT });
+    graph.setNode(id, {
+      name,
+      kind,
+      width: Math.max(112, 24 + LETTER * cut(unescaped(name), 22).length),
+      height: HEIGHT,
+    });
   };
   for (const exchange of exchanges.filter(({ name }) => isAll || name === open)) {
     const from = idOf({ exchange: exchange.name });
@@ -151,10 +157,10 @@ export default function Graph({
               className={classes.filter(Boolean).join(" ")}
               preventScrollReset={kind !== "topic"}
             >
-              <title>{name}</title>
+              <title>{unescaped(name)}</title>
               <rect x={x - width / 2} y={y - HEIGHT / 2} width={width} height={HEIGHT} rx={7} />
               <text x={x} y={y - 2}>
-                {cut(name, 22)}
+                {cut(unescaped(name), 22)}
               </text>
               <text className="kind" x={x} y={y + 12}>
                 {kind}
@@ -165,7 +171,8 @@ export default function Graph({
       </svg>
       {!isAll && (
         <figcaption className="soft">
-          There are too many bindings for one diagram. It shows only {open}, with up to {LINES_MAX} destinations.
+          There are too many bindings for one diagram. It shows only {unescaped(open)}, with up to {LINES_MAX}{" "}
+          destinations.
         </figcaption>
       )}
     </figure>

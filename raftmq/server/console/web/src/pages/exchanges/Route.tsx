@@ -10,6 +10,7 @@ import { Form, Input, TextArea, useDebounced, useFields } from "../../parts/Fiel
 import { Failure } from "../../parts/Loaded";
 import { Section } from "../../parts/Page";
 import { parseHeaders } from "../../text/bytes";
+import { unescaped } from "../../text/names";
 import { size } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { option, raftmq } from "../../text/shell";
@@ -34,7 +35,7 @@ export function Route({ exchange, traced }: { exchange: ExchangeInfo; traced: (r
         {isAsked &&
           route?.topics.map((topic) => (
             <Link key={topic} to={paths.topic(topic)}>
-              {topic}
+              {unescaped(topic)}
             </Link>
           ))}
       </p>

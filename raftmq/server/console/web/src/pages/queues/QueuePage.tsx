@@ -1,9 +1,9 @@
-// The page of a queue group: its diagnosis, messages and settings.
+// The page of a queue: its diagnosis, charts, messages, consumers and settings.
 
-import { useState } from "react";
+import { Fragment, useState } from "react";
 import { Link, useNavigate, useParams } from "react-router";
 import { useApi } from "../../api/queries";
-import type { DescribeGroupResponse, QueueSubject } from "../../api/schema";
+import type { DescribeGroupResponse, QueueActivity, QueueSubject } from "../../api/schema";
 import { PlanButton } from "../../parts/Confirmation";
 import { Explanation } from "../../parts/Explanation";
 import { Form } from "../../parts/Fields";
@@ -11,46 +11,56 @@ import { Loaded } from "../../parts/Loaded";
 import { Page, Section, Tabs } from "../../parts/Page";
 import { type Edits, Settings, wordsOf } from "../../parts/Settings";
 import { useUrl } from "../../parts/url";
+import { PROTOCOLS, queueName } from "../../text/names";
 import { number, sum } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { raftmq } from "../../text/shell";
+import { QueueConsumers } from "../connections/consumers";
 import { DeadLetters } from "./DeadLetters";
 import { Messages, type Shown, STATES } from "./Messages";
+import { QueueCharts } from "./QueueCharts";
 
 export function QueuePage() {
   const { topic = "", group = "", tab } = useParams();
   const query = useApi("Queue.DescribeGroup", { topic, group });
-  const listed = useApi("Monitoring.ListTopicActivity", { topics: [topic] }, { every: 0, enabled: group === "amqp" });
+  const listed = useApi("Monitoring.ListQueueActivity", { topic, nameContains: group }).data;
+  const activity = listed?.queues.find((one) => one.group === group);
+  const sources = activity?.deadLetterSources ?? [];
   const about = (
     <>
-      Queue group of <Link to={paths.topic(topic)}>{topic}</Link>
+      {activity?.declaredName ? `${PROTOCOLS[group]} queue` : "Queue group"} on topic{" "}
+      <Link to={paths.topic(topic)}>{topic}</Link>
       {query.data && ` · ${number(sum(query.data.partitions, (part) => part.done))} completed`}
+      {sources.length > 0 && " · receives the dead letters of "}
+      {sources.map((source, position) => (
+        <Fragment key={`${source.topic}/${source.group}`}>
+          {position > 0 && ", "}
+          <Link to={paths.queue(source.topic, source.group)}>{queueName(source)}</Link>
+        </Fragment>
+      ))}
     </>
   );
   return (
-    <Page
-      title={listed.data?.topics[0]?.declaredName || group}
-      about={about}
-      command={raftmq("queue describe", topic, group)}
-    >
+    <Page title={activity?.declaredName || group} about={about} command={raftmq("queue describe", topic, group)}>
       <Loaded query={query}>
         {(described) => (
-          <Queue key={group} queue={{ topic, group }} described={described} isSettings={tab === "settings"} />
+          <Queue key={group} queue={{ topic, group }} described={described} activity={activity} tab={tab} />
         )}
       </Loaded>
     </Page>
   );
 }
 
-function Queue({
-  queue,
-  described,
-  isSettings,
-}: {
+interface Props {
   queue: QueueSubject;
   described: DescribeGroupResponse;
-  isSettings: boolean;
-}) {
+  activity?: QueueActivity;
+  tab?: string;
+}
+
+function Queue({ queue, described, activity, tab }: Props) {
+  const [isSettings, isConsumers] = [tab === "settings", tab === "consumers"];
+  const isMessages = !isSettings && !isConsumers;
   const { partitions } = described;
   const counts: Record<Shown, number> = {
     parked: sum(partitions, (part) => part.parked),
@@ -67,6 +77,7 @@ function Queue({
   return (
     <>
       <Explanation of={{ queue }} isBrief />
+      <QueueCharts queue={queue} />
       <div className="actions tabbed">
         <Tabs
           label="Queue sections"
@@ -74,11 +85,15 @@ function Queue({
             ...states.map((one) => ({
               name: `${STATES[one]} ${number(counts[one])}`,
               to: `${page}?state=${one}`,
-              isOpen: !isSettings && one === state,
+              isOpen: isMessages && one === state,
             })),
+            { name: `Consumers ${activity?.consumers ?? ""}`, to: `${page}/consumers`, isOpen: isConsumers },
             { name: "Settings", to: `${page}/settings`, isOpen: isSettings },
           ]}
         />
+        {counts.ready > 0 && activity?.deadLetterSources.some((source) => source.removes) && (
+          <PlanButton name="Move back" change={{ moveBack: queue }} />
+        )}
         {partitions.some((part) => part.breakerOpenUntil || part.breakerTrying) && (
           <PlanButton name="Close circuit breaker" change={{ closeBreaker: queue }} />
         )}
@@ -87,9 +102,10 @@ function Queue({
           change={{ alterQueueGroup: { ...queue, settings: [`paused=${!isPaused}`] } }}
         />
       </div>
+      {isConsumers && <QueueConsumers queue={queue} />}
       {isSettings && <QueueSettings queue={queue} />}
-      {!isSettings && state === "parked" && counts.parked > 0 && <DeadLetters queue={queue} count={counts.parked} />}
-      {!isSettings && <Messages queue={queue} state={state} />}
+      {isMessages && state === "parked" && counts.parked > 0 && <DeadLetters queue={queue} count={counts.parked} />}
+      {isMessages && <Messages queue={queue} state={state} />}
     </>
   );
 }

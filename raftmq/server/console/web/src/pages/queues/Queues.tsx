@@ -1,4 +1,4 @@
-// The list of queues, with their message counts by state.
+// The list of the queues of all protocols, with their consumers, rates and message counts.
 
 import type { ComponentProps } from "react";
 import { useApi } from "../../api/queries";
@@ -9,25 +9,35 @@ import { Loaded, PartialNotice } from "../../parts/Loaded";
 import { Empty, Page, State } from "../../parts/Page";
 import { FormOpener } from "../../parts/Panel";
 import { type Column, Table } from "../../parts/Table";
-import { number } from "../../text/numbers";
+import { PROTOCOLS, queueName } from "../../text/names";
+import { number, rate } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { raftmq } from "../../text/shell";
 import { NewQueueGroup } from "./NewQueueGroup";
+import { TransientQueues } from "./TransientQueues";
 
-const Name = ({ declaredName, group, paused, openBreakers }: QueueActivity) => (
+const Name = ({ declaredName, group, topic, paused, openBreakers, deadLetterSources }: QueueActivity) => (
   <>
-    {declaredName || group} {paused && <State tone="warn">paused</State>}
+    {queueName({ declaredName, group, topic })} {paused && <State tone="warn">paused</State>}
+    {deadLetterSources.length > 0 && <State tone="soft">dead-letter queue</State>}
     {!paused && openBreakers > 0 && <State tone="bad">circuit breaker open</State>}
   </>
 );
 
 const COLUMNS: Column<QueueActivity>[] = [
-  { name: "Queue group", className: "fill", sort: "group", cell: Name },
-  { name: "Topic", className: "cut wide", sort: "topic", cell: (row) => row.topic },
-  { name: "Ready", className: "n", sort: "ready", cell: (row) => number(Number(row.ready) + Number(row.unseen)) },
+  { name: "Queue", className: "fill", sort: "topic", cell: Name },
+  { name: "Protocol", className: "wide", cell: (row) => PROTOCOLS[row.declaredName ? row.group : "grpc"] },
+  { name: "Consumers", className: "n wide", sort: "consumers", cell: (row) => number(row.consumers) },
+  { name: "In/s", className: "n wide", sort: "published_per_s", cell: (row) => rate(row.publishedPerS) },
+  { name: "Ack/s", className: "n wide", sort: "acknowledged_per_s", cell: (row) => rate(row.acknowledgedPerS) },
+  {
+    name: "Ready",
+    className: "n",
+    sort: "ready",
+    cell: (row) => number(Number(row.ready) + Number(row.unseen) + Number(row.waiting)),
+  },
   { name: "Unacked", className: "n wide", sort: "leased", cell: (row) => number(row.leased) },
-  { name: "Delayed", className: "n wide", sort: "delayed", cell: (row) => number(row.delayed) },
-  { name: "Blocked by key", className: "n wider", sort: "waiting", cell: (row) => number(row.waiting) },
+  { name: "Delayed", className: "n wider", sort: "delayed", cell: (row) => number(row.delayed) },
   {
     name: "Dead letters",
     className: "n",
@@ -46,7 +56,7 @@ export function QueueTable({
 }) {
   return (
     <Table
-      label="Queue groups"
+      label="Queues"
       columns={sorted ? COLUMNS : UNSORTED}
       rows={queues}
       sorted={sorted}
@@ -81,6 +91,7 @@ export function Queues() {
           </div>
         )}
       </Loaded>
+      <TransientQueues nameContains={request.nameContains} />
       <NewQueueGroup />
     </Page>
   );

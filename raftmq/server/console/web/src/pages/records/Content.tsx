@@ -4,6 +4,7 @@ import { type ReactNode, useMemo, useState } from "react";
 import type { Record } from "../../api/schema";
 import { Facts } from "../../parts/Page";
 import { showToast } from "../../parts/Toast";
+import { amqpProperties } from "../../text/amqp";
 import { asHex, asText, brief, decode } from "../../text/bytes";
 import { number, size } from "../../text/numbers";
 import { copy, download } from "../../text/saving";
@@ -47,7 +48,10 @@ export function Content({ name, record, facts, children }: Props) {
           ["Key", code(brief(record.key))],
           ...facts,
           ["Size", record.value === undefined ? "no value (tombstone)" : size(data.length)],
-          ...record.headers.map((header): [ReactNode, ReactNode] => [code(header.name), code(brief(header.value))]),
+          ...record.headers.flatMap(
+            (header): [ReactNode, ReactNode][] =>
+              amqpProperties(header) ?? [[code(header.name), code(brief(header.value))]],
+          ),
           ...(trace ? [["Trace", code(trace)] as [string, ReactNode]] : []),
         ]}
       />

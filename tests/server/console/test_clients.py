@@ -1,0 +1,90 @@
+"""The pages of connections, of other protocols' queues, and of users and ACLs, in a real browser."""
+
+from __future__ import annotations
+
+import base64
+
+import pytest
+from pamqp.commands import Basic
+from playwright.async_api import Page, expect
+
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.auth import scram
+from tests.protocols.amqp.client import connected, rejection
+from tests.protocols.sqs.speaker import speaking
+from tests.server.console.api import Api
+from tests.server.console.visitor import HOSTILE, Visitor
+
+pytestmark = pytest.mark.integration
+
+
+async def test_a_hung_consumer_is_closed_and_dead_letters_are_moved_back(
+    cluster: LocalCluster, page: Page, api: Api
+) -> None:
+    user = Visitor(page)
+    async with connected(cluster) as amqp, speaking(cluster) as sqs:
+        await sqs.create("parcels")
+        await amqp.declare("replies", lasts=False, exclusive=True)
+        await amqp.declare("pdf:dead")
+        await amqp.declare("pdf:render", x_dead_letter_exchange="", x_dead_letter_routing_key="pdf:dead")
+        await amqp.publish("pdf:render", b"rejected", b"held", delivery_mode=2, priority=3)
+        await amqp.consume("pdf:render", consumer_tag=HOSTILE)
+        amqp.send(Basic.Reject((await amqp.delivery()).tag, requeue=False))
+        await amqp.delivery()
+
+        await page.goto("/#/queues")
+        await expect(page.get_by_role("row", name="parcels SQS")).to_be_visible()
+        await expect(page.get_by_role("row", name="replies exclusive")).to_be_visible()
+        await user.follow("pdf:render")
+        await user.follow("Consumers 1")
+        await page.get_by_role("cell", name=HOSTILE).click()
+        assert "messages will be requeued" in await user.do("Close connection")
+        assert (await rejection(amqp.delivery())).code == 320
+
+    await page.goto("/#/queues")
+    await page.get_by_role("link", name="pdf:dead dead-letter queue").click()
+    await user.reads("this is the dead-letter queue of pdf:render")
+    await expect(page.locator("figcaption").first).to_contain_text("Depth")
+    await page.goto("/#/queues/pdf_x3a_dead/amqp?state=ready&open=0@0")
+    await expect(page.locator(".facts")).to_contain_text("Delivery modepersistentPriority3")
+    assert "Possible destination: pdf:render" in await user.do("Move back")
+    await user.reads("Moved 1 message back.")
+    async with connected(cluster) as amqp:
+        assert (await amqp.drain("pdf:render"), await amqp.drain("pdf:dead")) == ([b"held", b"rejected"], [])
+
+    legacy = b"\x04shop\x01k" + (0x3200).to_bytes(2, "big") + bytes(4) + b"\x01" + b"\x01r"
+    headers = [{"name": "amqp", "value": base64.b64encode(value).decode()} for value in (legacy, legacy[:-1])]
+    await api("Broker.Produce", topic="parcels", records=[{"headers": headers}])
+    await page.goto("/#/topics/parcels/0@0")
+    await expect(page.locator(".facts")).to_contain_text("ExchangeshopDelivery modetransientamqp0x 04 73")
+    assert await page.locator("main img, main script").count() == 0
+
+
+async def test_users_and_acls(page: Page, api: Api) -> None:
+    user, password = Visitor(page), "pässword 123"
+    await page.goto("/#/access")
+    await user.fill("Name", "shipping")
+    await user.fill("Password", password)
+    async with page.expect_request("**/SetUser") as sent:
+        await user.do("Create")
+    request = (await sent.value).post_data_json
+    assert request is not None
+    assert [one["mechanism"] for one in request["verifiers"]] == list(scram.MECHANISMS)
+    for one in request["verifiers"]:
+        expected = scram.make_verifier(one["mechanism"], password, base64.b64decode(one["salt"]))
+        keys = [base64.b64decode(one[name]) for name in ("storedKey", "serverKey")]
+        assert keys == [expected.stored_key, expected.server_key]
+
+    await user.follow("ACLs")
+    await user.fill("User", "shipping")
+    await user.fill("Resource name", "orders.*")
+    await page.get_by_label("write").check()
+    assert "raftmq acl allow shipping read,write --topic 'orders.*'" in await user.do("Add ACL")
+    rule = page.get_by_role("listitem").filter(has_text="allow read, write on topic orders.*")
+    await user.do("Remove", rule)
+    await user.reads("No ACLs yet")
+    await user.follow("Users")
+    await user.follow("shipping")
+    await user.do("Delete user")
+    await user.reads("No users yet")
+    assert (await api("Access.ListUsers"))["users"] == []
