@@ -52,6 +52,7 @@ nav:
           - reference/grpc/admin.md
           - reference/grpc/cluster.md
           - reference/grpc/monitoring.md
+          - reference/grpc/connections.md
           - reference/grpc/plans.md
           - reference/grpc/access.md
           - reference/grpc/rules.md
