@@ -23,7 +23,7 @@ SECTIONS = {
         "down": "Stop the nodes that 'raftmq up' started, one at a time.",
         "serve": "Run one node in the foreground. On SIGTERM, it transfers its leaderships before it exits.",
         "logs": "Print the logs of the nodes that 'raftmq up' started, merged by time.",
-        "config": "Validate a configuration file.",
+        "config": "Validate or print the configuration.",
     },
     "Send and receive": {
         "produce": "Send each input line as a record, and wait until all are acknowledged.",
@@ -37,6 +37,7 @@ SECTIONS = {
         "exchange": "Manage exchanges and bindings, and trace routes.",
         "group": "Manage consumer groups and their offsets.",
         "transaction": "List, describe and abort transactions.",
+        "definitions": "Create the topics, queues, exchanges, users and ACLs that a file lists.",
         "apply": "Run exactly the plan that --dry-run printed. Nothing is changed if the plan is out of date.",
     },
     "Operate a cluster": {

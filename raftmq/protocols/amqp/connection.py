@@ -105,7 +105,7 @@ class Connection(BaseConnection):
         self._transport = cast(asyncio.Transport, transport)
         peer = peer_of(transport)
         self._variables.run(client_address.set, peer.host)  # for the audit log
-        self.session = Session(self.context, peer.host, peer.caller, is_encrypted=peer.is_encrypted)
+        self.session = Session(self.context, peer.host, peer.caller, accepts_passwords=peer.accepts_passwords)
         self.activity = AmqpActivity(
             transport, self._close_for, lambda: self.session.caller.name, self.channels.values()
         )
