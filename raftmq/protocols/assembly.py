@@ -50,6 +50,8 @@ class FrontEnds:
         self.kafka = self._kafka() if config.entry.has_port("kafka_port") else None
         self.amqp = self._amqp(is_connected) if any(node.has_port("amqp_port") for node in nodes) else None
         self.sqs = self._sqs() if any(node.has_port("sqs_port") for node in nodes) else None
+        for front_end in filter(None, (self.kafka, self.amqp, self.sqs)):
+            node_core.dispatcher.connections.include(front_end.connections)
 
     @property
     def by_key(self) -> dict[str, FrontEnd]:

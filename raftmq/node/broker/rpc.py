@@ -116,6 +116,8 @@ if TYPE_CHECKING:
         ExtendResponse,
         ListGroupsRequest,
         ListGroupsResponse,
+        MoveBackRequest,
+        MoveBackResponse,
         ParkRequest,
         ParkResponse,
         PurgeRequest,
@@ -210,6 +212,7 @@ LIST_GROUPS: Rpc[ListGroupsRequest, ListGroupsResponse] = Rpc("/raftmq.v1.Queue/
 DESCRIBE_GROUP: Rpc[DescribeGroupRequest, DescribeGroupResponse] = Rpc("/raftmq.v1.Queue/DescribeGroup")
 REDRIVE: Rpc[RedriveRequest, RedriveResponse] = Rpc("/raftmq.v1.Queue/Redrive")
 DROP_PARKED: Rpc[DropParkedRequest, DropParkedResponse] = Rpc("/raftmq.v1.Queue/DropParked")
+MOVE_BACK: Rpc[MoveBackRequest, MoveBackResponse] = Rpc("/raftmq.v1.Queue/MoveBack")
 PURGE: Rpc[PurgeRequest, PurgeResponse] = Rpc("/raftmq.v1.Queue/Purge")
 SEEK_GROUP: Rpc[SeekGroupRequest, SeekGroupResponse] = Rpc("/raftmq.v1.Queue/SeekGroup")
 RESUME_GROUP: Rpc[ResumeGroupRequest, ResumeGroupResponse] = Rpc("/raftmq.v1.Queue/ResumeGroup")

@@ -1,4 +1,4 @@
-// Which page an address names.
+// The entry point and the routes.
 
 import { QueryClientProvider } from "@tanstack/react-query";
 import { createRoot } from "react-dom/client";
@@ -7,9 +7,11 @@ import { RouterProvider } from "react-router/dom";
 import { queries } from "./api/queries";
 import { Frame } from "./frame/Frame";
 import { restoreTheme } from "./frame/theme";
+import { Access } from "./pages/access/Access";
 import { NodePage } from "./pages/cluster/NodePage";
 import { Operations } from "./pages/cluster/Operations";
 import { Transactions } from "./pages/cluster/Transactions";
+import { Connections } from "./pages/connections/Connections";
 import { Exchanges } from "./pages/exchanges/Exchanges";
 import { GroupPage } from "./pages/groups/GroupPage";
 import { Groups } from "./pages/groups/Groups";
@@ -25,9 +27,9 @@ import "./styles/frame.css";
 import "./styles/parts.css";
 import "./styles/pages.css";
 
-const lost = (title: string) => (
+const errorPage = (title: string) => (
   <Page title={title}>
-    <Link to="/">To the overview</Link>
+    <Link to="/">Go to the overview</Link>
   </Page>
 );
 
@@ -41,13 +43,15 @@ const pages = [
   { path: "/queues", Component: Queues },
   { path: "/queues/:topic/:group/:tab?", Component: QueuePage },
   { path: "/exchanges", Component: Exchanges },
+  { path: "/connections", Component: Connections },
+  { path: "/access/:tab?", Component: Access },
   { path: "/transactions", Component: Transactions },
   { path: "/operations", Component: Operations },
   { path: "/nodes/:id", Component: NodePage },
-  { path: "*", element: lost("There is no such page") },
+  { path: "*", element: errorPage("Page not found") },
 ];
 const router = createHashRouter([
-  { Component: Frame, children: [{ errorElement: lost("This page could not be shown"), children: pages }] },
+  { Component: Frame, children: [{ errorElement: errorPage("This page failed to load"), children: pages }] },
 ]);
 
 restoreTheme();

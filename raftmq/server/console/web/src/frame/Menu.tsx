@@ -1,11 +1,11 @@
-// The pages, the search field, and who looks.
+// The navigation menu, with the search field and the current user.
 
 import { useMutation } from "@tanstack/react-query";
 import { useState } from "react";
 import { Link, NavLink } from "react-router";
 import { post } from "../api/client";
-import { queries, type Session, useAnswer } from "../api/queries";
-import { say } from "../parts/Toast";
+import { queries, type Session, useApi } from "../api/queries";
+import { showToast } from "../parts/Toast";
 import { Find } from "./Find";
 import { setTheme, useScheme } from "./theme";
 
@@ -19,18 +19,20 @@ const PAGES = [
   ],
   ["/queues", "Queues", "M3 13l3-8h12l3 8v6H3zM3 13h5l1 3h6l1-3h5"],
   ["/exchanges", "Exchanges", "M3 12h7l5-6h6M10 12l5 6h6M18 3l3 3-3 3M18 15l3 3-3 3"],
+  ["/connections", "Connections", "M9 3v5M15 3v5M6 8h12v3a6 6 0 0 1-12 0zM12 17v4"],
   ["/transactions", "Transactions", "M8 4H5v16h3M16 4h3v16h-3M9 12l2 2 4-4"],
   ["/operations", "Operations", "M4 8h15M16 5l3 3-3 3M20 16H5M8 13l-3 3 3 3"],
+  ["/access", "Users and ACLs", "M6 11h12v9H6zM8.5 11V8a3.5 3.5 0 0 1 7 0v3"],
 ] as const;
 
 export function Menu({ session }: { session: Session }) {
   const [isOpen, setOpen] = useState(false);
-  const { data, error } = useAnswer("Monitoring.ListConcerns", {}, { every: 30 });
-  const needs = error ? undefined : data;
+  const { data, error } = useApi("Monitoring.ListConcerns", {}, { every: 30 });
+  const alerts = error ? undefined : data;
   const other = useScheme() === "dark" ? "light" : "dark";
   const logout = useMutation({
     mutationFn: () => post("logout", {}),
-    onError: (error) => say(error.message),
+    onError: (error) => showToast(error.message),
     onSettled: () => queries.resetQueries(),
   });
   return (
@@ -49,15 +51,15 @@ export function Menu({ session }: { session: Session }) {
               <path d={icon} />
             </svg>
             {name}
-            {to === "/" && needs && needs.total > 0 && (
-              <b className={needs.concerns[0]?.urgency === "URGENCY_NOW" ? "bad" : "warn"}>{needs.total}</b>
+            {to === "/" && alerts && alerts.total > 0 && (
+              <b className={alerts.concerns[0]?.urgency === "URGENCY_NOW" ? "bad" : "warn"}>{alerts.total}</b>
             )}
           </NavLink>
         ))}
       </nav>
       <div className="who">
         <span>
-          {session.user && `${session.user} at `}node {session.node}
+          {session.user && `${session.user} on `}node {session.node}
         </span>
         <button type="button" className="link" onClick={() => setTheme(other)}>
           {other === "dark" ? "Dark" : "Light"} theme

@@ -1,4 +1,4 @@
-// The addresses of pages.
+// The URLs of the pages.
 
 const path = (...parts: (string | number)[]) => `/${parts.map(encodeURIComponent).join("/")}`;
 
@@ -10,6 +10,7 @@ export const paths = {
   group: (group: string) => path("groups", group),
   queue: (topic: string, group: string) => path("queues", topic, group),
   exchange: (name: string) => `/exchanges?${new URLSearchParams({ name })}`,
+  connection: (open: string) => `/connections?${new URLSearchParams({ open })}`,
   node: (node: number | string) => path("nodes", node),
   key: (key: string) => `/keys?${new URLSearchParams({ key })}`,
 };
@@ -19,7 +20,7 @@ export interface Position {
   offset: string;
 }
 
-/** Of a text such as "2@1840". */
+/** Parse a position such as "2@1840". */
 export function positionOf(text = ""): Position | undefined {
   const [, partition, offset] = /^(\d+)@(\d+)$/.exec(text) ?? [];
   return offset === undefined ? undefined : { partition: Number(partition), offset };
