@@ -275,7 +275,8 @@ class _Run:
             await self._run_fault(number, occurrence.plan, occurrence.end - occurrence.begin)
             return
         async with self._turn:
-            if loop.time() < began + self.experiment.duration:
+            # A fault that repeats may run less often than scheduled. A single one must run, even if it is late.
+            if occurrence.plan.repeat is None or loop.time() < began + self.experiment.duration:
                 await self._run_fault(number, occurrence.plan, occurrence.end - occurrence.begin)
                 with suppress(Exception):  # the checks report a cluster that does not recover
                     await self.arena.processes.wait_ready()

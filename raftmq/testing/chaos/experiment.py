@@ -61,7 +61,7 @@ class ClusterPlan(Model):
     """The minimum number of in-sync replicas. The default is a majority."""
     retention_bytes: Annotated[int, Field(ge=0)] = 0
     """The retention limit per partition of the workload topic. 0 means no limit."""
-    snapshot_bytes_per_s: Annotated[int, Field(ge=1024), IN_SECONDS] | None = None
+    snapshot_bytes_per_s: Annotated[int, Field(ge=1024)] | None = None
     """The rate limit for snapshots. The default is the value in ``limits``."""
     limits: Limits = Limits()
     """The ``limits`` section of cluster.yml."""

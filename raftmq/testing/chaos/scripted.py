@@ -130,6 +130,10 @@ class ScriptedCluster:
             raise NotAsPlanned(f"'{fault.title}' had no measurable effect: {fault.proof.evidence}")
 
     async def _heal(self) -> None:
+        healed = self._active[::-1]
         while self._active:
             await self._active.pop().heal()
         await self._arena.processes.wait_ready(timeout=START_SECONDS)
+        for fault in healed:
+            if isinstance(fault, Layered) and not fault.proof.fired:
+                raise NotAsPlanned(f"'{fault.title}' had no measurable effect: {fault.proof.evidence}")

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from rich.console import Console
 
 from raftmq.testing.chaos import topology
 from raftmq.testing.chaos.application import processes
@@ -16,7 +18,7 @@ from raftmq.testing.chaos.application.processes import ApplicationProcess, Envir
 from raftmq.testing.chaos.experiment import ClusterPlan, Experiment, ExperimentError, load, parse
 from raftmq.testing.chaos.faults.base import until
 from raftmq.testing.chaos.faults.processes import stopped
-from raftmq.testing.chaos.report import page
+from raftmq.testing.chaos.report import page, summary
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
 from raftmq.testing.history.history import History
 from raftmq.testing.history.recording import Recorder, of
@@ -94,6 +96,23 @@ def test_each_violation_fails_the_run(event: Event, reason: str) -> None:
 def test_resuming_too_late_fails_the_run() -> None:
     (reason,) = verdict(recorded(resumes_at=40)).reasons
     assert reason.startswith("application-resumes: queue tasks made progress 37.0 s after the fault")
+
+
+def test_an_application_that_is_idle_after_the_faults_makes_it_invalid() -> None:
+    late_fault = [
+        {"t": 20 * SECOND, "f": "fault", "type": "inject", "fault": 1, "name": "kill node 1"},
+        {"t": 21 * SECOND, "f": "fault", "type": "heal", "fault": 1},
+    ]
+    found = verdict(recorded(*late_fault, progress(22, 6, 0), progress(22, 6, 0, "group audit")))
+    assert found.level is Level.INVALID
+    assert "no message was processed after the last fault" in " ".join(found.reasons)
+
+
+def test_the_summary_shows_output_with_brackets_as_it_is() -> None:
+    console = Console(width=300)
+    with console.capture() as captured:
+        console.print(summary._properties(verdict(recorded(process(61, "checked", status=1, output=["[/tmp/x] [a]"])))))
+    assert "[/tmp/x] [a]" in captured.get()
 
 
 def test_final_counts_that_could_not_be_read_make_it_invalid() -> None:
@@ -197,4 +216,4 @@ async def test_a_crash_is_final_unless_restarts_are_allowed(
 async def test_the_order_example(tmp_path: Path, version: str, level: Level) -> None:
     _, found, _ = await short_runs.run(load(EXAMPLES / f"orders-{version}.yml"), tmp_path)
     assert found.level is level, found.reasons
-    assert ("was billed 2 times" in " ".join(found.reasons)) is (level is Level.FAIL)
+    assert bool(re.search("was billed [2-9] times", " ".join(found.reasons))) is (level is Level.FAIL)

@@ -83,7 +83,7 @@ def _faults(verdict: Verdict) -> Table:
     table = Table("FAULT", "FROM", "TO", "FIRED", "BY", box=None, pad_edge=False)
     for fault in verdict.faults:
         table.add_row(
-            fault["name"],
+            Text(fault["name"]),
             f"{fault['injected_s']:.1f} s",
             f"{fault['healed_s']:.1f} s",
             "yes" if fault["fired"] else "NO",
@@ -96,5 +96,5 @@ def _properties(verdict: Verdict) -> Table:
     table = Table("PROPERTY", "", "EXAMINED", "", box=None, pad_edge=False)
     for judged in verdict.judged:
         word = Text(judged.word, style={"violated": "red", "holds": "green"}.get(judged.word, "yellow"))
-        table.add_row(judged.name, word, f"{judged.examined:,}", "\n".join(judged.evidence[:EVIDENCE_SHOWN]))
+        table.add_row(judged.name, word, f"{judged.examined:,}", Text("\n".join(judged.evidence[:EVIDENCE_SHOWN])))
     return table

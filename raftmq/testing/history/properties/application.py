@@ -66,7 +66,17 @@ def application_resumes(history: History, bounds: Bounds) -> Findings:
                     f"{seconds(healed)}; the limit is {bounds.resume_s:g} s"
                 )
                 judge_time(history, found, violation, healed, resumed, bounds.resume_s)
+    last_fault = max((injected for injected, _ in history.fault_spans), default=None)
+    if last_fault is not None and history.progress and not _has_processed_since(history, last_fault):
+        found.unclear.append("no message was processed after the last fault began, so an empty backlog proves nothing")
     return found
+
+
+def _has_processed_since(history: History, since: int) -> bool:
+    return any(
+        samples[-1].done > max((one.done for one in samples if one.time <= since), default=0)
+        for samples in history.progress.values()
+    )
 
 
 def _without_faults_s(history: History, begin: int, end: int) -> float:
