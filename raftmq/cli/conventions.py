@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from itertools import islice
+from collections.abc import Iterator
 from typing import Any
 
-from typer.core import TyperGroup
+from typer.core import TyperGroup, TyperOption
 
 from raftmq.cli.durations import METAVAR, format_duration
 
@@ -38,26 +37,59 @@ _BARE_NUMBER = re.compile(r"[0-9.]+")
 
 
 class RootGroup(TyperGroup):
-    """The top-level command. It prepares the selected subcommand before that parses its arguments.
+    """The top-level command. It applies the conventions to all commands below it.
 
-    Commands and contexts are typed as Any because their classes come from click or from typer, depending on the
-    version of typer.
+    Commands, parameters and contexts are typed as Any because their classes come from click or from typer, depending on
+    the version of typer.
     """
+
+    def __init__(self, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        for command in _commands(self):
+            command.params += [alias for option in command.params for alias in _aliases(option)]
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         name, command, rest = super().resolve_command(ctx, args)
-        if command is None:
-            return name, command, rest
-        selected, depth = command, 0
-        _tidy_help(selected, ctx)
-        while isinstance(selected, TyperGroup) and depth < len(rest) and rest[depth] in selected.commands:
-            selected, depth = selected.commands[rest[depth]], depth + 1
+        for selected in () if command is None else _commands(command):
             _tidy_help(selected, ctx)
-        return name, command, [*rest[:depth], *with_current_names(selected, rest[depth:])]
+        return name, command, rest
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         _tidy_help(self, ctx)
         super().format_help(ctx, formatter)
+
+
+class OldOption(TyperOption):
+    """A hidden option with a former name. It passes its value to `option`, before that is processed."""
+
+    def __init__(self, option: Any, old_name: str, *, negates: bool = False) -> None:
+        vars(self).update(vars(option))
+        self.name, self.opts = old_name.replace("-", "_"), [old_name]
+        self.hidden, self.is_eager, self.required, self.expose_value, self.envvar = True, True, False, False, None
+        self._option = option
+        self._negates = negates
+
+    def handle_parse_result(self, ctx: Any, opts: Any, args: list[str]) -> tuple[Any, list[str]]:
+        value = opts.get(self.name)
+        if isinstance(value, str):
+            opts[self._option.name] = value + OLD_OPTIONS[self.opts[0]] if _BARE_NUMBER.fullmatch(value) else value
+        elif value is True:
+            opts[self._option.name] = not self._negates
+        return None, args
+
+
+def _commands(command: Any) -> Iterator[Any]:
+    """Yield a command and all commands below it."""
+    yield command
+    for subcommand in getattr(command, "commands", {}).values():
+        yield from _commands(subcommand)
+
+
+def _aliases(option: Any) -> Iterator[OldOption]:
+    if option.param_type_name == "option" and _old_name(option) in OLD_OPTIONS.keys() - option.opts:
+        yield OldOption(option, _old_name(option))
+    if "--dry-run" in option.opts:
+        yield OldOption(option, "--no-dry-run", negates=True)
 
 
 def _old_name(parameter: Any) -> str:
@@ -69,30 +101,5 @@ def _tidy_help(command: Any, ctx: Any) -> None:
     for parameter in command.get_params(ctx):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
-        elif parameter.metavar == METAVAR and isinstance(parameter.default, int | float):
+        elif parameter.metavar == METAVAR and not parameter.hidden and isinstance(parameter.default, int | float):
             parameter.default = format_duration(parameter.default, OLD_OPTIONS[_old_name(parameter)])
-
-
-def with_current_names(command: Any, arguments: Sequence[str]) -> list[str]:
-    """Replace the old option names in a command's arguments. Option values, and anything after ``--``, are kept."""
-    options = [parameter for parameter in command.params if parameter.param_type_name == "option"]
-    current = {name: option for option in options for name in option.opts}
-    renamed = {_old_name(option): option for option in options if _old_name(option) in OLD_OPTIONS}
-    result: list[str] = []
-    words = iter(arguments)
-    for word in words:
-        name, equals, value = word.partition("=")
-        option = current.get(name) or renamed.get(name)
-        if word == "--":
-            return [*result, word, *words]
-        if word == "--no-dry-run" and "--dry-run" in current:
-            result = [earlier for earlier in result if earlier != "--dry-run"]
-        elif option is None:
-            result.append(word)
-        elif name in current:
-            result += [word] if equals or option.is_flag else [word, *islice(words, 1)]
-        else:
-            given = value if equals else None if option.is_flag else next(words, None)
-            unit = OLD_OPTIONS[name] if _BARE_NUMBER.fullmatch(given or "") else ""
-            result.append(option.opts[0] if given is None else f"{option.opts[0]}={given}{unit}")
-    return result

@@ -10,7 +10,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from raftmq.cli.conventions import OLD_OPTIONS, with_current_names
+from raftmq.cli.conventions import OLD_OPTIONS
 from raftmq.cli.main import SECTIONS, build, command_line_for
 from raftmq.version import __version__
 
@@ -29,7 +29,7 @@ def commands() -> dict[str, Any]:
 
 def parsed(commands: dict[str, Any], path: str, arguments: str) -> dict[str, Any]:
     command = commands[path]
-    return dict(command.make_context(path, with_current_names(command, arguments.split())).params)
+    return dict(command.make_context(path, arguments.split()).params)
 
 
 def test_all_commands_use_one_spelling_for_one_thing(commands: dict[str, Any]) -> None:
@@ -73,7 +73,7 @@ def test_old_spellings_mean_the_same(commands: dict[str, Any], path: str, old: s
 
 def test_values_that_look_like_old_options_are_kept(commands: dict[str, Any]) -> None:
     assert parsed(commands, "exchange declare", "e --kind topic --label --kind")["label"] == "--kind"
-    assert with_current_names(commands["queue pipe"], ["--", "x", "--wait-ms", "5"]) == ["--", "x", "--wait-ms", "5"]
+    assert list(parsed(commands, "queue pipe", "t g -- x --wait-ms 5")["command"]) == ["x", "--wait-ms", "5"]
 
 
 @pytest.mark.parametrize(

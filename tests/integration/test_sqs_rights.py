@@ -79,6 +79,7 @@ async def move_tasks_have_the_rights_of_who_started_them(ann: Speaker, admin: Sp
         "SetQueueAttributes", "seen", Attributes={"RedrivePolicy": redrive(await ann.create("anns-bin"), 1)}
     )
     await admin.hide("seen", (await admin.receive("seen"))[0], 0)
+    assert await admin.receive("seen") == [], "this receive makes it a dead letter"
     [dead] = await ann.receive("anns-bin", wait=20)
     assert (dead["Attributes"]["DeadLetterQueueSourceArn"], dead["Attributes"]["SenderId"]) == (arn("seen"), "admin")
     await ann.hide("anns-bin", dead, 0)

@@ -30,6 +30,7 @@ MOTO_DIFFERS = (
     "permissions", "permission_errors", "create_queue_kms", "raises_purge_in_progress",  # not offered
     "visibility_on_old_message",  # a handle of a lease that has ended hides nothing
     "with_different_attributes_fail", "message_retention_period", "more_than_15_minutes",  # send what SQS refuses, too
+    "message_with_invalid_attributes",  # expects an error for an accented name, which the real SQS accepts
 )  # fmt: skip
 PYTEST = (sys.executable, "-m", "pytest", "-q", "--tb", "short", "--reruns", "3")
 """Some tests sleep for just as long as they think is enough."""
@@ -66,7 +67,7 @@ async def test_those_of_moto(cluster: LocalCluster, tmp_path: Path) -> None:
         PYTHONPATH=packages, TEST_SERVER_MODE="true", TEST_SERVER_MODE_ENDPOINT=endpoint(cluster),
         MOTO_CALL_RESET_API="false", **amazon(cluster),
     )  # fmt: skip
-    assert passed(said) >= 131
+    assert passed(said) >= 130
 
 
 async def test_those_of_kombu(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -86,5 +86,9 @@ async def test_a_grant_covers_only_its_methods_and_is_audited_under_the_name_of_
 
 def test_only_the_client_context_calls_the_dispatcher_or_acts_as_the_node() -> None:
     root = Path(protocols.__file__).parent
-    found = [path for path in root.rglob("*.py") if re.search(r"\bNODE\b|calls\.call\(", path.read_text("utf-8"))]
+    found = [
+        path
+        for path in root.rglob("*.py")
+        if re.search(r"import .*\bNODE\b|callers\.NODE|calls\.call\(", path.read_text("utf-8"))
+    ]
     assert found == [root / "context.py"]

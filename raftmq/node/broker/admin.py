@@ -227,8 +227,8 @@ class AdminService:
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
 
 
-def _assignments(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> list[list[int]]:
-    return [list(assignment.node_ids) for assignment in request.assignments]
+def _assignments(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> Sequence[Sequence[int]]:
+    return tuple(tuple(assignment.node_ids) for assignment in request.assignments)
 
 
 def _is_recent(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:

@@ -164,7 +164,7 @@ async def append(session: Session, queue: Queue, messages: Sequence[OutgoingMess
         if some[0].deduplication_id:
             request.records.extend(listed)
             request.record_ids.extend(message.deduplication_id for message in some)
-            request.former_record_ids.extend(message.former_id for message in some)
+            request.former_record_ids.extend(message.former_id or message.deduplication_id for message in some)
         else:
             raw = types_pb2.RecordSet(records=listed).SerializeToString()
             request.batch.CopyFrom(seal_batch(types_pb2.BatchHeader(count=len(listed)), raw))

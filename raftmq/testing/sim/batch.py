@@ -34,7 +34,7 @@ from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 from raftmq.testing.sim.world.network import NetworkConditions
 
 PACKAGE = Path(__file__).parents[2]
-APART = ("__main__.py", "blocking.py", "cli", "protocols", "server", "testing/chaos")
+APART = ("__main__.py", "blocking.py", "cli", "server", "testing/chaos")
 """The parts of the package that no simulation runs. Any other module can affect the result of a seed."""
 
 WORTH_REACHING = (

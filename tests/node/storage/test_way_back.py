@@ -34,6 +34,7 @@ NEWER: dict[str, int] = {
     "MetadataEvent.session_ended = 53 SessionEnded": 9,
     "MetadataEvent.access_key_made = 56 AccessKeyMade": 12,
     "MetadataEvent.access_key_withdrawn = 57 AccessKeyWithdrawn": 12,
+    "BatchHeader.keeps_nulls = 15 TYPE_BOOL": 13,
     "MetadataEvent.seals_required = 58 SealsRequired": 13,
     "MetadataEvent.exchange_relabelled = 24 ExchangeRelabelled": 12,
     "MetadataEvent.rules_set = 55 RulesSet": 7,

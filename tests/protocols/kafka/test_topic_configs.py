@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftmq.core.metadata.features import LARGE_BATCHES, SMALL_BATCH_BYTES
 from raftmq.core.metadata.topics import TopicPolicy, with_defaults
 from raftmq.errors import ClusterTooOld, InvalidArgument
 from raftmq.node.broker import rpc
@@ -50,7 +51,7 @@ def test_a_tool_finds_what_it_has_set(configs: dict[str, str]) -> None:
 
 def test_values_outside_the_range_of_a_setting_become_the_nearest() -> None:
     found = read([("retention.ms", "0"), ("max.message.bytes", "20971520"), ("min.insync.replicas", "4")], 3)
-    assert (found["retention_ms"], found["max_batch_bytes"], found["min_in_sync_replicas"]) == (1, 8 * 2**20, 3)
+    assert (found["retention_ms"], found["max_batch_bytes"], found["min_in_sync_replicas"]) == (1, 17 * 2**20, 3)
 
 
 def test_a_setting_that_was_changed_by_other_means_is_shown_as_it_is() -> None:
@@ -119,7 +120,8 @@ class Old:
         self, _method: rpc.Rpc[Any, Any], request: admin_pb2.CreateTopicRequest, _within_ms: int
     ) -> dict[str, Any]:
         given: dict[str, Any] = TOPIC_SETTINGS.given(request)
-        if TOPIC_SETTINGS.since(TopicSettings(**given)) > self._version:
+        is_large = request.max_batch_bytes > SMALL_BATCH_BYTES
+        if max(TOPIC_SETTINGS.since(TopicSettings(**given)), LARGE_BATCHES * is_large) > self._version:
             raise ClusterTooOld("not yet")
         return given
 
@@ -135,3 +137,10 @@ async def test_what_makes_no_difference_stops_nobody_during_an_upgrade() -> None
     for needed in ({"kafka_settings": stamped}, {"cleanup_policy": broker_pb2.CLEANUP_POLICY_COMPACT}):
         with pytest.raises(ClusterTooOld):
             await write(session, "", admin_pb2.CreateTopicRequest(**needed))
+
+
+@pytest.mark.parametrize(("version", "mib"), [(12, 8), (13, 17)])
+async def test_the_batch_size_limit_is_the_largest_that_the_cluster_version_allows(version: int, mib: int) -> None:
+    request = admin_pb2.CreateTopicRequest()
+    TOPIC_SETTINGS.write(read([("max.message.bytes", "20971520")], 3), request)
+    assert (await write(Old(version), "", request))["max_batch_bytes"] == mib * 2**20

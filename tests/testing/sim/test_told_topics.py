@@ -30,7 +30,7 @@ def run(seed: int) -> Result:
 def delete_nothing(patch: Patch) -> None:
     """Every topic deletion is reported as successful."""
 
-    async def deleting(self: Controller, name: str, timeout_ms: int) -> None:
+    async def deleting(self: Controller, name: str, timeout_ms: int, protocol: str = "") -> None:
         if name not in self.image.topics:
             raise UnknownTopic("there is none", field="name")
 
@@ -41,8 +41,8 @@ def deny_a_deletion(patch: Patch) -> None:
     """A topic is deleted, but the deletion is reported as certainly failed."""
     delete = Controller.delete_topic
 
-    async def deleting(self: Controller, name: str, timeout_ms: int) -> None:
-        await delete(self, name, timeout_ms)
+    async def deleting(self: Controller, name: str, timeout_ms: int, protocol: str = "") -> None:
+        await delete(self, name, timeout_ms, protocol)
         raise UnknownTopic("there is none", field="name", outcome=Outcome.NOT_APPLIED)
 
     patch.setattr(Controller, "delete_topic", deleting)
