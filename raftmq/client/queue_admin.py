@@ -540,14 +540,19 @@ class Queues(ClientPart):
         )
 
     async def move_back(
-        self, topic: str, group: str, *, max_messages: int = 0, timeout_ms: int = 60_000
+        self, topic: str, group: str, *, max_messages: int = 0, allow_duplicates: bool = False, timeout_ms: int = 60_000
     ) -> MoveBackResult:
         """Move the messages of a dead-letter queue back to the topics that they came from.
 
         With `max_messages` 0, all messages that are there now are moved. After an error, no message is lost, and the
         call can be repeated. Raises UnknownQueueGroup, and PreconditionFailed if `topic` is not a dead-letter queue.
+
+        Other queue groups of a destination receive the messages a second time. If there are any, this raises
+        PreconditionFailed unless `allow_duplicates` is set.
         """
-        request = checked(queue_pb2.MoveBackRequest)(topic=topic, group=group, max_messages=max_messages)
+        request = checked(queue_pb2.MoveBackRequest)(
+            topic=topic, group=group, max_messages=max_messages, allow_duplicates=allow_duplicates
+        )
         response = await self._write(lambda node: node.queue.MoveBack, request, timeout_ms)
         return MoveBackResult(response.moved, response.skipped, response.is_complete)
 

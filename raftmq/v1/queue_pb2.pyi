@@ -2072,21 +2072,27 @@ class MoveBackRequest(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    ALLOW_DUPLICATES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """The dead-letter queue."""
     group: _builtins.str
     max_messages: _builtins.int
     """Maximum number of messages to move. 0 means all that are there when the call starts."""
+    allow_duplicates: _builtins.bool
+    """A moved message is a new record, so the other queue groups of its topic receive it a second time.
+    If a possible destination has such groups, the call fails with FAILED_PRECONDITION unless this is set.
+    """
     def __init__(
         self,
         *,
         topic: _builtins.str = ...,
         group: _builtins.str = ...,
         max_messages: _builtins.int = ...,
+        allow_duplicates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "max_messages", b"max_messages", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_duplicates", b"allow_duplicates", "group", b"group", "max_messages", b"max_messages", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

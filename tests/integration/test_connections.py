@@ -174,6 +174,7 @@ async def test_an_sqs_connection_shows_what_it_has_received(cluster: LocalCluste
         found = await consumer_of(client, "parcels")
         assert (found.protocol, found.published, found.delivered, found.unacknowledged) == ("sqs", 3, 3, 2)
         assert ("aiohttp" in found.client_name, found.consumers[0].queue_name) == (True, "parcels")
+        assert found.consumers[0].name == f"sqs-node-2-{found.id.rpartition('-')[2]}"
         await client.connections.close(found.id)
         assert (await client.connections.list(topic="parcels")).connections == ()
 

@@ -106,8 +106,10 @@ async def test_advice_for_queues_and_groups_loses_no_message(cluster: LocalClust
         for line in commands_in(explaining_groups, VALUES | {"topic": topic, "name": group})
     }
     explained = await api("Monitoring.Explain", queue={"topic": "jobs.dead", "group": "amqp"})
-    assert explained["cause"] == "this is the dead-letter queue of jobs, and it holds 2 messages"
-    assert {step["command"] for step in explained["steps"]} <= lines
+    assert explained["cause"].endswith("no consumer is receiving them; the queue receives the dead letters of jobs")
+    start, *steps = explained["steps"]
+    assert start["text"] == "start the application that consumes this queue"
+    assert {step["command"] for step in steps} <= lines
     outcomes = await follow(lines, against(cluster.bootstrap, raftmq_command), api)
     assert outcomes == ["Moved 2 messages back.\n", "Redrove 2 dead letters.\n"]
 

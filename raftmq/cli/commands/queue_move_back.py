@@ -21,6 +21,9 @@ async def move_back(
     limit: Annotated[
         int | None, typer.Option("--max", min=1, max=2**32 - 1, help="Maximum number of messages to move.")
     ] = None,
+    allow_duplicates: Annotated[
+        bool, typer.Option("--allow-duplicates", help="Accept that other queue groups receive the messages again.")
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan without moving anything.")] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -32,13 +35,14 @@ async def move_back(
     topic = topic_of(name, group)
     async with target.client() as client:
         if dry_run:
-            plan = await client.plans.make(move_back={"topic": topic, "group": group, "max_messages": limit})
+            change = {"topic": topic, "group": group, "max_messages": limit, "allow_duplicates": allow_duplicates}
+            plan = await client.plans.make(move_back=change)
             if as_json:
                 output.show_json(asdict(plan))
             else:
                 show_plan(plan)
             return
-        result = await client.queues.move_back(topic, group, max_messages=limit or 0)
+        result = await client.queues.move_back(topic, group, max_messages=limit or 0, allow_duplicates=allow_duplicates)
     output.show_result(asdict(result), f"moved {output.plural(result.moved, 'message')} back", as_json=as_json)
     if result.skipped:
         output.notice(f"left {output.plural(result.skipped, 'message')} whose origin is unknown")

@@ -43,24 +43,24 @@ class Lag:
     """Age of the first unread record, or 0 if there is none."""
 
 
-def group_partitions(group: ConsumerGroup, topics: Mapping[int, TopicRecord]) -> list[TopicPartition]:
+def group_partitions(group: ConsumerGroup, image: MetadataImage) -> list[TopicPartition]:
     """Return the existing partitions that the group's members read or that have committed offsets."""
     read = {key for topic in group.facts.values() for key in topic.every()}
-    read.update(classic_owners(group, topics))
-    return sorted(key for key in read | group.offsets.keys() if key.topic_id in topics)
+    read.update(classic_owners(group, image))
+    return sorted(key for key in read | group.offsets.keys() if key.topic_id in image.topic_names)
 
 
-def classic_owners(group: ConsumerGroup, topics: Mapping[int, TopicRecord]) -> dict[TopicPartition, str]:
+def classic_owners(group: ConsumerGroup, image: MetadataImage) -> dict[TopicPartition, str]:
     """Return the member id for each existing partition that is assigned through Kafka's classic protocol."""
     if group.classic is None:
         return {}
-    by_name = {topic.name: topic for topic in topics.values()}
     return {
-        TopicPartition(by_name[name].topic_id, partition): member_id
+        TopicPartition(topic.topic_id, partition): member_id
         for member_id, assignment in assignments_of(group.classic).items()
         for name, partitions in assignment.items()
+        if (topic := image.topics.get(name)) is not None
         for partition in partitions
-        if name in by_name and partition < len(by_name[name].partitions)
+        if partition < len(topic.partitions)
     }
 
 
@@ -170,8 +170,9 @@ class LagWatch:
     async def look(self) -> None:
         """Poll the lag of all groups once."""
         groups = self._coordinator.led_groups()
-        topics = topics_by_id(self._image()) if groups else {}
-        readers = self._readers(groups, topics)
+        image = self._image()
+        topics = topics_by_id(image) if groups else {}
+        readers = self._readers(groups, image, topics)
         ends = await self._ask({key: OFFSET_MAX for _, committed in readers for key in committed}, topics)
         found: list[tuple[str, str, int, Lag]] = []
         before, self._appended_ms = self._appended_ms, {}
@@ -197,16 +198,14 @@ class LagWatch:
 
     @staticmethod
     def _readers(
-        groups: Iterable[ConsumerGroup], topics: Mapping[int, TopicRecord]
+        groups: Iterable[ConsumerGroup], image: MetadataImage, topics: Mapping[int, TopicRecord]
     ) -> list[tuple[str, dict[TopicPartition, int]]]:
         """Return each group's name and its committed offsets in the partitions that have metrics."""
         readers, left = [], SERIES_MAX
         for group in groups:
             if not left:
                 break
-            wanted = [key for key in group_partitions(group, topics) if not has_left(group, topics[key.topic_id])][
-                :left
-            ]
+            wanted = [key for key in group_partitions(group, image) if not has_left(group, topics[key.topic_id])][:left]
             readers.append((group.name, {key: _committed(group, key) for key in wanted}))
             left -= len(wanted)
         return readers
@@ -260,7 +259,8 @@ class GroupAdminService:
         at = self._groups.coordinator_of(request.group, create=False)
         await self._coordinator.confirmed(at, context.within(LIMIT_MS))
         group = self._coordinator.group(at, request.group)
-        topics = topics_by_id(self._view.controller.image)
+        image = self._view.controller.image
+        topics = topics_by_id(image)
         response = groups_pb2.DescribeConsumerGroupResponse(
             header=self._view.header(at),
             group=group.name,
@@ -269,11 +269,11 @@ class GroupAdminService:
             members=[self._member(at, group, member) for _, member in sorted(group.members.items())]
             or _classic_members(group),
         )
-        wanted = group_partitions(group, topics)
+        wanted = group_partitions(group, image)
         known: dict[TopicPartition, Lag] = {}
         if not request.without_lag:
             known = await lags(self._dispatcher, group, wanted, topics, self._clock.wall_ms(), context)
-        owners = classic_owners(group, topics)
+        owners = classic_owners(group, image)
         for key in sorted(wanted, key=lambda key: (topics[key.topic_id].name, key)):
             described = _partition(group, key, topics[key.topic_id].name, known.get(key))
             described.member_id = owners.get(key, described.member_id)

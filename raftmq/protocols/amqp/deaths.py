@@ -15,18 +15,20 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from raftmq.core.records.headers import DEATH_VALID_IN as VALID_IN
+from raftmq.core.records.headers import LAST_DEATH_QUEUE
 from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.envelopes import Envelope, route_of
 from raftmq.protocols.amqp.fields import Timestamp
 
 REJECTED = "rejected"
 """The reason of a message that a client has rejected."""
-VALID_IN = "x-raftmq-death-valid-in"
 
 
 def from_client(envelope: Envelope) -> Envelope:
     """Return the envelope to store for a published message."""
-    if "x-death" in envelope.headers or VALID_IN in envelope.headers:
+    headers = envelope.headers
+    if "x-death" in headers or LAST_DEATH_QUEUE in headers or VALID_IN in headers:
         return envelope.changed(headers={VALID_IN: ""})
     return envelope
 

@@ -17,6 +17,7 @@ from functools import lru_cache
 
 from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX, PRIORITY_MAX, TIMESTAMP_MAX_MS
 from raftmq.core.records.headers import (
+    DEATH_VALID_IN,
     OTHER_HEADERS,
     ROUTING_KEY,
     SQS_ID,
@@ -78,7 +79,10 @@ def written_record(
     seals: Seals = NO_SEALS,
     is_legacy: bool = False,
 ) -> bytes:
-    """Serialize a message as one record of a ``RecordSet``. Pass `seals` only if its ``user_id`` has been verified.
+    """Serialize a message as one record of a ``RecordSet``.
+
+    The seal vouches for a ``user_id`` and for a dead letter's origin. Pass `seals` only if the former has been
+    verified, and the envelope comes from ``deaths.from_client`` or ``deaths.for_queue``.
 
     Protobuf fields may come in any order, so the part that depends on the envelope is serialized once for all messages
     that share it.
@@ -89,7 +93,7 @@ def written_record(
     if priority or deliver_at_ms or expires_at_ms:
         times = types_pb2.Record(priority=priority, deliver_at_ms=deliver_at_ms, expires_at_ms=expires_at_ms)
         rest += times.SerializeToString()
-    if "user_id" in envelope.properties:
+    if "user_id" in envelope.properties or envelope.headers.get(DEATH_VALID_IN):
         record = types_pb2.Record.FromString(rest)
         record.value = body
         seals.add(AMQP_SEAL, record)

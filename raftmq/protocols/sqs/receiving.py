@@ -45,9 +45,10 @@ async def receive_message(session: Session, params: Json) -> Json:
     wait_s = fields.number(params, "WaitTimeSeconds", 0, WAIT_S_MAX, queue.label.wait_s)
     visibility_s = fields.number(params, "VisibilityTimeout", 0, VISIBILITY_S_MAX, queue.visibility_s)
     formatter = MessageFormatter(session, queue, params)
-    # The name tells operators which connection has received a message.
+    # The name tells operators which connection has received a message. Anyone who may peek can read it, so it
+    # must not contain the client's address.
     activity = None if queue.group.settings.single_active_worker else session.activity
-    worker = GROUP if activity is None else f"{GROUP} {activity.address}"
+    worker = GROUP if activity is None else f"{GROUP}-node-{session.context.cluster.node_id}-{activity.number}"
     request = queue_pb2.ReceiveRequest(
         topic=queue.name, group=GROUP, max_messages=count, max_bytes=BYTES_MAX, worker=worker, only_existing_group=True
     )

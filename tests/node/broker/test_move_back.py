@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.errors import PreconditionFailed, QueueFull, Unavailable
 from raftmq.node.broker import rpc
-from raftmq.v1 import types_pb2
+from raftmq.v1 import plans_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
 HEADERS = [types_pb2.Header(name="tenant", value=b"7")]
@@ -30,7 +30,7 @@ def queues() -> Iterator[Queues]:
 
 def test_messages_return_as_they_were_sent_and_others_stay(queues: Queues) -> None:
     queues.send(8, topic="dead")
-    queues.send(9, topic="dead", headers=[types_pb2.Header(name="x-last-death-queue", value=b"dead")])
+    queues.send(9, topic="dead", headers=[types_pb2.Header(name="x-last-death-queue", value=b"orders")])
     assert queues.ask("MoveBack", "dead", max_messages=1).moved == 1
     response = queues.ask("MoveBack", "dead")
     assert (response.moved, response.skipped, response.is_complete) == (2, 2, True)
@@ -66,6 +66,26 @@ def test_messages_stay_if_their_queue_is_full(queues: Queues) -> None:
     with pytest.raises(QueueFull):
         queues.ask("MoveBack", "dead")
     assert values(queues.take(topic="dead")) == [0, 1, 2]
+
+
+def test_a_plan_accepts_duplicates_only_if_it_has_warned_of_them(queues: Queues) -> None:
+    def plan(*, allow: bool) -> plans_pb2.Plan:
+        move = queue_pb2.MoveBackRequest(topic="dead", group="workers", allow_duplicates=allow)
+        return queues.call("Plans/MakePlan", plans_pb2.MakePlanRequest(move_back=move)).plan
+
+    def apply(made: plans_pb2.Plan) -> str:
+        return queues.call("Plans/ApplyPlan", plans_pb2.ApplyPlanRequest(plan_id=made.plan_id)).outcome
+
+    earlier = plan(allow=True)
+    queues.call("Queue/SetGroup", queue_pb2.SetGroupRequest(topic="orders", group="audit"))
+    with pytest.raises(PreconditionFailed, match="--allow-duplicates"):
+        apply(earlier)
+    with pytest.raises(PreconditionFailed, match="--allow-duplicates"):
+        plan(allow=False)
+    warned = plan(allow=True)
+    assert "Warning: other queue groups of orders" in warned.summary
+    assert warned.command == "raftmq queue move-back dead workers --allow-duplicates"
+    assert apply(warned) == "Moved 3 messages back."
 
 
 def test_only_a_dead_letter_queue_with_the_originals_is_moved(queues: Queues) -> None:

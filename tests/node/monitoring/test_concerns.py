@@ -89,12 +89,15 @@ def test_the_age_of_a_groups_oldest_record_is_not_how_long_its_alert_has_lasted(
     assert (found.HasField("lasting"), "the oldest is 40 min old" in found.detail) == (False, True)
 
 
-def test_a_dead_letter_queue_needs_no_consumers() -> None:
-    queue = wire.QueueActivity(declared_name="jobs.dead", ready=3, unattended_for=LONG)
-    queue.dead_letter_sources.add(declared_name="jobs")
+def test_a_queue_that_receives_dead_letters_may_be_a_work_queue_without_consumers() -> None:
+    queue = wire.QueueActivity(declared_name="jobs", ready=3, unattended_for=LONG)
+    queue.dead_letter_sources.add(declared_name="jobs.retry")
     (found,) = alerts.of_queues([queue])
-    assert found.title == "3 messages in dead-letter queue jobs.dead"
-    assert found.detail == "It receives the dead letters of jobs."
+    assert found.title == "Queue jobs has no active consumers"
+    assert (
+        found.detail
+        == "No consumer is receiving messages: 3 messages ready. The queue receives the dead letters of jobs.retry."
+    )
 
 
 @pytest.mark.parametrize(

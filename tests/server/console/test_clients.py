@@ -43,7 +43,7 @@ async def test_a_hung_consumer_is_closed_and_dead_letters_are_moved_back(
 
     await page.goto("/#/queues")
     await page.get_by_role("link", name="pdf:dead dead-letter queue").click()
-    await user.reads("this is the dead-letter queue of pdf:render")
+    await user.reads("the queue receives the dead letters of pdf:render")
     await expect(page.locator("figcaption").first).to_contain_text("Depth")
     await page.goto("/#/queues/pdf_x3a_dead/amqp?state=ready&open=0@0")
     await expect(page.locator(".facts")).to_contain_text("Delivery modepersistentPriority3")

@@ -131,18 +131,13 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
                 remedy=monitoring_pb2.REMEDY_CLOSE_BREAKER,
                 **about,
             )
-        elif is_unattended and queue.dead_letter_sources:  # a delay queue has no consumers either, but keeps moving
-            yield Concern(
-                urgency=URGENCY_SOON,
-                title=f"{count(queue.ready + queue.unseen, 'message')} in dead-letter queue {name}",
-                detail=f"It receives the dead letters of {name_sources(queue.dead_letter_sources)}.",
-                **about,
-            )
-        elif is_unattended:
+        elif is_unattended:  # a delay queue has no consumers either, but keeps moving
+            sources = name_sources(queue.dead_letter_sources)
             yield Concern(
                 urgency=URGENCY_SOON,
                 title=f"Queue {name} has no active consumers",
-                detail=f"No consumer is receiving messages: {ready}.",
+                detail=f"No consumer is receiving messages: {ready}."
+                + f" The queue receives the dead letters of {sources}." * bool(sources),
                 lasting=queue.unattended_for,
                 **about,
             )

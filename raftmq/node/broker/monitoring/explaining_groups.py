@@ -127,7 +127,7 @@ def unseen(group: queue_pb2.DescribeGroupResponse) -> list[Position]:
 
 
 def name_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:
-    """Name the first queues that send their dead letters to a dead-letter queue."""
+    """Name the first queues that send their dead letters to a queue."""
     names = [source.declared_name or f"{source.group} ({source.topic})" for source in sources[:SOURCES_SHOWN]]
     return ", ".join(names) + " and others" * (len(sources) > len(names))
 
@@ -169,15 +169,15 @@ def explain_queue(
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     show_ready = ("show the messages without consuming them", f"raftmq queue peek {topic} {name} --state ready")
     show_consumers = ("list the queue's consumers", f"raftmq connection list --topic {topic} --group {name}")
-    if ready and not leased and sources:
-        cause = f"this is the dead-letter queue of {name_sources(sources)}, and it holds {count(ready, 'message')}"
-        move = ("once the cause is fixed, preview moving them back", f"raftmq queue move-back {topic} {name} --dry-run")
-        steps = [show_ready, *[move] * any(source.removes for source in sources), *dead_letters]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
     if ready and not leased:
         cause = "messages are ready, but no consumer is receiving them"
-        steps = [("start the application that consumes this queue", ""), show_ready, *dead_letters]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
+        steps = [("start the application that consumes this queue", ""), show_ready]
+        if sources:  # This is a dead-letter queue, or a work queue into which a retry queue expires.
+            cause += f"; the queue receives the dead letters of {name_sources(sources)}"
+        if any(source.removes for source in sources):
+            move = "if they are failed messages and the cause is fixed, preview moving them back"
+            steps.append((move, f"raftmq queue move-back {topic} {name} --dry-run"))
+        return Explanation(Level.DEGRADED, cause, evidence, steps + dead_letters)
     if parked and settings.dead_letter_exchange and settings.dead_letter_remove:
         cause = f"exchange {settings.dead_letter_exchange} has not yet accepted {count(parked, 'dead letter')}"
         steps = [("check that the exchange exists, and routes to a queue that is not full", "raftmq exchange list")]

@@ -27,7 +27,7 @@ from raftmq.node.broker.plans.draft import (
 )
 from raftmq.node.broker.queues.admin import OFFSETS_MAX
 from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
-from raftmq.node.broker.queues.move_back import destinations_of
+from raftmq.node.broker.queues.move_back import check_duplicates, origins_of
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 from raftmq.v1 import monitoring_pb2, plans_pb2, queue_pb2
 
@@ -234,7 +234,11 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
 async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -> Draft:
     await planning.authorize(rpc.MOVE_BACK, request)
     group, image = _group(planning, request.topic, request.group), planning.view.controller.image
-    topics = [one for one in destinations_of(image, request.topic).values() if planning.sees(Resource.TOPIC, one.name)]
+    origins = origins_of(image, request.topic)
+    warning = check_duplicates(image, origins, planning.sees, allow=request.allow_duplicates)
+    request.allow_duplicates = bool(warning)  # a plan accepts duplicates only if it has warned of them
+    by_name = {one.topic.name: one.topic for one in origins}
+    topics = [topic for name, topic in by_name.items() if planning.sees(Resource.TOPIC, name)]
     waiting, limit = await _waiting(planning, request.topic, request.group), request.max_messages
     if not waiting:
         raise PreconditionFailed("the dead-letter queue has no messages to move", field="topic")
@@ -251,11 +255,11 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
 
     return Draft(
         f"{count(request.max_messages, 'message')} will be moved from {_label(planning, request.topic, group.name)} "
-        "back to the queues that they came from.",
+        "back to the queues that they came from." + f" Warning: {warning}." * bool(warning),
         rpc.MOVE_BACK,
         [request],
         outcome,
-        command("queue move-back", request.topic, request.group, max=limit or None),
+        command("queue move-back", request.topic, request.group, max=limit or None, allow_duplicates=bool(warning)),
         details,
         loses_data=drops,
         guard=_the_same(request.topic, group),

@@ -5,28 +5,31 @@
 Nothing is acknowledged before its copy is committed, so no message is lost. If a call fails in between, the next one
 appends the copy with the same id, and the destination drops it within its deduplication window.
 
-All calls are made with the caller's permissions. Publishers can forge the AMQP header that names a message's origin, so
-a message goes only to a queue that really sends its dead letters here.
+All calls are made with the caller's permissions, so a forged origin would let a publisher write with them. A message
+therefore moves only if a seal vouches for its origin, and only to a queue that sends its dead letters here.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.permissions import Sees
+from raftmq.common.auth.rules import Resource
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.shared_queues import AMQP, other_groups
 from raftmq.core.records.batch import partition_for_key
-from raftmq.core.records.headers import DEAD_LETTER_PREFIX
-from raftmq.core.records.seals import DEAD_LETTER_SEAL
+from raftmq.core.records.headers import DEAD_LETTER_PREFIX, DEATH_VALID_IN, LAST_DEATH_QUEUE, LEGACY_AMQP_ENVELOPE
+from raftmq.core.records.seals import AMQP_SEAL, DEAD_LETTER_SEAL
 from raftmq.errors import Outcome, PreconditionFailed, RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fields import milliseconds
 from raftmq.node.broker.dispatch.methods import MethodHandler
-from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues
+from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues, DeadLetterSource
 from raftmq.node.broker.monitoring.queue_names import declared_name
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.view import MetadataView
@@ -41,22 +44,40 @@ BATCH_BYTES = 512 * 1024
 HELD_MAX = 5_000
 """The maximum number of messages that a call passes over. It holds their leases, so as not to receive them again."""
 _SOURCE_TOPIC = DEAD_LETTER_PREFIX + "topic"
-_SOURCE_QUEUE = "x-last-death-queue"
+_SOURCE_PARTITION = DEAD_LETTER_PREFIX + "partition"
+_ORIGIN_HEADERS = frozenset((_SOURCE_TOPIC, _SOURCE_PARTITION, LAST_DEATH_QUEUE, DEATH_VALID_IN))
 
 
-def destinations_of(image: MetadataImage, topic: str) -> dict[str, TopicRecord]:
-    """Return the topics to which the messages of `topic` can return, by name. Raise PreconditionFailed if none."""
+def origins_of(image: MetadataImage, topic: str) -> list[DeadLetterSource]:
+    """Return the queue groups to which the messages of `topic` can return. Raise PreconditionFailed if none."""
     sources = list(DeadLetterQueues(image).sources(topic))
     if not sources:
         raise PreconditionFailed(
             f"{topic} is not a dead-letter queue: no queue sends dead letters to it", field="topic"
         )
-    found = {source.topic.name: source.topic for source in sources if source.group.settings.dead_letter_remove}
+    found = [source for source in sources if source.group.settings.dead_letter_remove]
     if not found:
         raise PreconditionFailed(
             f"{topic} has only copies of dead letters: redrive the originals in their own queue group", field="topic"
         )
     return found
+
+
+def check_duplicates(image: MetadataImage, origins: Iterable[DeadLetterSource], sees: Sees, *, allow: bool) -> str:
+    """Return a warning if other queue groups would get the moved messages again, or else an empty string.
+
+    Unless `allow` is set, raise it as PreconditionFailed.
+    """
+    shared = [one.topic for one in origins if other_groups(image, one.topic, one.group.name)]
+    if not shared:
+        return ""
+    names = (declared_name(topic) or topic.name for topic in shared if sees(Resource.TOPIC, topic.name))
+    warning = f"other queue groups of {next(names, 'a destination')} would receive its messages a second time"
+    if not allow:
+        raise PreconditionFailed(
+            f"{warning}: set allow_duplicates (--allow-duplicates) to accept that", field="allow_duplicates"
+        )
+    return warning
 
 
 class MoveBackMethod:
@@ -96,9 +117,16 @@ class _Move:
         self._dispatcher = dispatcher
         self._request = request
         self._context = context
-        self._seals = view.controller.image.users.seals
-        self._by_topic = destinations_of(view.controller.image, request.topic)
-        self._by_queue = {declared_name(topic) or name: topic for name, topic in self._by_topic.items()}
+        image = view.controller.image
+        origins = origins_of(image, request.topic)
+        check_duplicates(image, origins, dispatcher.sees(context.caller), allow=request.allow_duplicates)
+        self._seals = image.users.seals
+        self._by_topic = {one.topic.name: one.topic for one in origins}
+        self._by_queue = {
+            name: one.topic
+            for one in origins
+            if one.group.name == AMQP and one.group.settings.dead_letter_exchange and (name := declared_name(one.topic))
+        }
         self._held: set[bytes] = set()
 
     async def run(self, group_id: int) -> None:
@@ -153,24 +181,30 @@ class _Move:
         """Group messages by topic and partition, and count those without a known origin. A retry groups them alike."""
         found = defaultdict[tuple[str, int], list[queue_pb2.QueueMessage]](list)
         for message in messages:
-            if (topic := self._origin(message)) is None:
+            if (destination := self._destination(message)) is None:
                 self.response.skipped += 1
-                continue
-            count, record = len(topic.partitions), message.record
-            partition = partition_for_key(record.key, count) if record.HasField("key") else message.offset % count
-            found[topic.name, partition].append(message)
+            else:
+                found[destination].append(message)
         return found
 
-    def _origin(self, message: queue_pb2.QueueMessage) -> TopicRecord | None:
-        names = {
-            header.name: header.value.decode(errors="replace")
-            for header in message.record.headers
-            if header.name in (_SOURCE_TOPIC, _SOURCE_QUEUE)
+    def _destination(self, message: queue_pb2.QueueMessage) -> tuple[str, int] | None:
+        """Return the topic and partition to which a message returns, or None if its origin is not verified."""
+        record, appended_ms = message.record, message.append_time_ms
+        headers = {
+            one.name: one.value.decode(errors="replace") for one in record.headers if one.name in _ORIGIN_HEADERS
         }
-        topic = self._by_topic.get(names.get(_SOURCE_TOPIC, ""))
-        if topic is not None and self._seals.vouch_for(DEAD_LETTER_SEAL, message.record, message.append_time_ms):
-            return topic
-        return self._by_queue.get(names.get(_SOURCE_QUEUE, ""))
+        topic = self._by_topic.get(headers.get(_SOURCE_TOPIC, ""))
+        if topic is not None and self._seals.vouch_for(DEAD_LETTER_SEAL, record, appended_ms):
+            return topic.name, _partition(topic, message, headers.get(_SOURCE_PARTITION, ""))
+        if (topic := self._by_queue.get(headers.get(LAST_DEATH_QUEUE, ""))) is None:
+            return None
+        # Only records of earlier releases may lack the header. A publisher can push it out of a new record's headers
+        # by sending very many others.
+        is_legacy = record.headers[0].name == LEGACY_AMQP_ENVELOPE
+        valid_in = headers.get(DEATH_VALID_IN, self._request.topic if is_legacy else "")
+        if valid_in == self._request.topic and self._seals.vouch_for(AMQP_SEAL, record, appended_ms):
+            return topic.name, _partition(topic, message)
+        return None
 
     async def release(self) -> None:
         """Release the messages that were not moved, without counting a delivery. Otherwise their leases expire."""
@@ -180,6 +214,15 @@ class _Move:
             )
             with suppress(RaftmqError):
                 await self._dispatcher.call(rpc.RELEASE.name, request, CallContext.starting(RELEASE_MS, NODE))
+
+
+def _partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: str = "") -> int:
+    """Return the `original` partition if the topic has it, and otherwise choose one as a producer would."""
+    count, record = len(topic.partitions), message.record
+    with suppress(ValueError):
+        if 0 <= (partition := int(original)) < count:
+            return partition
+    return partition_for_key(record.key, count) if record.HasField("key") else message.offset % count
 
 
 def _restored(record: types_pb2.Record) -> types_pb2.Record:

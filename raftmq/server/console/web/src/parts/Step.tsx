@@ -31,7 +31,7 @@ function equivalentOf(command: string): Equivalent {
     "group describe": paths.group(first),
     "queue peek": `${paths.queue(first, second)}?state=${rest[1] ?? "parked"}`,
     "queue redrive": ["Redrive", { redrive: queue }],
-    "queue move-back": ["Move back", { moveBack: queue }],
+    "queue move-back": ["Move back", { moveBack: { ...queue, allowDuplicates: true } }],
     "transaction describe": "/transactions",
     "transaction abort": ["Abort", { abortTransaction: { id: first } }],
   };

@@ -92,7 +92,7 @@ function Queue({ queue, described, activity, tab }: Props) {
           ]}
         />
         {counts.ready > 0 && activity?.deadLetterSources.some((source) => source.removes) && (
-          <PlanButton name="Move back" change={{ moveBack: queue }} />
+          <PlanButton name="Move back" change={{ moveBack: { ...queue, allowDuplicates: true } }} />
         )}
         {partitions.some((part) => part.breakerOpenUntil || part.breakerTrying) && (
           <PlanButton name="Close circuit breaker" change={{ closeBreaker: queue }} />
