@@ -73,7 +73,7 @@ def test_old_spellings_mean_the_same(commands: dict[str, Any], path: str, old: s
 
 def test_values_that_look_like_old_options_are_kept(commands: dict[str, Any]) -> None:
     assert parsed(commands, "exchange declare", "e --kind topic --label --kind")["label"] == "--kind"
-    assert list(parsed(commands, "queue pipe", "t g -- x --wait-ms 5")["command"]) == ["x", "--wait-ms", "5"]
+    assert list(parsed(commands, "queue pipe", "t g -- x --wait-ms 5")["words"]) == ["x", "--wait-ms", "5"]
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,7 @@ async def test_a_topic_is_created_as_it_was_asked_for(node: Node) -> None:
     )
     answer = await node.admin.CreateTopic(request)
     [(spec, timeout_ms, validate_only)] = node.cluster.created
-    assert spec == CreateTopic("new", 4, 3, TopicSettings(2, 4096, 90_005, 2**40))
+    assert spec == CreateTopic("new", 4, 3, TopicSettings(2, 4096, 90_005, 2**40), states_retention=True)
     assert 10_000 < timeout_ms <= 60_000
     assert validate_only
     assert [partition.group_id for partition in answer.topic.partitions] == [50, 51, 52, 53]
