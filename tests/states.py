@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.machine import GroupsMachine
-from raftmq.core.consumer_groups.pending import PendingOffsets
+from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
 from raftmq.core.machines import LogMachine
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.group import QueueGroup

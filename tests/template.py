@@ -27,7 +27,7 @@ LOADED_LATER = (
     "raftmq.protocols.amqp.front_end",
     "raftmq.server.console.pages",
     "raftmq.protocols.kafka.front_end",
-    "raftmq.server.observe.pages",
+    "raftmq.server.observe.endpoints",
     "raftmq.protocols.sqs.handler",
     "raftmq.client.blocking",
     "tenacity",
@@ -40,7 +40,7 @@ _exit_codes: list[object] = []
 
 def load() -> None:
     import raftmq.cli.commands
-    from raftmq.cli.serving import load_node
+    from raftmq.cli.run_node import load_node
 
     gc.disable()
     load_node()

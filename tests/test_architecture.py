@@ -218,8 +218,8 @@ def test_every_module_is_imported_by_another(found: dict[Any, dict[str, Any]]) -
         "raftmq.blocking",
         "raftmq.pytest_plugin",
         "raftmq.sim",
-        "raftmq.testing.chaos.wrapped",
-        "raftmq.testing.chaos.workloads.alone",
+        "raftmq.testing.chaos.faulty_node",
+        "raftmq.testing.chaos.workloads.worker_process",
     }
     entry_points |= set(map(module_of, VERBS))
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__") for path in modules()}

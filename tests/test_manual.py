@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from raftmq.cli.exits import ExitCode
+from raftmq.cli.exit_codes import ExitCode
 from raftmq.config import models
 from raftmq.server import main as server
 from tools.manual import ROOT, markdown, references

@@ -124,14 +124,14 @@ def command_line_for(first: str) -> typer.Typer:
 def _serve_if_plainly_asked() -> None:
     """Run a node and exit if the command line is a plain ``serve``, as systemd units and supervisors write it."""
     if sys.argv[1:2] == ["serve"] and COMPLETING not in os.environ:
-        from raftmq.cli import serving
+        from raftmq.cli import run_node
 
-        if wanted := serving.parse_simple_arguments(sys.argv[2:]):
+        if wanted := run_node.parse_simple_arguments(sys.argv[2:]):
             gc.disable()
-            serving.load_node()
+            run_node.load_node()
             gc.freeze()
             gc.enable()
-            sys.exit(serving.run(*wanted))
+            sys.exit(run_node.run(*wanted))
 
 
 def _open_what_is_closed() -> None:

@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.conventions import RootGroup
-from raftmq.cli.exits import EXIT_CODES_HELP
+from raftmq.cli.exit_codes import EXIT_CODES_HELP
+from raftmq.cli.option_aliases import RootGroup
 from raftmq.version import __version__
 
 

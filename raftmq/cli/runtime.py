@@ -22,8 +22,8 @@ import uvloop
 
 import raftmq
 import raftmq.config
-from raftmq.cli import exits, output
-from raftmq.cli.exits import CommandError, ExitCode, explain_unknown_name
+from raftmq.cli import exit_codes, output
+from raftmq.cli.exit_codes import CommandError, ExitCode, explain_unknown_name
 from raftmq.common.tls.diagnosis import speaks_tls
 from raftmq.config import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, Address, ConfigError
 from raftmq.config.source import DEFAULT_CONFIG as DEFAULT_CONFIG
@@ -292,8 +292,8 @@ def fail(error: Exception) -> NoReturn:
 
 def explain_error(error: Exception) -> ExitCode:
     """Print an error for the user, and return its exit code. With RAFTMQ_DEBUG=1, raise the error instead."""
-    if exits.debugging():
+    if exit_codes.debugging():
         raise error
-    explained = explain_unknown_name(error) or exits.explain(error)
+    explained = explain_unknown_name(error) or exit_codes.explain(error)
     output.complain(explained.message, explained.hint)
     return explained.code

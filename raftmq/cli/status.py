@@ -18,13 +18,13 @@ from raftmq.client.types import (
     ReplicaDescription,
     TopicDescription,
 )
-from raftmq.common.health.encryption import missing_rules, progress
 from raftmq.common.health.health import Health as Health
 from raftmq.common.health.health import Level as Level
 from raftmq.common.health.health import Snapshot as Snapshot
 from raftmq.common.health.health import health as health
 from raftmq.common.health.health import numbers, openness
 from raftmq.common.health.health import unready as unready
+from raftmq.common.health.tls_migration import missing_rules, progress
 
 _NEW_CLUSTER = 1
 """A copy of the value in ``metadata.features``, which commands do not import because it needs the server."""

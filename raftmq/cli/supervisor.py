@@ -28,8 +28,8 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
-from raftmq.cli import listeners
-from raftmq.cli.exits import CommandError, explain
+from raftmq.cli import port_owners
+from raftmq.cli.exit_codes import CommandError, explain
 from raftmq.client._net.login import Metadata, by_certificate
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId
@@ -169,7 +169,7 @@ class LocalCluster:
         except OSError as error:
             raise SupervisorError(f"node {node} cannot start: {explain(error).message}") from error
         # Until the process has a command line, no other supervisor could recognise it.
-        while child.poll() is None and not listeners.command_line(child.pid):  # noqa: ASYNC110  no event for this
+        while child.poll() is None and not port_owners.command_line(child.pid):  # noqa: ASYNC110  no event for this
             await asyncio.sleep(_POLL_SECONDS / 100)
 
     async def start_all(self) -> tuple[NodeId, ...]:
@@ -379,7 +379,7 @@ class LocalCluster:
         except (OSError, ValueError):
             return 0, None
         *arguments, _ = self._arguments(node)
-        _, is_node, file = listeners.command_line(pid).partition(f" {' '.join(arguments)} ")
+        _, is_node, file = port_owners.command_line(pid).partition(f" {' '.join(arguments)} ")
         return pid, file if is_node else None
 
     def _pid_file(self, node: NodeId) -> Path:
@@ -397,7 +397,7 @@ class LocalCluster:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         child = self._children.get(node)
-        while child.poll() is None if child is not None and child.pid == pid else not listeners.has_ended(pid):
+        while child.poll() is None if child is not None and child.pid == pid else not port_owners.has_ended(pid):
             if loop.time() > deadline:
                 return False
             await asyncio.sleep(_POLL_SECONDS / 10)
@@ -425,5 +425,5 @@ def _signal(pid: int, number: signal.Signals) -> None:
 
 def _refuse_taken_ports(node: NodeConfig) -> None:
     for address in node.binds:
-        if obstacle := listeners.obstacle(address):
+        if obstacle := port_owners.obstacle(address):
             raise SupervisorError(f"node {node.node_id} cannot start: {address} {obstacle}")

@@ -22,9 +22,9 @@ from raftmq.client.types import (
     ReplicaDescription,
     ServerDescription,
 )
-from raftmq.common.health.joining import Survey as Survey
-from raftmq.common.health.joining import joined as joined
-from raftmq.common.health.joining import newest
+from raftmq.common.health.merge_reports import Survey as Survey
+from raftmq.common.health.merge_reports import joined as joined
+from raftmq.common.health.merge_reports import newest
 from raftmq.errors import DataLoss, DeadlineExceeded, Outcome, RaftmqError, Unavailable
 from raftmq.v1 import backup_pb2, broker_pb2, cluster_pb2
 

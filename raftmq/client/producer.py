@@ -21,7 +21,7 @@ from raftmq.client._produce.records import RECORD_BYTES, check_are_records, enco
 from raftmq.client._produce.sender import Identities, PartitionSender, ProducerIdManager
 from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt, TopicDescription
 from raftmq.core.records.batch import partition_for_key
-from raftmq.core.records.wire import encode_headers, encode_with_headers, encoded_size
+from raftmq.core.records.protobuf_wire import encode_headers, encode_with_headers, encoded_size
 from raftmq.errors import InvalidArgument, KeyRequired, MessageTooLarge, Overloaded, UnknownPartition
 from raftmq.v1 import broker_pb2
 

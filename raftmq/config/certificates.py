@@ -14,7 +14,7 @@ import os
 import stat
 from pathlib import Path
 
-from raftmq.common.auth.keys import new_seed
+from raftmq.common.auth.access_keys import new_seed
 from raftmq.common.frozen import frozen
 from raftmq.common.tls import any_node_name, node_name
 from raftmq.common.tls.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority, Use

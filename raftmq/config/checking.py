@@ -11,8 +11,8 @@ import yaml
 
 from raftmq.common.frozen import frozen
 from raftmq.config.models import ClusterConfig
-from raftmq.config.pitfalls import pitfalls
 from raftmq.config.reading import MERGE, compose, load, read
+from raftmq.config.risky_settings import pitfalls
 from raftmq.config.source import ConfigError
 
 

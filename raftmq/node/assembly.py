@@ -24,14 +24,14 @@ from typing import Protocol
 
 import structlog
 
+from raftmq.common.auth.access_keys import Seeds
 from raftmq.common.auth.audit import AuditLog, client_address
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.callers import NODE, Caller, CallerKind
-from raftmq.common.auth.keys import Seeds
+from raftmq.common.auth.jwt_tokens import Issuer, TokenVerifier
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.producer_ids import ProducerOwners
 from raftmq.common.auth.rules import Rules
-from raftmq.common.auth.tokens import Issuer, TokenVerifier
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import (
     CONTROLLER_GROUP,
@@ -56,27 +56,27 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.broker import CallDispatcher, Forwarder, RoutingCounts, ServerFacts, register_services
 from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus, restraints
 from raftmq.node.broker.group_admin import LagWatch
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.activity import Activity, Usage
 from raftmq.node.broker.queues.dead_letters import DeadLetters
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
-from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.broker.transactions import TransactionClient
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.controller.cluster_bootstrap import Formation
 from raftmq.node.controller.control_loop import ControlLoop, registration
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.disk_epochs import DiskEpochs
-from raftmq.node.controller.formation import Formation
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.operation_driver import Operations, VoterRestorer
-from raftmq.node.controller.peers import PeerAddresses, PeerDiscovery
+from raftmq.node.controller.peer_addresses import PeerAddresses, PeerDiscovery
 from raftmq.node.controller.quorum_watch import QuorumWatch
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.controller.reconciler import Reconciler
 from raftmq.node.controller.recovery import Recovery
-from raftmq.node.controller.unused import UnusedTopics
+from raftmq.node.controller.unused_topics import UnusedTopics
 from raftmq.node.coordinator.coordinator import Coordinator
-from raftmq.node.coordinator.positions import GroupPositions
+from raftmq.node.coordinator.offset_polling import GroupPositions
 from raftmq.node.coordinator.transaction_ends import TransactionEnds
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.interfaces import Channel, Clock, Frame, LeaderNotice, PeerInfo, SnapshotPart, Store, Transport
@@ -87,8 +87,8 @@ from raftmq.node.replica.liveness.leadership import ReplicaEvents
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.manager import ReplicaManager, ReplicaSettings
 from raftmq.node.replica.membership import missing
-from raftmq.node.replica.queues.local_queues import LocalQueues
 from raftmq.node.replica.queues.maintenance import QueueMaintenance, TopicGroups
+from raftmq.node.replica.queues.queue_leaders import LocalQueues
 from raftmq.node.replica.queues.settings import SettingsContext
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.backup_reader import LogCopies

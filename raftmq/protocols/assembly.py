@@ -112,7 +112,7 @@ class FrontEnds:
     def _sqs(self) -> SqsFrontEnd:
         from raftmq.protocols.sqs.context import SqsContext
         from raftmq.protocols.sqs.front_end import SqsFrontEnd
-        from raftmq.protocols.sqs.moves import Mover
+        from raftmq.protocols.sqs.move_tasks import Mover
 
         node_core = self._node_core
         context = SqsContext(self._config.cluster, node_core.view, node_core.dispatcher, self._counts)

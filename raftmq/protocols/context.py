@@ -31,7 +31,7 @@ from raftmq.node.broker.dispatch.leader_watch import LeaderWatch
 from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
 from raftmq.node.broker.security.quotas import client_at
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.grants import Grant
+from raftmq.protocols.privileged_calls import Grant
 
 T = TypeVar("T")
 CALL_MS = 15_000

@@ -40,8 +40,8 @@ from raftmq.node.assembly import NodeCore, ProcessProbes
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
 from raftmq.node.broker.monitoring.activity import Usage
 from raftmq.node.broker.security.identity import Identification
+from raftmq.node.controller.cluster_bootstrap import Formation, empty_answer, join, known_formation
 from raftmq.node.controller.disk_epochs import HistoryLost, lost_history, regain
-from raftmq.node.controller.formation import Formation, empty_answer, join, known_formation
 from raftmq.node.interfaces import (
     Channel,
     Frame,
@@ -56,10 +56,10 @@ from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.node.replica.driver import Driver, SystemClock
 from raftmq.node.replica.idle_memory import IdleMemory, trim_allocator, use_one_arena
-from raftmq.node.replica.resources import MemoryWatch, SpaceWatch, Watermark, measure, resident_bytes
-from raftmq.node.storage import descriptors
+from raftmq.node.replica.resource_limits import MemoryWatch, SpaceWatch, Watermark, measure, resident_bytes
+from raftmq.node.storage import file_descriptors
+from raftmq.node.storage.resource_exhaustion import is_shortage
 from raftmq.node.storage.rocks import RocksStore
-from raftmq.node.storage.shortage import is_shortage
 from raftmq.node.transport.calls import accepts_connections, identify
 from raftmq.node.transport.encryption import CutOff, check_encryption
 from raftmq.node.transport.peer_stream import join_address
@@ -70,12 +70,12 @@ from raftmq.protocols.assembly import FrontEnds
 from raftmq.protocols.listener import Listener
 from raftmq.server.listeners import ClientListener, client_listeners
 from raftmq.server.observe.logs import LogSink, logging_to
-from raftmq.server.observe.observed import NodeParts
+from raftmq.server.observe.node_parts import NodeParts
 from raftmq.server.observe.port import HttpPort
 from raftmq.version import __version__
 
 if TYPE_CHECKING:
-    from raftmq.server.observe.pages import AddRoutes
+    from raftmq.server.observe.endpoints import AddRoutes
 
 _log = structlog.get_logger(__name__)
 
@@ -192,7 +192,7 @@ class Node:
         """Open the ports for clients, and return the gRPC servers. Raises OSError."""
         config = self._config
         # At a port that accepts TLS and plain text each connection takes three descriptors.
-        available = descriptors.for_clients(descriptors.limit(), len(config.peers))
+        available = file_descriptors.for_clients(file_descriptors.limit(), len(config.peers))
         available //= 3 if self._security.accepts_both else 1
         front_ends = sum(map(config.entry.has_port, ("kafka_port", "amqp_port", "sqs_port")))
         share = available // (4 if front_ends < 3 else 6)  # gRPC's clients keep at least half
@@ -267,7 +267,7 @@ class Node:
     async def _listen_to_peers(self, info: PeerInfo) -> PeerServer:
         bind = str(self._config.peer_bind)
         handlers = (self._forwarded, self._identified, self._snapshot)
-        most = descriptors.for_peers(len(self._config.peers))
+        most = file_descriptors.for_peers(len(self._config.peers))
         peers = PeerServer(
             bind, info, "", self, *handlers, self._counts, most, self._security, has_removed=self._has_removed
         )
@@ -511,7 +511,7 @@ def run(cluster: ClusterConfig, node_id: NodeId) -> int:
     config = cluster.node(node_id)
     os.umask(0o077)
     use_one_arena()
-    descriptors.raise_limit()
+    file_descriptors.raise_limit()
     with logging_to(sys.stderr.fileno(), node_id) as sink:
         _log.info("starting", version=__version__, pid=os.getpid(), data=str(config.data_directory))
         try:

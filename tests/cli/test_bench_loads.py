@@ -17,10 +17,10 @@ from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster, confi
 from raftmq.cli.commands.bench.failover import Kill, Victim
 from raftmq.cli.commands.bench.latency import SequentialLoad
 from raftmq.cli.commands.bench.loads import ConsumeLoad, ProduceLoad, ProduceResults, Setting, together
-from raftmq.cli.commands.bench.plain import BATCH_RECORDS, CALLERS, PlainProgram
-from raftmq.cli.commands.bench.usage import Usage
+from raftmq.cli.commands.bench.resource_usage import Usage
+from raftmq.cli.commands.bench.typical_app import BATCH_RECORDS, CALLERS, PlainProgram
 from raftmq.cli.commands.bench.workers import Signals, Worker, run_all, working
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.runtime import DEFAULT_CONFIG, Target
 from raftmq.client import Acks
 from raftmq.client._net import convert

@@ -10,10 +10,10 @@ from xml.etree import ElementTree
 import pytest
 from rich.console import Console
 
-from raftmq.cli.commands.bench import readme, suite, usage
+from raftmq.cli.commands.bench import markdown, resource_usage, suite
+from raftmq.cli.commands.bench.resource_usage import Reading, Usage
 from raftmq.cli.commands.bench.result import Check, Figure, Floor, Latency, Result, number
-from raftmq.cli.commands.bench.usage import Reading, Usage
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.testing.history import charts
 from raftmq.testing.history.charts import Line, Panel
 from raftmq.testing.history.statistics import Percentiles
@@ -119,33 +119,33 @@ def test_scales_end_at_round_numbers(value: float, top: float) -> None:
 
 
 def test_the_table_replaces_what_is_between_the_markers() -> None:
-    text = f"before\n\n{readme.BEGIN}\n\nold\n\n{readme.END}\n\nafter\n"
-    once = readme.insert(text, "new")
-    assert once == f"before\n\n{readme.BEGIN}\n\nnew\n\n{readme.END}\n\nafter\n"
-    assert readme.insert(once, "new") == once
+    text = f"before\n\n{markdown.BEGIN}\n\nold\n\n{markdown.END}\n\nafter\n"
+    once = markdown.insert(text, "new")
+    assert once == f"before\n\n{markdown.BEGIN}\n\nnew\n\n{markdown.END}\n\nafter\n"
+    assert markdown.insert(once, "new") == once
 
 
 @pytest.mark.parametrize(
-    "text", ["", readme.BEGIN, readme.END, f"{readme.END}{readme.BEGIN}", f"{readme.BEGIN * 2}{readme.END}"]
+    "text", ["", markdown.BEGIN, markdown.END, f"{markdown.END}{markdown.BEGIN}", f"{markdown.BEGIN * 2}{markdown.END}"]
 )
 def test_a_document_without_its_markers_is_refused(text: str) -> None:
     with pytest.raises(CommandError, match="needs one line"):
-        readme.insert(text, "new")
+        markdown.insert(text, "new")
 
 
 def test_the_page_that_make_bench_writes_has_its_markers() -> None:
-    readme.insert((Path(__file__).parents[2] / "docs" / "speed.md").read_text(), "new")
+    markdown.insert((Path(__file__).parents[2] / "docs" / "speed.md").read_text(), "new")
 
 
 def test_a_summary_has_a_line_for_each_benchmark() -> None:
-    lines = readme.summary([("produce", result())], "a machine", "a note", "a day").splitlines()
+    lines = markdown.summary([("produce", result())], "a machine", "a note", "a day").splitlines()
     assert lines[2] == "| produce | acknowledged 1,500 records/s | 4 / 6 |"
     assert lines[-1] == "Measured on a day, in one run, on a machine; a note."
 
 
 def test_a_row_has_a_cell_for_each_column_and_looks_at_nodes_only() -> None:
-    assert len(readme.row(result())) == len(readme.COLUMNS)
-    assert readme.row(result())[2:] == (
+    assert len(markdown.row(result())) == len(markdown.COLUMNS)
+    assert markdown.row(result())[2:] == (
         "acknowledged 1,500 records/s",
         "0.50 of bare calls (3,000 records/s)<br>2.00 of echo (2 ms)",
         "ack 4 / 6 / 100",
@@ -154,14 +154,14 @@ def test_a_row_has_a_cell_for_each_column_and_looks_at_nodes_only() -> None:
 
 
 def test_the_document_is_a_table_whose_cells_hold_no_bars() -> None:
-    lines = readme.document([result()], "a machine", "a note", "a day", "1.0").splitlines()
+    lines = markdown.document([result()], "a machine", "a note", "a day", "1.0").splitlines()
     assert lines[0] == "raftmq 1.0, a day, in one run, on a machine; a note."
-    assert {line.count("|") for line in lines[2:]} == {len(readme.COLUMNS) + 1}
+    assert {line.count("|") for line in lines[2:]} == {len(markdown.COLUMNS) + 1}
 
 
 def test_the_machine_is_described() -> None:
-    assert "Python" in readme.describe_machine()
-    assert f"{len(os.sched_getaffinity(0))} core" in readme.describe_machine()
+    assert "Python" in markdown.describe_machine()
+    assert f"{len(os.sched_getaffinity(0))} core" in markdown.describe_machine()
 
 
 def test_the_set_has_every_family() -> None:
@@ -175,31 +175,31 @@ def test_the_set_has_every_family() -> None:
 
 
 def test_usage_of_this_process() -> None:
-    reading = usage.read(os.getpid())
+    reading = resource_usage.read(os.getpid())
     assert reading.cpu_seconds > 0
     assert reading.memory_bytes > 1_000_000
 
 
 def test_usage_from_readings() -> None:
     readings = [Reading(10, 1.0, 100, 5), Reading(12, 2.0, 300, 5), Reading(14, 3.0, 200, 25)]
-    found = usage.summarise("node 1", readings)
+    found = resource_usage.summarise("node 1", readings)
     assert (found.cpu_share, found.memory_first, found.memory_max, found.memory_last) == (0.5, 100, 300, 200)
     assert found.written_bytes == 20
     assert found.memory_slope == pytest.approx(25 * 60)
-    assert usage.summarise("x", readings[:1]).cpu_share == 0
+    assert resource_usage.summarise("x", readings[:1]).cpu_share == 0
 
 
 def test_growth_is_that_after_the_warm_up() -> None:
     sizes = [100, 200, 300, 310, 320, 330]
     readings = [Reading(10.0 + at, at, size, 0) for at, size in enumerate(sizes)]
-    found = usage.summarise("node 1", readings, warm_up=2.0)
+    found = resource_usage.summarise("node 1", readings, warm_up=2.0)
     assert found.memory_slope == pytest.approx(10 * 60)
     assert (found.memory_first, found.memory_last, found.cpu_share) == (100, 330, 1.0)
-    assert usage.summarise("node 1", readings, warm_up=60.0).memory_slope == 0
+    assert resource_usage.summarise("node 1", readings, warm_up=60.0).memory_slope == 0
 
 
 async def test_watching_looks_at_the_start_and_at_the_end_and_forgives_a_process_that_is_gone() -> None:
-    async with usage.watching({"me": os.getpid(), "nobody": 2**22 + 1}) as watch:
+    async with resource_usage.watching({"me": os.getpid(), "nobody": 2**22 + 1}) as watch:
         pass
     (mine,) = watch.usage()
     assert mine.name == "me"

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq import config
 from raftmq.cli.commands.demo import command
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.config import ClusterConfig
 
 

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from raftmq.cli.commands.demo import command
 from raftmq.cli.commands.demo.checks import Check
-from raftmq.cli.commands.demo.flights import Report
+from raftmq.cli.commands.demo.failover import Report
 from raftmq.cli.main import build
 from raftmq.testing.history.statistics import Percentiles
 

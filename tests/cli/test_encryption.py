@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from raftmq.client.types import NodeView
-from raftmq.common.health.encryption import commands, progress, with_commands
+from raftmq.common.health.tls_migration import commands, progress, with_commands
 from raftmq.common.health.types import MissingRule
 
 UNTIL = datetime(2030, 1, 1, tzinfo=UTC)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.serving import parse_simple_arguments
+from raftmq.cli.run_node import parse_simple_arguments
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.config import ClusterConfig
 from raftmq.testing.history import launcher

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.input.line_splitter import ReadOptions
 from raftmq.cli.input.lines import CHUNK_BYTES, chunks, read_lines
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq import connect
-from raftmq.cli.exits import ExitCode, explain_unknown_name
+from raftmq.cli.exit_codes import ExitCode, explain_unknown_name
 from raftmq.errors import NoLeader, Unavailable
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.cli.positions import RUNS_SHOWN, OffsetRanges
+from raftmq.cli.offset_options import RUNS_SHOWN, OffsetRanges
 
 
 def test_offsets_that_follow_each_other_are_told_as_one_run_however_they_come() -> None:

@@ -16,7 +16,7 @@ from raftmq.client._net.connection import Address, NodeChannel
 from raftmq.client._produce.produce_stream import WINDOW, WINDOW_BYTES, ProduceStream
 from raftmq.common import grpc_status
 from raftmq.core.records.batch import seal_batch
-from raftmq.core.records.wire import encode_record
+from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.errors import Outcome, RaftmqError
 from raftmq.node.broker.produce import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
 from raftmq.v1 import broker_pb2, types_pb2

@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, ConfigError, dump, parse
-from raftmq.config.pitfalls import pitfalls
+from raftmq.config.risky_settings import pitfalls
 
 SECURED = "tls:\npermissions:"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.serving import local_node_id
+from raftmq.cli.run_node import local_node_id
 from raftmq.config import ClusterConfig, ConfigError, load, parse
 from raftmq.config.checking import check
 from raftmq.config.overrides import _keys, variables_without_prefix

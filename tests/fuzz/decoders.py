@@ -34,7 +34,7 @@ from raftmq.core.records.membership import decode_membership, encode_membership
 from raftmq.core.records.state import CorruptState, PoisonEntry
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.controller.formation import Formation
+from raftmq.node.controller.cluster_bootstrap import Formation
 from raftmq.node.interfaces import (
     Anchor,
     LostTail,
@@ -47,7 +47,6 @@ from raftmq.node.interfaces import (
     StorageError,
 )
 from raftmq.node.storage.keys import key_group, pair_key, pair_number, state_key, state_suffix, value_number
-from raftmq.node.storage.marker import MarkerLost, MarkerRecord, decode_mark, encode_mark
 from raftmq.node.storage.rows import (
     DiskIdentity,
     decode_identity,
@@ -57,6 +56,7 @@ from raftmq.node.storage.rows import (
     encode_offset,
     encode_replica,
 )
+from raftmq.node.storage.tail_marker import MarkerLost, MarkerRecord, decode_mark, encode_mark
 from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part, encode_part
 from raftmq.v1 import types_pb2

@@ -37,7 +37,7 @@ from raftmq.common.ids import NodeId
 from raftmq.common.tls.authority import Authority
 from raftmq.config import load
 from raftmq.config.certificates import CertificateDirectory, make
-from raftmq.core.records.wire import varint
+from raftmq.core.records.protobuf_wire import varint
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.broker.dispatch.methods import full_name, services
 from raftmq.node.net.interceptor import CallCounts
@@ -48,8 +48,8 @@ from raftmq.protocols.kafka.request_handler import SIGNING_IN
 from raftmq.protocols.sqs import operations as sqs
 from raftmq.protocols.sqs.sns import operations as sns
 from raftmq.server.console.pages import Console
-from raftmq.server.observe.observed import NodeParts
-from raftmq.server.observe.pages import Pages
+from raftmq.server.observe.endpoints import Pages
+from raftmq.server.observe.node_parts import NodeParts
 from tests.common.tls.files import write_client
 from tests.integration.clusters import end, free_ports
 from tests.protocols.amqp.client import Closed, dialled

@@ -23,7 +23,7 @@ from pamqp.commands import Queue
 from yarl import URL
 
 import raftmq
-from raftmq.cli.commands.bench.connecting import dialled
+from raftmq.cli.commands.bench.connection import dialled
 from raftmq.cli.runtime import TLS_VARIABLE
 from raftmq.client._net.login import read_password
 from raftmq.client.access_rules import AccessRule

@@ -15,9 +15,9 @@ from types import ModuleType
 import pytest
 from pamqp.commands import Basic
 
-from raftmq.cli.exits import ExitCode
+from raftmq.cli.exit_codes import ExitCode
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.node.broker.monitoring import explaining, explaining_groups, hanging_transactions
+from raftmq.node.broker.monitoring import diagnostics, group_diagnostics, hanging_transactions
 from tests.cli.conftest import Command, against, raftmq_command
 from tests.protocols.amqp.client import connected, until
 from tests.server.console.api import Api
@@ -103,7 +103,7 @@ async def test_advice_for_queues_and_groups_loses_no_message(cluster: LocalClust
     lines = {
         line
         for topic, group in QUEUES[1:]
-        for line in commands_in(explaining_groups, VALUES | {"topic": topic, "name": group})
+        for line in commands_in(group_diagnostics, VALUES | {"topic": topic, "name": group})
     }
     explained = await api("Monitoring.Explain", queue={"topic": "jobs.dead", "group": "amqp"})
     assert explained["cause"].endswith("no consumer is receiving them; the queue receives the dead letters of jobs")
@@ -121,7 +121,7 @@ async def test_advice_for_nodes_partitions_and_transactions_loses_no_message(
 ) -> None:
     api = Api(cluster)
     await create_backlogs(cluster, api)
-    lines = {*commands_in(explaining, VALUES), *commands_in(hanging_transactions, {"name": "billing"})}
+    lines = {*commands_in(diagnostics, VALUES), *commands_in(hanging_transactions, {"name": "billing"})}
     assert {"raftmq cluster drain 3", "raftmq cluster recover", "raftmq serve --node 3"} <= lines
     lines.remove("raftmq serve --node 3")  # it starts a node, as the test's own cluster does
     await follow(lines, against(cluster.bootstrap, raftmq_command), api)

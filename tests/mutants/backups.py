@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftmq.node.backup import restoring
-from raftmq.node.backup.cut import ConsistentCut
-from raftmq.node.backup.outcomes import Outcomes
+from raftmq.node.backup.consistent_cut import ConsistentCut
+from raftmq.node.backup.transaction_outcomes import Outcomes
 from tests.mutants.table import Patch, mutant
 
 AREA = "backups"

@@ -8,8 +8,8 @@ from contextlib import suppress
 from raftmq.core.metadata import shared_queues
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp.consuming import ChannelSubscriber
+from raftmq.protocols.amqp.durable_queues import Topic
 from raftmq.protocols.amqp.queue import Settlement
-from raftmq.protocols.amqp.topics import Topic
 from raftmq.protocols.kafka import records as kafka_records
 from raftmq.protocols.sqs import receiving, sending
 from tests.mutants.table import Patch, instead, mutant

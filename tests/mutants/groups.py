@@ -9,17 +9,17 @@ from raftmq.client._consume.commits import CommitMetadata, Commits, Owned
 from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.retry import OutcomeTracker
-from raftmq.core.consumer_groups import rows
+from raftmq.core.consumer_groups import stored_state
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Ownership
 from raftmq.errors import RaftmqError
-from raftmq.node.replica.leader.depth import ConsumedPositions
+from raftmq.node.replica.leader.depth_limits import ConsumedPositions
 from raftmq.node.replica.log_maintenance import LogMaintenance
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "consumer groups"
 GROUPS_MACHINE = "tests/core/consumer_groups/test_groups_machine.py"
-POSITIONS = "tests/node/coordinator/test_positions.py"
+POSITIONS = "tests/node/coordinator/test_offset_polling.py"
 REBALANCING = "tests/client/test_rebalancing.py"
 
 
@@ -52,7 +52,7 @@ def partition_not_waited_for(patch: Patch) -> None:
 def revocation_not_written(patch: Patch) -> None:
     """A pending revocation of a partition is lost when the coordinator restarts."""
 
-    @instead(patch, rows, "decode_group")
+    @instead(patch, stored_state, "decode_group")
     def decoding(decode: Any, key: bytes, value: bytes) -> ConsumerGroup:
         group = decode(key, value)
         group.owners = {key: Ownership(owner.member_id, owner.since) for key, owner in group.owners.items()}

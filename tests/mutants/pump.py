@@ -19,8 +19,8 @@ from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.replication import ReadBack
 from raftmq.node.replica.rounds import RoundOutput
-from raftmq.node.storage.marker import Marker
 from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.tail_marker import Marker
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "pump and disk"

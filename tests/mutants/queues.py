@@ -16,7 +16,7 @@ from raftmq.client.retry import OutcomeTracker
 from raftmq.common import grpc_status as status
 from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.partition.message_ids import MessageIdOverlay, MessageIdTable
-from raftmq.core.partition.queues import ops, rows
+from raftmq.core.partition.queues import ops, stored_state
 from raftmq.core.partition.queues.commands import DONE, Cancel, Redrive, Status
 from raftmq.core.partition.queues.group import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import Lease, Leases
@@ -27,15 +27,15 @@ from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
 from raftmq.node.broker.queues import dead_letters
 from raftmq.node.broker.queues.admin import QueueAdminMethods
 from raftmq.node.broker.queues.dead_letters import DeadLetters
-from raftmq.node.replica.leader.depth import Depth, Overflows
+from raftmq.node.replica.leader.depth_limits import Depth, Overflows
 from raftmq.node.replica.leader.partition_leader import PartitionLeader, SettledBatches
+from raftmq.node.replica.queues.expiry_sweeper import Sweeper
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.lease_scope import LeaseScope
 from raftmq.node.replica.queues.lookahead import Lookahead
 from raftmq.node.replica.queues.peek import Peeked, PeekRequest
 from raftmq.node.replica.queues.requests import PublishRequest, SettleRequest
-from raftmq.node.replica.queues.scope import LeaseScope
-from raftmq.node.replica.queues.sweeper import Sweeper
-from raftmq.node.replica.queues.worker_line import WorkerLine
+from raftmq.node.replica.queues.single_active_worker import WorkerLine
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "queues"
@@ -88,7 +88,7 @@ def secret_not_compared(patch: Patch) -> None:
 def acked_redelivered_after_restore(patch: Patch) -> None:
     """What was acknowledged of a page of records is not written down."""
 
-    @instead(patch, rows, "_encode_open")
+    @instead(patch, stored_state, "_encode_open")
     def encoding(encode: Any, group: QueueGroup, page: int) -> bytes | None:
         everything = OffsetSet()
         everything.add_range(group.start, group.frontier)

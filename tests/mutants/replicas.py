@@ -9,7 +9,7 @@ from raftmq.common.ids import LogIndex, Tick
 from raftmq.errors import LeadershipLost, OffsetOutOfRange, Outcome
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.replica.leader.append import Ack, Acks, InSyncSet, PendingAck, PendingAppend
-from raftmq.node.replica.leader.depth import DepthLimiter
+from raftmq.node.replica.leader.depth_limits import DepthLimiter
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.local_partitions import LocalPartitions

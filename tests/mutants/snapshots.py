@@ -26,7 +26,11 @@ def producers_missing_from_the_snapshot(patch: Patch) -> None:
     )
 
 
-@mutant(AREA, "tests/core/metadata/test_rows.py", "test_a_restarted_machine_has_the_state_of_one_that_replayed_the_log")
+@mutant(
+    AREA,
+    "tests/core/metadata/test_snapshot_codec.py",
+    "test_a_restarted_machine_has_the_state_of_one_that_replayed_the_log",
+)
 def metadata_index_not_rebuilt(patch: Patch) -> None:
     """A node that reads the metadata from rows does not rebuild the index of how many replicas each node holds."""
     reindexed = MetadataImage.reindexed

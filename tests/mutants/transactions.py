@@ -8,7 +8,7 @@ from typing import Any
 
 from raftmq.common.ids import Offset
 from raftmq.core.consumer_groups.group import ConsumerGroup
-from raftmq.core.consumer_groups.pending import ProducerEpoch
+from raftmq.core.consumer_groups.pending_offsets import ProducerEpoch
 from raftmq.core.partition.queues.machine import Queues
 from raftmq.core.partition.transactions import Aborted, Transactions
 from raftmq.core.transactions import commands, transaction

@@ -14,7 +14,7 @@ from raftmq import errors, protocols
 from raftmq.common.auth.callers import NODE, Caller
 from raftmq.node.broker import rpc
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.protocols import context, grants
+from raftmq.protocols import context, privileged_calls
 from raftmq.protocols.context import ClientContext
 from raftmq.v1 import admin_pb2, broker_pb2
 
@@ -77,7 +77,7 @@ async def test_the_last_error_is_raised_when_there_is_no_time_for_a_retry() -> N
 async def test_a_grant_covers_only_its_methods_and_is_audited_under_the_name_of_the_client() -> None:
     broker = FakeBroker()
     client = client_of(broker)
-    elevated = client.elevated(grants.AMQP_DECLARE_QUEUE)
+    elevated = client.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
     await elevated.call(rpc.CREATE_TOPIC, admin_pb2.CreateTopicRequest())
     with pytest.raises(AssertionError, match="does not cover"):
         await elevated.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest())

@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 
 from raftmq.core.records import kafka
 from raftmq.core.records.batch import check_records
+from raftmq.core.records.header_seals import AMQP_SEAL, NO_SEALS, SQS_SEAL, Seals
 from raftmq.core.records.headers import OTHER_HEADERS, TOMBSTONE, Header, describe_headers, headers_of
-from raftmq.core.records.seals import AMQP_SEAL, NO_SEALS, SQS_SEAL, Seals
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
 from raftmq.protocols.amqp.header_values import from_header, to_header
-from raftmq.protocols.amqp.layout import KEY, LAYOUT, PROPERTY_HEADERS
+from raftmq.protocols.amqp.properties_header import KEY, LAYOUT, PROPERTY_HEADERS
 from raftmq.protocols.amqp.records import PROPERTIES_BYTES_MAX, UNVERIFIED_USER, envelope_of, written_record
 from raftmq.protocols.sqs import records
 from raftmq.v1 import types_pb2

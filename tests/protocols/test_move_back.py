@@ -11,8 +11,8 @@ from pamqp.commands import Basic
 import raftmq
 from raftmq.core.metadata.users import Users
 from raftmq.core.records.batch import partition_for_key
+from raftmq.core.records.header_seals import Seals
 from raftmq.core.records.headers import DEATH_VALID_IN, LAST_DEATH_QUEUE
-from raftmq.core.records.seals import Seals
 from raftmq.errors import PreconditionFailed
 from tests.protocols.amqp.client import Client, until
 from tests.protocols.sqs.speaker import redrive

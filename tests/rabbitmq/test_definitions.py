@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.commands.rabbitmq.definitions import Definitions, parse, read
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.input.line_splitter import RowError
 from tests.rabbitmq.exports import SHOP
 

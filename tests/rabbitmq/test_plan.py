@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raftmq.cli.commands.rabbitmq.amqp_consumer import Address
 from raftmq.cli.commands.rabbitmq.definitions import Definitions
 from raftmq.cli.commands.rabbitmq.plan import Plan, Remarks, plan_of
-from raftmq.cli.commands.rabbitmq.source import Address
 from tests.rabbitmq.exports import SHOP, Part, binding, exchange, policy, queue
 
 QUORUM = {"x-queue-type": "quorum"}

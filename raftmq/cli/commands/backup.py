@@ -15,14 +15,14 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, Target, client_command
 
 if TYPE_CHECKING:
     from raftmq.node.backup.contents import BackupCheck, PartitionCheck
     from raftmq.node.backup.files import Manifest, MissingPartition
     from raftmq.node.backup.job import BackupProgress
-    from raftmq.node.backup.outcomes import Outcomes
+    from raftmq.node.backup.transaction_outcomes import Outcomes
 
 COLUMNS = ("#group", "topic", "#partition", "offsets", "#bytes", "state")
 
@@ -60,7 +60,7 @@ async def backup(
         from raftmq.node.backup.contents import open_backup
         from raftmq.node.backup.job import BackupJob
         from raftmq.node.backup.offline import opened
-        from raftmq.node.backup.outcomes import Outcomes, resolve
+        from raftmq.node.backup.transaction_outcomes import Outcomes, resolve
 
         began = time.monotonic()
 
@@ -144,7 +144,7 @@ def command_errors() -> Iterator[None]:
 def verify(directory: Path, *, as_json: bool) -> None:
     """Check a backup, as ``raftmq verify`` does a data directory. Raises CommandError, typer.Exit."""
     from raftmq.node.backup.contents import check, open_backup
-    from raftmq.node.backup.outcomes import Outcomes, resolve
+    from raftmq.node.backup.transaction_outcomes import Outcomes, resolve
 
     with command_errors(), output.notices.status(escape(f"reading {directory}")) as status:
         checked = check(directory, lambda done: status.update(escape(f"reading {directory}: {output.size(done)}")))

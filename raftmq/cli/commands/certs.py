@@ -12,7 +12,7 @@ import typer
 
 from raftmq.cli import output
 from raftmq.cli.durations import duration_option
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
 from raftmq.common.tls.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority
 from raftmq.common.tls.certificates import Certificate, parse

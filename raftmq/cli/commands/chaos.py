@@ -21,14 +21,14 @@ from rich.text import Text
 
 from raftmq.cli import output
 from raftmq.cli.durations import duration_option
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, edge, run
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.config import load as load_config
 from raftmq.testing.chaos import engine, experiment, template, verdict
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError
-from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.report import junit, page, summary
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
 

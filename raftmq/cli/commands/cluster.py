@@ -10,7 +10,7 @@ import typer
 
 from raftmq.cli import output, status
 from raftmq.cli.commands import operations
-from raftmq.cli.exits import ExitCode
+from raftmq.cli.exit_codes import ExitCode
 from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client import Client
 from raftmq.client.types import ClusterNodeDescription

@@ -9,7 +9,7 @@ import typer
 from rich.markup import escape
 
 from raftmq.cli import output
-from raftmq.cli.exits import ExitCode
+from raftmq.cli.exit_codes import ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, JsonOption, edge
 from raftmq.config import CONFIG_VARIABLE, dump, load
 from raftmq.config.checking import Finding, Severity, check

@@ -17,9 +17,9 @@ import typer
 
 from raftmq.cli import output
 from raftmq.cli.input.rows import separator_of
-from raftmq.cli.piping import write_taken
-from raftmq.cli.positions import Position, check_reached, explain_out_of_range, now_of, start_of
+from raftmq.cli.offset_options import Position, check_reached, explain_out_of_range, now_of, start_of
 from raftmq.cli.runtime import PartitionsOption, RetryNotifier, Target, client_command, while_read
+from raftmq.cli.stdout_pipe import write_taken
 from raftmq.client import Client, ConsumedRecord, Consumer, GroupConsumer
 from raftmq.client._consume.commits import CommitMode
 from raftmq.client.groups import AssignorName, GroupOptions

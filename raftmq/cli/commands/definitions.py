@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.core.metadata.features import NEW_CLUSTER

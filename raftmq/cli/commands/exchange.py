@@ -10,7 +10,7 @@ import typer
 
 from raftmq.cli import output
 from raftmq.cli.amqp_queues import compared_value
-from raftmq.cli.exits import CommandError, explain
+from raftmq.cli.exit_codes import CommandError, explain
 from raftmq.cli.input.options import HeaderOption, parse_headers
 from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client.exchanges import (

@@ -12,7 +12,7 @@ from rich.text import Text
 
 from raftmq.cli import output
 from raftmq.cli.amqp_queues import topic_of
-from raftmq.cli.exits import ExitCode
+from raftmq.cli.exit_codes import ExitCode
 from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client.monitoring import Explanation, Monitoring, RecordTrace
 

@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli import listeners, output
+from raftmq.cli import output, port_owners
 from raftmq.cli.commands import certs
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, edge
 from raftmq.config import Address, ClusterConfig, ConfigError, parse
 from raftmq.config.certificates import CertificateDirectory, make
@@ -140,7 +140,7 @@ def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
     if layout.is_local:
         output.notice(f"wrote {file}: {count} on this machine. Next: raftmq up{option}")
         addresses = [address for node in made.nodes for address in made.node(node.id).binds]
-        if taken := [address for address in addresses if listeners.obstacle(address)]:
+        if taken := [address for address in addresses if port_owners.obstacle(address)]:
             output.notice(f"something listens at {taken[0]} already: end it, or choose other ports with --first-port")
         if layout.tls:
             output.notice(PROGRAMS)

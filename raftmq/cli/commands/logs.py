@@ -13,7 +13,7 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, run, while_read
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.config import load

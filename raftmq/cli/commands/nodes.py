@@ -18,7 +18,7 @@ import raftmq
 from raftmq.cli import output, status
 from raftmq.cli.commands import init
 from raftmq.cli.commands.cluster import take_snapshot
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, certificates, edge, run
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 import typer
 
 from raftmq.cli import output, plans
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, Target, Work, YesOption, client_command, confirm, run
 from raftmq.cli.times import span
 from raftmq.client import Client

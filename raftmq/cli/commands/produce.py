@@ -14,11 +14,11 @@ import typer
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from raftmq.cli import output
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input import lines, options
 from raftmq.cli.input.line_splitter import RowError
 from raftmq.cli.input.rows import Input, InputFormat, Row, separator_of
-from raftmq.cli.positions import OffsetRanges
+from raftmq.cli.offset_options import OffsetRanges
 from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, TopicArgument, client_command
 from raftmq.client import Acks, Client, NewRecord, Producer, RecordReceipt
 from raftmq.errors import OverflowDropped, RaftmqError

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import edge
 
 DESCRIPTOR_SET = "raftmq.binpb"

@@ -18,7 +18,7 @@ from raftmq.cli.durations import duration_option
 from raftmq.cli.input import lines, options
 from raftmq.cli.input.line_splitter import ReadOptions, bytes_of
 from raftmq.cli.input.rows import separator_of, split
-from raftmq.cli.positions import OffsetRanges
+from raftmq.cli.offset_options import OffsetRanges
 from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, client_command
 from raftmq.client import Acks, Client, NewRecord, Published
 

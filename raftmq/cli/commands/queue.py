@@ -27,8 +27,8 @@ from raftmq.cli.commands.queue_messages import (
 )
 from raftmq.cli.commands.queue_move_back import move_back
 from raftmq.cli.durations import duration_option
-from raftmq.cli.exits import CommandError, ExitCode
-from raftmq.cli.positions import check_reached, now_of, start_of
+from raftmq.cli.exit_codes import CommandError, ExitCode
+from raftmq.cli.offset_options import check_reached, now_of, start_of
 from raftmq.cli.runtime import (
     GroupArgument,
     JsonOption,

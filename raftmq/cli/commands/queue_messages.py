@@ -21,7 +21,7 @@ from raftmq.cli import output
 from raftmq.cli.amqp_queues import envelope_field, envelope_in, topic_of
 from raftmq.cli.commands.consume import bytes_field, json_line
 from raftmq.cli.durations import duration_option
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.line_splitter import bytes_of
 from raftmq.cli.runtime import (
     LOOK_UP_S,

@@ -13,7 +13,7 @@ from rich.markup import escape
 
 from raftmq.cli import output
 from raftmq.cli.commands.backup import command_errors, missing_lines, transaction_lines, transactions_document, when
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
 from raftmq.cli.times import span
 from raftmq.common.ids import NodeId
@@ -21,7 +21,7 @@ from raftmq.config import ClusterConfig, load
 
 if TYPE_CHECKING:
     from raftmq.node.backup.contents import Backup
-    from raftmq.node.backup.planning import RestorePlan
+    from raftmq.node.backup.restore_plan import RestorePlan
     from raftmq.node.backup.restoring import RestoredNode
 
 

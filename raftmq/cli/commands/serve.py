@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli import serving
+from raftmq.cli import run_node
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, fail
 from raftmq.config.source import NODE_VARIABLE
 
@@ -51,7 +51,7 @@ def serve(
     if dev and config != DEFAULT_CONFIG:
         raise typer.BadParameter("a development node reads no file; change its keys with --set", param_hint="--config")
     try:
-        exit_status = serving.run(node, None if dev else config, overrides or ())
+        exit_status = run_node.run(node, None if dev else config, overrides or ())
     except Exception as error:  # noqa: BLE001  every error gets a message and an exit code
         fail(error)
     raise typer.Exit(exit_status)

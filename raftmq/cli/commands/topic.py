@@ -14,7 +14,7 @@ from raftmq.cli import output, status
 from raftmq.cli.commands.apply import offer
 from raftmq.cli.commands.cluster import take_snapshot
 from raftmq.cli.commands.consume import json_line
-from raftmq.cli.positions import check_reached, now_of, start_of
+from raftmq.cli.offset_options import check_reached, now_of, start_of
 from raftmq.cli.runtime import (
     JsonOption,
     PartitionsOption,

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output, times
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, Target, Work, client_command
 from raftmq.client._net.login import read_password
 from raftmq.client.access_rules import AccessKey

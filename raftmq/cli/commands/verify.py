@@ -10,7 +10,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, edge
 
 if TYPE_CHECKING:

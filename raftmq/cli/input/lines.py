@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from raftmq.cli import output
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.line_splitter import Lines, Note, ReadOptions, RowError, check_utf8
 
 STDIN = Path("-")

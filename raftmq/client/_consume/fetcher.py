@@ -18,7 +18,7 @@ from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read, past_quotas
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, Isolation, make_rows, record_class
 from raftmq.core.records.batch import FLAG_CONTROL
-from raftmq.core.records.columns import decode_columns
+from raftmq.core.records.column_decoder import decode_columns
 from raftmq.core.records.entry import crc32c
 from raftmq.errors import (
     CorruptBatch,

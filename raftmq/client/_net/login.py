@@ -211,7 +211,7 @@ async def by_password(user: str, password: str, call: LoginCall) -> access_pb2.S
 
 async def by_certificate(pems: Pems, call: LoginCall) -> access_pb2.Session:
     """Log in with the client certificate, for listeners whose TLS handshake does not request it."""
-    from raftmq.common.auth.assertions import make_assertion  # slow to import, and seldom needed
+    from raftmq.common.auth.certificate_login import make_assertion  # slow to import, and seldom needed
 
     await call.write(access_pb2.LoginRequest(mechanism=BY_CERTIFICATE))
     challenge = (await _read_response(call)).data.decode()

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from raftmq.client.types import Acks, BatchReceipt, Compression, RecordReceipt, make_rows
 from raftmq.core.records.batch import COUNT_MAX, FLAG_TRANSACTIONAL, decode_records, seal_batch
-from raftmq.core.records.wire import encode_records
+from raftmq.core.records.protobuf_wire import encode_records
 from raftmq.errors import InvalidArgument, MessageTooLarge, Outcome, RaftmqError, Unavailable
 from raftmq.v1 import types_pb2
 

@@ -13,7 +13,7 @@ from raftmq.client._net.router import ClusterClock
 from raftmq.client._produce.accumulator import EncodedRecords
 from raftmq.client.types import Acks, Headers, NewRecord
 from raftmq.core.records.batch import PRIORITY_MAX, TIMESTAMP_MAX_MS, check_records, check_schedule, plain_records
-from raftmq.core.records.wire import encode_headers, encode_record, encode_records, encode_with_headers
+from raftmq.core.records.protobuf_wire import encode_headers, encode_record, encode_records, encode_with_headers
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import types_pb2
 

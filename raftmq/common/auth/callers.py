@@ -27,7 +27,7 @@ class CallerKind(Enum):
     UNNAMED = "unnamed"
     """A client that was admitted by certificate or by another node, but has no valid user name."""
     ANONYMOUS = "anonymous"
-    """An unauthenticated client. See ``raftmq.node.broker.security.admission``."""
+    """An unauthenticated client. See ``raftmq.node.broker.security.authentication_policy``."""
 
 
 @frozen

@@ -10,8 +10,8 @@ from enum import Enum
 from statistics import median_low
 
 from raftmq.common.frozen import frozen
-from raftmq.common.health.encryption import before_permissions, commands, missing_rules, with_commands
-from raftmq.common.health.joining import Survey
+from raftmq.common.health.merge_reports import Survey
+from raftmq.common.health.tls_migration import before_permissions, commands, missing_rules, with_commands
 from raftmq.common.health.types import (
     ClusterDescription,
     ClusterNodeDescription,

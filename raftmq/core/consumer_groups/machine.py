@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from raftmq.common.ids import LogIndex, ProducerId, WallMs
-from raftmq.core.consumer_groups import commands, rows
+from raftmq.core.consumer_groups import commands, stored_state
 from raftmq.core.consumer_groups.commands import Change
 from raftmq.core.consumer_groups.group import ConsumerGroup
-from raftmq.core.consumer_groups.pending import EXPIRY_MS, ProducerEpoch
+from raftmq.core.consumer_groups.pending_offsets import EXPIRY_MS, ProducerEpoch
 from raftmq.core.consumer_groups.types import TopicMetadata, TopicPartition
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.entry import LogEntry
@@ -54,7 +54,7 @@ class GroupsMachine(StateMachine):
         producers: list[tuple[bytes, bytes]] = []
         for kind, key, value in stored:
             if kind is StateKind.CONSUMER_GROUP:
-                group = rows.decode_group(key, value)
+                group = stored_state.decode_group(key, value)
                 self.groups[group.name] = group
             elif kind is StateKind.COMMITTED_OFFSET:
                 offsets.append((key, value))
@@ -69,15 +69,15 @@ class GroupsMachine(StateMachine):
         rest = offsets or producers
         assert self.applied_index > 0 or not (self.groups or rest), "consumer groups without an applied row"
         for key, value in offsets:
-            name, partition = rows.decode_offset_key(key)
-            self.groups[name].offsets[partition] = rows.decode_offset(value)
+            name, partition = stored_state.decode_offset_key(key)
+            self.groups[name].offsets[partition] = stored_state.decode_offset(value)
         self._restore_producers(producers)
 
     def _restore_producers(self, stored: Iterable[tuple[bytes, bytes]]) -> None:
         found: list[tuple[int, tuple[str, ProducerId], ProducerEpoch]] = []
         for key, value in stored:
-            name, producer_id = rows.decode_producer_key(key)
-            producer, offsets = rows.decode_producer(value)
+            name, producer_id = stored_state.decode_producer_key(key)
+            producer, offsets = stored_state.decode_producer(value)
             found.append((producer.log_tick, (name, producer_id), producer))
             for partition, position in offsets:
                 self.groups[name].pending.put(producer_id, partition, position)
@@ -93,17 +93,17 @@ class GroupsMachine(StateMachine):
         taken: list[StateRow] = [self._applied_row()]
         for name in sorted(self._dirty):
             group = self.groups.get(name)
-            value = None if group is None else rows.encode_group(group)
-            taken.append((StateKind.CONSUMER_GROUP, rows.group_key(name), value))
+            value = None if group is None else stored_state.encode_group(group)
+            taken.append((StateKind.CONSUMER_GROUP, stored_state.group_key(name), value))
         offsets: list[StateRow] = []
         for name, partition in self._dirty_offsets:
             group = self.groups.get(name)
             committed = None if group is None else group.offsets.get(partition)
-            value = None if committed is None else rows.encode_offset(committed)
-            offsets.append((StateKind.COMMITTED_OFFSET, rows.offset_key(name, partition), value))
+            value = None if committed is None else stored_state.encode_offset(committed)
+            offsets.append((StateKind.COMMITTED_OFFSET, stored_state.offset_key(name, partition), value))
         taken += sorted(offsets, key=lambda row: row[1])
         producers: list[StateRow] = [
-            (StateKind.PENDING_OFFSETS, rows.producer_key(*known), self._encode_producer(known))
+            (StateKind.PENDING_OFFSETS, stored_state.producer_key(*known), self._encode_producer(known))
             for known in self._dirty_producers
         ]
         taken += sorted(producers, key=lambda row: row[1])
@@ -117,20 +117,22 @@ class GroupsMachine(StateMachine):
         producer, group = self.producers.get(known), self.groups.get(known[0])
         if producer is None:
             return None
-        return rows.encode_producer(producer, {} if group is None else group.pending.of(known[1]))
+        return stored_state.encode_producer(producer, {} if group is None else group.pending.of(known[1]))
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
         """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
-        groups = sorted((rows.group_key(name), group) for name, group in self.groups.items())
+        groups = sorted((stored_state.group_key(name), group) for name, group in self.groups.items())
         offsets = [
-            (rows.offset_key(name, partition), rows.encode_offset(committed))
+            (stored_state.offset_key(name, partition), stored_state.encode_offset(committed))
             for name, group in self.groups.items()
             for partition, committed in group.offsets.items()
         ]
-        producers = [(rows.producer_key(*known), self._encode_producer(known) or b"") for known in self.producers]
+        producers = [
+            (stored_state.producer_key(*known), self._encode_producer(known) or b"") for known in self.producers
+        ]
         return [
             self._applied_row(),
-            *((StateKind.CONSUMER_GROUP, key, rows.encode_group(group)) for key, group in groups),
+            *((StateKind.CONSUMER_GROUP, key, stored_state.encode_group(group)) for key, group in groups),
             *((StateKind.COMMITTED_OFFSET, key, value) for key, value in sorted(offsets)),
             *((StateKind.PENDING_OFFSETS, key, value) for key, value in sorted(producers)),
         ]

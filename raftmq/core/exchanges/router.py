@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from raftmq.common.frozen import frozen
 from raftmq.core.exchanges.matching import Matcher
 from raftmq.core.metadata.exchanges import SNS, Binding, ExchangeRecord
-from raftmq.core.metadata.maps import differences
+from raftmq.core.metadata.immutable_maps import differences
 from raftmq.errors import PreconditionFailed, UnknownExchange
 
 NAME_SHOWN = 100

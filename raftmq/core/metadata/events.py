@@ -17,7 +17,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.common.schema import Schema
-from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeEvent
 from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupSet
 from raftmq.core.metadata.quota import QuotaEvent

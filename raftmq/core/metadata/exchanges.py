@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftmq.common.auth.rules import is_own
 from raftmq.common.frozen import frozen
 from raftmq.core.metadata.checks import check_name, fits, present
-from raftmq.core.metadata.maps import SharedMap, with_changes, without
+from raftmq.core.metadata.immutable_maps import SharedMap, with_changes, without
 from raftmq.errors import (
     AlreadyExists,
     InvalidArgument,

@@ -21,7 +21,7 @@ from typing import Any
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import NodeId, ReplicaId
-from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.events import ClusterVersionRaised, Event, PartitionsAdded, TopicAltered, TopicCreated
 from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, ExchangeEvent, ExchangeRelabelled
 from raftmq.core.metadata.image import MetadataImage

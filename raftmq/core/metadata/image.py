@@ -15,7 +15,7 @@ from raftmq.common.auth.rules import Rules, all_rules, with_rules
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
 from raftmq.core.metadata import events
-from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.checks import fits, present
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.exchanges import (
@@ -26,7 +26,7 @@ from raftmq.core.metadata.exchanges import (
     replay_exchange,
     without_ways_to,
 )
-from raftmq.core.metadata.maps import SharedMap, differences, with_changes, without
+from raftmq.core.metadata.immutable_maps import SharedMap, differences, with_changes, without
 from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
 from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user

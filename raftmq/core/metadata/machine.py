@@ -1,8 +1,8 @@
 """The state machine of the controller's group. It applies the committed log of group 0 to the metadata image.
 
-From cluster version 13 on, the image is stored as rows (``rows.py``) and the log is truncated, so a node starts from
-the rows. Before that version nothing is stored and the whole log is kept, because a node may still be downgraded to a
-release that replays the log from its first entry.
+From cluster version 13 on, the image is stored as rows (``snapshot_codec.py``) and the log is truncated, so a node
+starts from the rows. Before that version nothing is stored and the whole log is kept, because a node may still be
+downgraded to a release that replays the log from its first entry.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftmq.common.ids import LogIndex, WallMs
-from raftmq.core.metadata import events, rows
+from raftmq.core.metadata import events, snapshot_codec
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.features import METADATA_SNAPSHOTS
 from raftmq.core.metadata.image import MetadataImage
@@ -43,7 +43,7 @@ class MetadataMachine(StateMachine):
             return
         if any(kind is not StateKind.METADATA for kind, _, _ in found):
             raise ValueError("the metadata has a row that belongs to another kind of group")
-        self.image, applied = rows.decode((key, value) for _, key, value in found)
+        self.image, applied = snapshot_codec.decode((key, value) for _, key, value in found)
         self.applied_index, self.raft_start = LogIndex(applied.applied_index), LogIndex(applied.raft_start)
         self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)
         self._stored_image, self._stored_index = self.image, self.applied_index
@@ -78,11 +78,11 @@ class MetadataMachine(StateMachine):
         self._stored_image, self._stored_index = self.image, self.applied_index
         return [(StateKind.METADATA, key, value) for key, value in changes]
 
-    def _changes_since(self, before: MetadataImage) -> list[rows.Change]:
+    def _changes_since(self, before: MetadataImage) -> list[snapshot_codec.Change]:
         applied = storage_pb2.AppliedRow(
             applied_index=self.applied_index, log_tick=self.log_tick, wall_ms=self.wall_ms, raft_start=self.raft_start
         )
-        return [rows.header(self.image, applied), *sorted(rows.changes(before, self.image).items())]
+        return [snapshot_codec.header(self.image, applied), *sorted(snapshot_codec.changes(before, self.image).items())]
 
     def _replay(self, entry: LogEntry) -> list[Event]:
         """Replay all events of an entry, or none of them if one fails."""

@@ -17,7 +17,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata.checks import check_name, fits, present
 from raftmq.core.metadata.exchanges import check_routing_key
-from raftmq.core.metadata.maps import with_changes, without
+from raftmq.core.metadata.immutable_maps import with_changes, without
 from raftmq.errors import (
     InvalidArgument,
     PreconditionFailed,

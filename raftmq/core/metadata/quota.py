@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from raftmq.common.frozen import frozen
-from raftmq.core.metadata.maps import with_changes, without
+from raftmq.core.metadata.immutable_maps import with_changes, without
 from raftmq.errors import InvalidArgument, NotFound, PreconditionFailed
 
 if TYPE_CHECKING:

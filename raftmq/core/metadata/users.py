@@ -2,7 +2,7 @@
 
 The metadata holds verifiers, from which no password can be read, and the secret by which nodes sign sessions. Neither
 appears in a ``repr``, so that no log line, error or trace shows them. They are in the controller's log, and so in
-backups. Of an access key it holds nothing secret: see ``raftmq.common.auth.keys``.
+backups. Of an access key it holds nothing secret: see ``raftmq.common.auth.access_keys``.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from raftmq.common.auth.scram import ITERATIONS_MIN, MECHANISMS, Verifier
 from raftmq.common.frozen import frozen
-from raftmq.core.metadata.maps import with_changes, without
-from raftmq.core.records.seals import Seals
+from raftmq.core.metadata.immutable_maps import with_changes, without
+from raftmq.core.records.header_seals import Seals
 from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PreconditionFailed
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.core import Core
 from raftmq.core.raft.errors import NotLeader
 from raftmq.core.raft.follower import Follower, snapshot_reply
-from raftmq.core.raft.forcing import ForcedReconfiguration
+from raftmq.core.raft.forced_reconfiguration import ForcedReconfiguration
 from raftmq.core.raft.leader import Leader
 from raftmq.core.raft.log_terms import LogTerms
 from raftmq.core.raft.messages import (

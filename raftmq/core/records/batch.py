@@ -27,10 +27,10 @@ from raftmq.core.records import kafka
 from raftmq.core.records.compression import RAW_SIZE_MAX as RAW_SIZE_MAX
 from raftmq.core.records.compression import check_frame, compress, inflate
 from raftmq.core.records.entry import crc32c
-from raftmq.core.records.wire import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
-from raftmq.core.records.wire import HEADER_VALUE_BYTES_MAX as HEADER_VALUE_BYTES_MAX
-from raftmq.core.records.wire import RECORD_HEADERS_MAX as RECORD_HEADERS_MAX
-from raftmq.core.records.wire import check_element_count
+from raftmq.core.records.protobuf_wire import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
+from raftmq.core.records.protobuf_wire import HEADER_VALUE_BYTES_MAX as HEADER_VALUE_BYTES_MAX
+from raftmq.core.records.protobuf_wire import RECORD_HEADERS_MAX as RECORD_HEADERS_MAX
+from raftmq.core.records.protobuf_wire import check_element_count
 from raftmq.errors import CorruptBatch, InvalidArgument, MessageTooLarge
 from raftmq.internal.v1 import columns_pb2
 from raftmq.v1 import types_pb2

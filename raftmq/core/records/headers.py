@@ -6,7 +6,7 @@ import base64
 import json
 from collections.abc import Iterable, Sequence
 
-from raftmq.core.records.wire import HEADER_VALUE_BYTES_MAX
+from raftmq.core.records.protobuf_wire import HEADER_VALUE_BYTES_MAX
 from raftmq.v1 import types_pb2
 
 Header = tuple[str, bytes]

@@ -22,7 +22,7 @@ import zstandard
 
 from raftmq.core.records.compression import RAW_SIZE_MAX
 from raftmq.core.records.entry import crc32c
-from raftmq.core.records.wire import varint
+from raftmq.core.records.protobuf_wire import varint
 from raftmq.errors import CorruptBatch, InvalidArgument
 from raftmq.v1 import types_pb2
 

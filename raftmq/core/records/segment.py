@@ -29,7 +29,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import Offset
 from raftmq.core.records.batch import FLAG_SPARSE
 from raftmq.core.records.entry import crc32c
-from raftmq.core.records.wire import varint
+from raftmq.core.records.protobuf_wire import varint
 from raftmq.internal.v1 import columns_pb2, storage_pb2
 from raftmq.v1 import types_pb2
 

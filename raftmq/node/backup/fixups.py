@@ -21,7 +21,7 @@ from raftmq.core.records.entry import LogEntry, seal
 from raftmq.core.transactions import commands as transactions
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import EPOCH_MAX, State
-from raftmq.node.backup.outcomes import Outcomes
+from raftmq.node.backup.transaction_outcomes import Outcomes
 
 CHANGES_AT_ONCE = 100
 """Maximum number of changes in one log entry of a coordinator."""

@@ -30,8 +30,8 @@ from raftmq.core.records.state import PoisonEntry, TopicKind
 from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.backup import files
+from raftmq.node.backup.consistent_cut import ConsistentCut, Tail
 from raftmq.node.backup.contents import NOT_THERE, MetadataLog, read_state
-from raftmq.node.backup.cut import ConsistentCut, Tail
 from raftmq.node.backup.files import FileEntry, Manifest, MissingPartition, NoBackup, PartFile
 from raftmq.node.backup.offline import DiskSource
 from raftmq.node.interfaces import (

@@ -17,7 +17,7 @@ from raftmq.core.raft.types import SnapshotMeta
 from raftmq.core.records.entry import LogEntry
 from raftmq.core.records.segment import ROW
 from raftmq.errors import UnknownPartition
-from raftmq.node.controller.formation import FORMATION_KEY, Formation
+from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY, Formation
 from raftmq.node.interfaces import ReplicaRow, SnapshotEntries, SnapshotHead, SnapshotSegment, StateKind, StorageRefused
 from raftmq.node.replica.compaction.segment import read_part
 from raftmq.node.replica.snapshots.backup_reader import expect_metadata_entry

@@ -29,9 +29,9 @@ from raftmq.core.records.state import TopicKind
 from raftmq.node.backup.contents import METADATA_GENERATION, Backup, PartitionParts, read_machine, read_tail
 from raftmq.node.backup.files import NoBackup
 from raftmq.node.backup.fixups import LogAppender, adapt
-from raftmq.node.backup.outcomes import resolve
-from raftmq.node.backup.planning import RestorePlan, plan
-from raftmq.node.controller.formation import FORMATION_KEY
+from raftmq.node.backup.restore_plan import RestorePlan, plan
+from raftmq.node.backup.transaction_outcomes import resolve
+from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY
 from raftmq.node.interfaces import (
     PutEntries,
     PutHeld,
@@ -44,11 +44,11 @@ from raftmq.node.interfaces import (
     WriteOp,
 )
 from raftmq.node.replica.log import MEMBERSHIP_VERSION
-from raftmq.node.replica.rows import fresh_row
+from raftmq.node.replica.replica_rows import fresh_row
 from raftmq.node.storage.directory import DATABASE, MARKER
-from raftmq.node.storage.marker import sync_directory
 from raftmq.node.storage.opening import found
 from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.tail_marker import sync_directory
 
 UNFINISHED = "unfinished-restore"
 """The folder inside a data directory that the restore writes to. Nodes refuse to start beside unknown files."""

@@ -23,9 +23,10 @@ from raftmq.node.broker.dispatch.routing import Forwarder
 from raftmq.node.broker.exchanges import ExchangeService, PublishMethod, RoutingCounts
 from raftmq.node.broker.group_admin import GroupAdminService
 from raftmq.node.broker.groups import GroupService
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.activity import Activity
 from raftmq.node.broker.monitoring.dead_letters import DeadLetterMethods
-from raftmq.node.broker.monitoring.searching import SearchMethods
+from raftmq.node.broker.monitoring.record_search import SearchMethods
 from raftmq.node.broker.monitoring.service import MonitoringService
 from raftmq.node.broker.operations import BackupService, OperationService
 from raftmq.node.broker.plans.service import PlanService
@@ -39,7 +40,6 @@ from raftmq.node.broker.queues.settle import SettleMethods
 from raftmq.node.broker.queues.temporary import TemporaryQueueMethod
 from raftmq.node.broker.queues.work import serve_work
 from raftmq.node.broker.transactions import TransactionService
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.controller.operation_driver import Operations
 from raftmq.node.controller.recovery import Recovery
 from raftmq.node.coordinator.coordinator import Coordinator

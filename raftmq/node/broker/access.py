@@ -12,14 +12,14 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from operator import attrgetter
 from typing import Any
 
+from raftmq.common.auth.access_keys import new_key_id, secret_of
 from raftmq.common.auth.authentication import Authenticator, SignedIn
-from raftmq.common.auth.keys import new_key_id, secret_of
 from raftmq.common.auth.rules import EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.auth.sessions import BY_CERTIFICATE, SessionKind
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.common.protobuf import from_message
-from raftmq.core.metadata.access import add_rules, remove_rules
+from raftmq.core.metadata.acls import add_rules, remove_rules
 from raftmq.core.metadata.users import (
     SECRET_BYTES,
     AccessKeyMade,
@@ -35,8 +35,8 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, StreamHandler, Target, by_controller
 from raftmq.node.broker.dispatch.streams import Stream
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authorizer import Authorizer
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.net.profile import current_listener
 from raftmq.v1 import access_pb2, rules_pb2
 
@@ -108,7 +108,7 @@ class AccessService:
         await stream.send(access_pb2.LoginResponse(data=data, session=session))
 
     async def _by_certificate(self, requests: AsyncIterator[Any], stream: Stream) -> tuple[bytes, SignedIn]:
-        from raftmq.common.auth.assertions import check_assertion  # slow to import, and seldom needed
+        from raftmq.common.auth.certificate_login import check_assertion  # slow to import, and seldom needed
 
         authorities = self._authorities()
         if not authorities:

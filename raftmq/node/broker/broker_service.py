@@ -17,15 +17,15 @@ from raftmq.core.partition.producers import ProducerState
 from raftmq.core.records.batch import PRODUCER_EPOCH_MAX, PRODUCER_ID_MAX
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import InvalidArgument, NotLeader, PreconditionFailed
+from raftmq.node.broker.deduplication import ProduceOnce
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, fan_out, is_error, never
 from raftmq.node.broker.dispatch.fields import timestamp_ms
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, StreamHandler, SubRequest, Target
 from raftmq.node.broker.fetch import FetchMethod, subscribe
+from raftmq.node.broker.metadata_view import NOBODY, MetadataView
 from raftmq.node.broker.produce import ProduceMethod, produce_stream
-from raftmq.node.broker.produce_once import ProduceOnce
-from raftmq.node.broker.view import NOBODY, MetadataView
 from raftmq.node.interfaces import Clock
 from raftmq.node.replica.reading import Visibility
 from raftmq.v1 import broker_pb2

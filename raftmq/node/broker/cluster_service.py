@@ -22,9 +22,9 @@ from raftmq.core.raft.types import Role
 from raftmq.errors import InvalidArgument, UnknownNode
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, AtNode, MethodHandler, Target, by_controller
+from raftmq.node.broker.metadata_view import NOBODY, MetadataView, node_info
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.quotas import Quotas
-from raftmq.node.broker.view import NOBODY, MetadataView, node_info
 from raftmq.node.interfaces import DiskLevel, StorageError, Store
 from raftmq.node.replica.leader.backpressure import Backpressure, Full
 from raftmq.node.replica.replica import Replica

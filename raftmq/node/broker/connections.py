@@ -23,11 +23,11 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fields import milliseconds
 from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring import paging
 from raftmq.node.broker.monitoring.activity import Activity
 from raftmq.node.broker.monitoring.all_nodes import AllNodes
 from raftmq.node.broker.monitoring.queue_names import queue_name
-from raftmq.node.broker.view import MetadataView
 from raftmq.v1.connections_pb2 import (
     CloseConnectionRequest,
     CloseConnectionResponse,

@@ -48,8 +48,8 @@ from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, UNKNOWN_NAME_WAIT
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fields import duration_ms, expect_named
 from raftmq.node.broker.dispatch.methods import MethodHandler, by_controller
+from raftmq.node.broker.metadata_view import MetadataView, RoundRobin
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, PRODUCE, TIMEOUT_MAX_MS
-from raftmq.node.broker.view import MetadataView, RoundRobin
 from raftmq.node.controller.decisions import Decide
 from raftmq.node.net.fairness import in_turn
 from raftmq.node.net.interceptor import told

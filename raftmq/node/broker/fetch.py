@@ -31,7 +31,7 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fields import OFFSET_MAX, duration_ms
 from raftmq.node.broker.dispatch.methods import Responders, Target
 from raftmq.node.broker.dispatch.streams import Credit, Stream
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.replica.reading import Visibility
 from raftmq.v1 import broker_pb2, types_pb2

@@ -24,7 +24,7 @@ from raftmq.node.broker.dispatch.fan_out import Answers
 from raftmq.node.broker.dispatch.fields import OFFSET_MAX, timestamp_ms
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest, Target
 from raftmq.node.broker.groups import LIMIT_MS, GroupService, group_name, partitions_of
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.interfaces import Clock
 from raftmq.v1 import broker_pb2, groups_pb2

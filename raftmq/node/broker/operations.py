@@ -14,7 +14,7 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, StreamHandler, Target, by_controller
 from raftmq.node.broker.dispatch.streams import Stream
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.controller.operation_driver import DryRunOperation, Operations
 from raftmq.node.controller.recovery import LostGroup, Recovery
 from raftmq.node.replica.snapshots.backup_reader import LogCopies

@@ -36,7 +36,7 @@ from raftmq.node.broker.dispatch.fan_out import Answers
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest
 from raftmq.node.broker.fetch import FETCH, limits, max_wait_ms
 from raftmq.node.broker.groups import check_poll
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import broker_pb2, groups_pb2
 
 COMMITTED = "/raftmq.v1.Groups/FetchOffsets"

@@ -44,7 +44,7 @@ from raftmq.core.records.batch import (
     partition_for_key,
     plain_records,
 )
-from raftmq.core.records.columns import check_keys
+from raftmq.core.records.column_decoder import check_keys
 from raftmq.core.records.record_ids import check_record_ids, named_batch
 from raftmq.errors import InvalidArgument, NotReady, OutOfOrderSequence, RaftmqError, UnknownProducer, UnknownTopic
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
@@ -54,7 +54,7 @@ from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
 from raftmq.node.broker.dispatch.fields import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.dispatch.methods import FanOut, Respond, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.streams import Stream
-from raftmq.node.broker.view import MetadataView, RoundRobin, positions_by_partition
+from raftmq.node.broker.metadata_view import MetadataView, RoundRobin, positions_by_partition
 from raftmq.node.net.interceptor import told
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, TopicLimits
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2

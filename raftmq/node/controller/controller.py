@@ -38,10 +38,10 @@ from raftmq.internal.v1 import storage_pb2
 from raftmq.node.controller.capacity import Capacity
 from raftmq.node.controller.control_loop import Upgrade
 from raftmq.node.controller.decisions import Decide, Decisions, too_late
+from raftmq.node.controller.metadata_log_truncation import MetadataTruncation
 from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS, ProducerIds
 from raftmq.node.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.node.controller.reconciler import ReplayProgress
-from raftmq.node.controller.truncation import MetadataTruncation
 from raftmq.node.interfaces import Forward
 from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions

@@ -49,7 +49,7 @@ from raftmq.common.protobuf import from_message, to_fields
 from raftmq.config import NodeConfig
 from raftmq.errors import InvalidArgument, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2, storage_pb2
-from raftmq.node.controller.formation import PAUSE_S, Formation, Identify, ask_all
+from raftmq.node.controller.cluster_bootstrap import PAUSE_S, Formation, Identify, ask_all
 from raftmq.node.interfaces import Forward, Frame, PeerInfo, PutNode, StorageError, Store
 from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.reading import complete_future

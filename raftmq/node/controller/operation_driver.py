@@ -23,14 +23,14 @@ from raftmq.core.metadata import operations
 from raftmq.core.metadata.balance import BalancePlan
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.image import MetadataImage, OperationRecord, OperationState, PartitionRecord, is_vacant, taken
-from raftmq.core.metadata.maps import differences
+from raftmq.core.metadata.immutable_maps import differences
 from raftmq.core.metadata.move_estimates import Outlook, moves_of, outlook
 from raftmq.core.raft.types import Membership
 from raftmq.errors import NotLeader, PreconditionFailed, RaftmqError, UnknownOperation
 from raftmq.node.controller.balancing import Balancer
+from raftmq.node.controller.cluster_bootstrap import Identify, question
 from raftmq.node.controller.control_loop import MetadataGroup
 from raftmq.node.controller.controller import Controller
-from raftmq.node.controller.formation import Identify, question
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.interfaces import Clock

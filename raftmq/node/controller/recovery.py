@@ -28,14 +28,14 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Repli
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.core.metadata.image import taken
 from raftmq.core.metadata.operations import give_up, is_given_up
-from raftmq.core.raft.forcing import next_era
+from raftmq.core.raft.forced_reconfiguration import next_era
 from raftmq.core.raft.membership import halves, majority
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.membership import membership_from_proto, membership_to_proto
 from raftmq.errors import NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2
+from raftmq.node.controller.cluster_bootstrap import Identify, ask_all, question
 from raftmq.node.controller.controller import Controller
-from raftmq.node.controller.formation import Identify, ask_all, question
 from raftmq.node.interfaces import Clock, Forward, PeerInfo
 from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions

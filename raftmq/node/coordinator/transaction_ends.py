@@ -25,7 +25,7 @@ from raftmq.core.transactions.transaction import End
 from raftmq.errors import InvalidArgument, NotLeader, RaftmqError
 from raftmq.internal.v1 import transactions_pb2
 from raftmq.node.coordinator.coordinator import Coordinator
-from raftmq.node.coordinator.positions import Metadata
+from raftmq.node.coordinator.offset_polling import Metadata
 from raftmq.node.interfaces import Forward
 from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.leader.transactions import TransactionEnd

@@ -1,7 +1,7 @@
 """A client port that asyncio serves instead of gRPC. It speaks TLS, plain text, or both during a migration to TLS.
 
 All such ports are created here, and ask for the same client certificate as the gRPC port. Which clients may then make
-calls is decided in ``raftmq.node.broker.security.admission``.
+calls is decided in ``raftmq.node.broker.security.authentication_policy``.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from raftmq.errors import (
 from raftmq.node.interfaces import Clock, DiskLevel
 from raftmq.node.replica.leader.append import Ack, AppendRequest, Done, PendingAppend
 from raftmq.node.replica.leader.backpressure import Backpressure, PartitionOf
-from raftmq.node.replica.leader.depth import RETRY_AFTER_MS
+from raftmq.node.replica.leader.depth_limits import RETRY_AFTER_MS
 from raftmq.node.replica.leader.partition_leader import OVERLOAD_RETRY_MS, PartitionLeader
 from raftmq.node.replica.leader.transactions import Enlistment, TransactionEnd
 from raftmq.node.replica.log import Proposal
@@ -34,7 +34,7 @@ from raftmq.node.replica.log_maintenance import trim_draft
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.reading import OffsetBounds, PartitionReader, complete_future, until_serving
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.resources import LOOK_EVERY_MS, MemoryBudget
+from raftmq.node.replica.resource_limits import LOOK_EVERY_MS, MemoryBudget
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.settings import Overflow
 

@@ -45,7 +45,7 @@ from raftmq.errors import PreconditionFailed
 from raftmq.node.interfaces import WriteOp
 from raftmq.node.replica.clock_checkpoints import is_checkpoint_due, tick_draft
 from raftmq.node.replica.compaction.policy import Compaction, Compactor
-from raftmq.node.replica.leader.depth import ConsumedPositions, Overflows
+from raftmq.node.replica.leader.depth_limits import ConsumedPositions, Overflows
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import EntryCacheBudget, Extents, Proposal
 from raftmq.node.replica.replica import Replica

@@ -43,9 +43,9 @@ from raftmq.node.replica.liveness.leadership import Barriers, ElectionLimiter, L
 from raftmq.node.replica.log_maintenance import LogMaintenance
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener, ReplicaRebuilder, ReplicaTombstones
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.resources import accepts_message
+from raftmq.node.replica.replica_rows import fresh_row, next_generation, not_installing_row
+from raftmq.node.replica.resource_limits import accepts_message
 from raftmq.node.replica.rounds import LinkFlowControl, ReadOrder, ReadResult, Round, RoundOutput
-from raftmq.node.replica.rows import fresh_row, next_generation, not_installing_row
 from raftmq.node.replica.snapshots.install import SnapshotInstaller
 
 AT_ONCE = 200

@@ -25,7 +25,7 @@ from raftmq.node.interfaces import Anchor, PutNode, ReplicaRow, StateKind, Stora
 from raftmq.node.replica.compaction.segment import read_segment
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.rows import may_rebuild, rebuilt_row
+from raftmq.node.replica.replica_rows import may_rebuild, rebuilt_row
 
 if TYPE_CHECKING:
     from raftmq.node.replica.manager import ReplicaManager

@@ -44,9 +44,7 @@ from raftmq.node.interfaces import (
 )
 from raftmq.node.replica.compaction.cleaner import CompactionState
 from raftmq.node.replica.log import EntryCache, Extents, LogEnd, Proposal
-from raftmq.node.replica.replication import ReadBack, Replication
-from raftmq.node.replica.rounds import PersistMark, ReadOrder, RoundOutput
-from raftmq.node.replica.rows import (
+from raftmq.node.replica.replica_rows import (
     drop_damaged,
     installed_row,
     installing_row,
@@ -54,6 +52,8 @@ from raftmq.node.replica.rows import (
     row_after_ready,
     trimmed_row,
 )
+from raftmq.node.replica.replication import ReadBack, Replication
+from raftmq.node.replica.rounds import PersistMark, ReadOrder, RoundOutput
 
 if TYPE_CHECKING:
     from raftmq.node.replica.compaction.segment import Slice

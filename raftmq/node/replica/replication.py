@@ -12,7 +12,7 @@ from raftmq.core.records.entry import CorruptEntry, LogEntry
 from raftmq.core.records.membership import decode_membership
 from raftmq.node.interfaces import Channel, GroupMessage
 from raftmq.node.replica.log import EntryCache
-from raftmq.node.replica.resources import needs_room
+from raftmq.node.replica.resource_limits import needs_room
 from raftmq.node.replica.rounds import ReadOrder, RoundOutput
 
 READ_BYTES = 256 * 1024

@@ -35,8 +35,8 @@ from rocksdict import AccessType, Cache, ColumnFamily, Rdict, RdictIter, ReadOpt
 from raftmq.node.interfaces import StorageError, StorageExhausted, StorageStalled
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.options import Tuning, database_options, family_options, forced, write_options
-from raftmq.node.storage.pace import Pace
-from raftmq.node.storage.shortage import check_room, storage_error
+from raftmq.node.storage.resource_exhaustion import check_room, storage_error
+from raftmq.node.storage.write_throttling import Pace
 
 _OF_THE_BINDING = "rocksdict-config.json"
 

@@ -25,8 +25,8 @@ import structlog
 
 from raftmq.common.auth import audit
 from raftmq.node.interfaces import StorageRefused
-from raftmq.node.storage.marker import sync_directory
-from raftmq.node.storage.shortage import is_shortage, storage_error
+from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
+from raftmq.node.storage.tail_marker import sync_directory
 
 MARKER = "marker"
 DATABASE = "db"

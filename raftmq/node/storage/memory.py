@@ -37,11 +37,11 @@ from raftmq.node.interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.storage.checks import checked, decode_entry
+from raftmq.node.storage.integrity_checks import checked, decode_entry
 from raftmq.node.storage.keys import node_key
-from raftmq.node.storage.marker import MarkerRecord
 from raftmq.node.storage.rows import DiskIdentity
 from raftmq.node.storage.suspect_disks import first_mark, loss, next_boot, suspect
+from raftmq.node.storage.tail_marker import MarkerRecord
 
 
 @dataclass(slots=True)

@@ -24,7 +24,6 @@ from raftmq.node.interfaces import ReplicaRow, StorageError, StorageRefused
 from raftmq.node.storage.database import Database
 from raftmq.node.storage.directory import DataDirectory
 from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key, key_group
-from raftmq.node.storage.marker import Marker, MarkerLost, MarkerRecord, read_marker
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rows import (
     DiskIdentity,
@@ -35,6 +34,7 @@ from raftmq.node.storage.rows import (
     encode_replica,
 )
 from raftmq.node.storage.suspect_disks import first_mark, loss, next_boot, suspect
+from raftmq.node.storage.tail_marker import Marker, MarkerLost, MarkerRecord, read_marker
 
 FOUNDING = MarkerRecord(BootCount(0), 0, Term(0), 0)
 """The mark of a directory whose first open has not completed."""

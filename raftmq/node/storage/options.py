@@ -16,7 +16,7 @@ from rocksdict import (
 )
 
 from raftmq.common.frozen import frozen
-from raftmq.node.storage import descriptors
+from raftmq.node.storage import file_descriptors
 from raftmq.node.storage.keys import Family
 
 MIB = 1 << 20
@@ -67,7 +67,7 @@ def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Op
     options.create_missing_column_families(create)
     options.set_max_total_wal_size(tuning.wal_total)
     # By default no file is ever closed again, and there are some 15 to 30 for each GB. RocksDB deducts ten for itself.
-    options.set_max_open_files(descriptors.for_store(descriptors.limit()) + 10)
+    options.set_max_open_files(file_descriptors.for_store(file_descriptors.limit()) + 10)
     # This is RocksDB's info log, not the write-ahead log.
     options.set_keep_log_file_num(4)
     options.set_max_log_file_size(8 * MIB)

@@ -9,8 +9,8 @@ from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.entry import LogEntry, crc32c
 from raftmq.node.interfaces import BatchRow, StateKind, StorageError
 from raftmq.node.storage.bounded_scan import bounded_scan
-from raftmq.node.storage.checks import checked, decode_entry, is_data_row
 from raftmq.node.storage.database import Cursor, Database
+from raftmq.node.storage.integrity_checks import checked, decode_entry, is_data_row
 from raftmq.node.storage.keys import (
     TIME_BUCKET_MS,
     Family,

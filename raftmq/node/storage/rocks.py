@@ -19,14 +19,14 @@ from raftmq.node.interfaces import (
     StoreIdentity,
     WriteOp,
 )
-from raftmq.node.storage.changes import BatchBuilder, Tails
 from raftmq.node.storage.directory import DataDirectory
 from raftmq.node.storage.keys import REPLICA_FAMILIES, Family, node_key
-from raftmq.node.storage.marker import MarkerRecord
 from raftmq.node.storage.opening import OpenedDirectory, open_disk, read_replicas, suspect_all
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.reading import StoredLogs
-from raftmq.node.storage.shortage import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
+from raftmq.node.storage.resource_exhaustion import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
+from raftmq.node.storage.tail_marker import MarkerRecord
+from raftmq.node.storage.write_batch import BatchBuilder, Tails
 
 SETTLE_EVERY_S = 0.05
 """How far the durable marker may lag behind the log under load. When idle, the driver calls ``settle``."""

@@ -25,8 +25,8 @@ from raftmq.common.ids import BootCount, GroupId, Term
 from raftmq.core.raft.types import HardState
 from raftmq.node.interfaces import LostTail, ReplicaRow
 from raftmq.node.storage.keys import GENERATION_MAX
-from raftmq.node.storage.marker import MarkerRecord
 from raftmq.node.storage.rows import DiskIdentity
+from raftmq.node.storage.tail_marker import MarkerRecord
 
 UNKNOWN_GROUP = GroupId(GENERATION_MAX)
 """Means that any group may have been lost, because the marker that would bound them is lost too."""

@@ -32,10 +32,10 @@ from raftmq.node.storage.keys import (
     key_group,
     value_number,
 )
-from raftmq.node.storage.marker import SLOT_BYTES, MarkerLost, decode_mark, read_marker
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rows import DiskIdentity, UnknownFormat, decode_identity, decode_replica
 from raftmq.node.storage.suspect_disks import loss
+from raftmq.node.storage.tail_marker import SLOT_BYTES, MarkerLost, decode_mark, read_marker
 from raftmq.node.storage.verify_log import LogReport, check_replica
 
 

@@ -12,7 +12,7 @@ from raftmq.protocols.amqp.consuming import ChannelSubscriber, Consumer
 from raftmq.protocols.amqp.declarations import GROUP
 from raftmq.protocols.amqp.fields import Table
 from raftmq.protocols.amqp.queue import Queue
-from raftmq.protocols.amqp.queues import redacted
+from raftmq.protocols.amqp.queue_registry import redacted
 
 
 class AmqpActivity(TransportActivity):

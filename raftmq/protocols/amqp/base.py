@@ -14,7 +14,7 @@ from typing import Any
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.protocols.amqp import methods
 from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.flow import FlowControl
+from raftmq.protocols.amqp.flow_control import FlowControl
 from raftmq.protocols.amqp.methods import METHOD
 from raftmq.protocols.amqp.session import Session
 from raftmq.protocols.amqp.transient.queue import MemoryQueue

@@ -24,7 +24,7 @@ from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, preconditio
 from raftmq.protocols.amqp.methods import BODY, HEADER, METHOD
 from raftmq.protocols.amqp.publishing import PUBLISH, ChannelPublisher, Waiting
 from raftmq.protocols.amqp.queue import Settlement
-from raftmq.protocols.amqp.queues import REPLIES
+from raftmq.protocols.amqp.queue_registry import REPLIES
 from raftmq.protocols.amqp.session import METHOD_S
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 

@@ -26,7 +26,7 @@ from raftmq.protocols.amqp.base import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.channel import Channel, closing_fields
 from raftmq.protocols.amqp.consuming import UNACKNOWLEDGED_MAX
 from raftmq.protocols.amqp.errors import AmqpError, Code, to_amqp_error
-from raftmq.protocols.amqp.flow import WRITE_BYTES
+from raftmq.protocols.amqp.flow_control import WRITE_BYTES
 from raftmq.protocols.amqp.methods import BODY, FRAME_END, FRAME_HEAD, FRAME_OVERHEAD, HEARTBEAT, METHOD, PROTOCOL
 from raftmq.protocols.amqp.session import METHOD_S, Session
 from raftmq.protocols.amqp.transient.queue import MemoryQueue

@@ -11,14 +11,14 @@ from itertools import groupby, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from raftmq.protocols.amqp import deaths, fields, methods, permissions
+from raftmq.protocols.amqp import fields, methods, permissions, x_death
 from raftmq.protocols.amqp.base import BaseChannel
 from raftmq.protocols.amqp.consumer_timeout import AcknowledgementTimer
 from raftmq.protocols.amqp.declarations import CONSUMER_TIMEOUT, Declaration, consumer_priority, own_name
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
 from raftmq.protocols.amqp.queue import Message, Queue, Settlement
-from raftmq.protocols.amqp.queues import REPLIES
+from raftmq.protocols.amqp.queue_registry import REPLIES
 
 if TYPE_CHECKING:
     from raftmq.protocols.amqp import requests
@@ -234,7 +234,7 @@ class ChannelSubscriber:
         now = self.connection.activity.now()
         for message in messages:
             tag += 1
-            envelope, deliveries = deaths.for_client(message.envelope), message.deliveries
+            envelope, deliveries = x_death.for_client(message.envelope), message.deliveries
             if deliveries and queue.declared.arguments.get("x-queue-type") == "quorum":
                 envelope = envelope.changed(headers={"x-delivery-count": deliveries})
             method = b"".join((head, pack(tag, deliveries > 0), envelope.route, tail))

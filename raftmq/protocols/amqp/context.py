@@ -14,12 +14,12 @@ from raftmq.config import ClusterConfig
 from raftmq.errors import MemoryPressure
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_watch import LeaderWatch
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.interfaces import Forward
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.context import ClientContext
-from raftmq.protocols.grants import Grant
 from raftmq.protocols.log_limiter import LogLimiter
+from raftmq.protocols.privileged_calls import Grant
 
 _log = structlog.get_logger(__name__)
 

@@ -19,14 +19,14 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import UnknownExchange
 from raftmq.node.broker.queues.dead_letters import Carrier, DeadLetter
 from raftmq.protocols.amqp.context import AmqpContext
-from raftmq.protocols.amqp.deaths import REJECTED, closes_cycle, dead_letter_envelope, for_queue
 from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, Declaration, own_name
+from raftmq.protocols.amqp.durable_queues import declared_of
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.queue import Message, Receipt
 from raftmq.protocols.amqp.records import envelope_of
 from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
-from raftmq.protocols.amqp.topics import declared_of
+from raftmq.protocols.amqp.x_death import REJECTED, closes_cycle, dead_letter_envelope, for_queue
 
 _REASONS = {"EXPIRED": "expired", "OVERFLOWED": "maxlen", "TOO_MANY_DELIVERIES": "delivery_limit"}
 """The ``x-death`` reason for each reason of parking. Any other reason counts as "rejected"."""

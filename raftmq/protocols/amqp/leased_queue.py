@@ -22,10 +22,10 @@ from typing import NamedTuple, Protocol, TypeVar
 import structlog
 
 from raftmq.errors import NotFound, QueuePaused, RaftmqError
+from raftmq.protocols.amqp.consumer_selection import Demand, QueueConsumer
 from raftmq.protocols.amqp.context import PAUSE_MAX_S, PAUSE_S, AmqpContext, Progress
 from raftmq.protocols.amqp.declarations import LEASE_MS, Declaration
 from raftmq.protocols.amqp.queue import Message, Queue, Settlement
-from raftmq.protocols.amqp.rotation import Demand, QueueConsumer
 
 _log = structlog.get_logger(__name__)
 

@@ -15,7 +15,7 @@ from raftmq.core.records.headers import LEGACY_AMQP_ENVELOPE, ROUTING_KEY, Heade
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.layout import PROPERTY_HEADERS, Layout, TableLayout, other_properties
+from raftmq.protocols.amqp.properties_header import PROPERTY_HEADERS, Layout, TableLayout, other_properties
 
 
 def legacy_headers(envelope: Envelope) -> list[Header]:

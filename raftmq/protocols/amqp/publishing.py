@@ -11,14 +11,14 @@ from collections import deque
 from collections.abc import Awaitable, Sequence
 
 from raftmq.errors import OverflowDropped, QueueFull, Unavailable, UnknownTopic
-from raftmq.protocols.amqp import deaths, methods, permissions
+from raftmq.protocols.amqp import methods, permissions, x_death
 from raftmq.protocols.amqp.base import BaseChannel
 from raftmq.protocols.amqp.context import PAUSE_S, Progress
 from raftmq.protocols.amqp.declarations import own_name
 from raftmq.protocols.amqp.envelopes import NO_ENVELOPE, Envelope
 from raftmq.protocols.amqp.errors import AmqpError, Code, malformed, precondition_failed, resource_name, to_amqp_error
 from raftmq.protocols.amqp.queue import MESSAGE_BYTES, Receipt
-from raftmq.protocols.amqp.queues import REPLIES
+from raftmq.protocols.amqp.queue_registry import REPLIES
 from raftmq.protocols.amqp.routing import Route
 
 PUBLISH = methods.METHODS["basic.publish"].code
@@ -100,7 +100,7 @@ class ChannelPublisher:
             self._keys, self._allowed_in = keys, -1
         if "BCC" in envelope.headers:
             envelope = envelope.changed(headers={"BCC": None})
-        envelope = deaths.from_client(envelope)
+        envelope = x_death.from_client(envelope)
         user, login = envelope.properties.get("user_id"), self._connection.session.login
         if user is not None and user != login.encode():
             shown = user.decode(errors="replace")
@@ -221,7 +221,7 @@ class ChannelPublisher:
         if is_mandatory and not route.targets:
             code, exchange = Code.NO_ROUTE, envelope.route[1 : 1 + envelope.route[0]]
             why = methods.encode("basic.return", code=code, text=code.name, exchange=exchange, key=envelope.raw_key)
-            self._channel.send_content(why, deaths.for_client(envelope).written, body)
+            self._channel.send_content(why, x_death.for_client(envelope).written, body)
         receipt.done()
 
     # -- confirms ----------------------------------------------------------------------------------------------------

@@ -9,9 +9,9 @@ from enum import IntEnum
 from typing import Any, Protocol
 
 from raftmq.errors import RaftmqError
+from raftmq.protocols.amqp.consumer_selection import ConsumerRotation, QueueConsumer, SingleActiveConsumer
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.envelopes import Envelope
-from raftmq.protocols.amqp.rotation import ConsumerRotation, QueueConsumer, SingleActiveConsumer
 
 MESSAGE_BYTES = 400
 """The approximate memory overhead of a message, in addition to its body and envelope."""

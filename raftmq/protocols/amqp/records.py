@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX, PRIORITY_MAX, TIMESTAMP_MAX_MS
+from raftmq.core.records.header_seals import AMQP_SEAL, NO_SEALS, SEAL_HEADERS, Seals
 from raftmq.core.records.headers import (
     DEATH_VALID_IN,
     OTHER_HEADERS,
@@ -28,13 +29,13 @@ from raftmq.core.records.headers import (
     last_by_name,
     split_long_value,
 )
-from raftmq.core.records.seals import AMQP_SEAL, NO_SEALS, SEAL_HEADERS, Seals
-from raftmq.core.records.wire import varint
+from raftmq.core.records.protobuf_wire import varint
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.envelopes import SMALL_BYTES, Envelope, route_of, write_properties
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.header_values import default_type, from_header, to_header
-from raftmq.protocols.amqp.layout import (
+from raftmq.protocols.amqp.legacy_records import legacy_envelope, legacy_headers, legacy_layout
+from raftmq.protocols.amqp.properties_header import (
     KEY,
     LAYOUT,
     PROPERTY_HEADERS,
@@ -44,7 +45,6 @@ from raftmq.protocols.amqp.layout import (
     read_layout,
     write_layout,
 )
-from raftmq.protocols.amqp.legacy_records import legacy_envelope, legacy_headers, legacy_layout
 from raftmq.v1 import types_pb2
 
 UNVERIFIED_USER = "raftmq-unverified-user-id"

@@ -14,7 +14,7 @@ from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, comparable, ex
 from raftmq.protocols.amqp.envelopes import Envelope
 from raftmq.protocols.amqp.errors import not_found
 from raftmq.protocols.amqp.queue import Message, Receipt, Target
-from raftmq.protocols.amqp.queues import CATCH_UP_MS, Queues
+from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues
 from raftmq.protocols.amqp.transient.directory import Directory, place_of
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
 from raftmq.settings import DELAY_MS_MAX

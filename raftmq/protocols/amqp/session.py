@@ -17,7 +17,7 @@ from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
 from raftmq.protocols.amqp import fields
 from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.permissions import Permission
-from raftmq.protocols.amqp.queues import is_generated
+from raftmq.protocols.amqp.queue_registry import is_generated
 from raftmq.protocols.context import ClientContext
 from raftmq.protocols.sasl import PLAIN, parse_plain
 

@@ -31,7 +31,7 @@ from raftmq.node.broker import rpc
 from raftmq.node.broker.exchanges import wire_binding
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.node.broker.rpc import Rpc
-from raftmq.protocols import grants
+from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp import declarations, permissions
 from raftmq.protocols.amqp.context import AmqpContext
 from raftmq.protocols.amqp.declarations import (
@@ -43,14 +43,14 @@ from raftmq.protocols.amqp.declarations import (
     from_label,
     own_name,
 )
+from raftmq.protocols.amqp.durable_queues import declared_of
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
 from raftmq.protocols.amqp.fields import Table
 from raftmq.protocols.amqp.leased_queue import LeasedQueue
 from raftmq.protocols.amqp.permissions import Permission
 from raftmq.protocols.amqp.queue import Queue
-from raftmq.protocols.amqp.queues import CATCH_UP_MS, GENERATED, Queues
+from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, GENERATED, Queues
 from raftmq.protocols.amqp.session import Session
-from raftmq.protocols.amqp.topics import declared_of
 from raftmq.protocols.amqp.transient.directory import Directory, binding_text
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
@@ -72,7 +72,7 @@ class Topology:
     """Implements the queue and exchange methods. They can raise AmqpError or RaftmqError."""
 
     def __init__(self, context: AmqpContext, directory: Directory, gossip: DirectoryGossip, queues: Queues) -> None:
-        self._implicit = context.elevated(grants.AMQP_IMPLICIT_EXCHANGES)
+        self._implicit = context.elevated(privileged_calls.AMQP_IMPLICIT_EXCHANGES)
         self._cluster = context.cluster
         self._directory = directory
         self._gossip = gossip
@@ -142,7 +142,7 @@ class Topology:
     async def _create_topic(self, session: Session, key: str, wanted: Declaration) -> None:
         request = queue_creation(key, wanted, self._cluster.image.cluster_version)
         with suppress(AlreadyExists):  # then it is compared with what was declared
-            await session.elevated(grants.AMQP_DECLARE_QUEUE).change(rpc.CREATE_TOPIC, request)
+            await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc.CREATE_TOPIC, request)
         await self._known_everywhere()
 
     async def _keep_messages(self, session: Session, key: str) -> None:
@@ -171,7 +171,7 @@ class Topology:
         image = self._cluster.image
         settings = shared_queues.joining_settings(image, topic, GROUP, supported(wanted, image.cluster_version))
         request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
-        await session.elevated(grants.AMQP_DECLARE_QUEUE).change(rpc.SET_GROUP, request)
+        await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc.SET_GROUP, request)
 
     async def _declare_again(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
         """Declare a deleted queue whose topic has remained.
@@ -186,7 +186,7 @@ class Topology:
             raise precondition_failed(
                 f"invalid arg 'x-expires' for {resource_name('queue', wanted.name)}: other protocols use this queue"
             )
-        elevated = session.elevated(grants.AMQP_DECLARE_QUEUE)
+        elevated = session.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
         await self._set_group(session, topic, wanted)
         await self._known_everywhere()
         await elevated.change(rpc.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=topic.name, group=GROUP))

@@ -19,7 +19,7 @@ from raftmq.node.peer_methods import PeerMethods
 from raftmq.protocols.amqp.context import PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.dead_letters import DeadLetterRoutes
 from raftmq.protocols.amqp.errors import AmqpError, Code
-from raftmq.protocols.amqp.queues import Queues
+from raftmq.protocols.amqp.queue_registry import Queues
 from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.topology import Topology
 from raftmq.protocols.amqp.transient.bridge import TransientQueueBridge

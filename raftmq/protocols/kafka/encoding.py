@@ -22,7 +22,7 @@ from typing import Any
 from uuid import UUID
 
 from raftmq.common.frozen import frozen
-from raftmq.core.records.wire import varint
+from raftmq.core.records.protobuf_wire import varint
 
 Read = Callable[[bytes, int], tuple[Any, int]]
 """A function from (data, position) to (value, next position). It can raise Malformed, struct.error or IndexError."""

@@ -22,7 +22,7 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.node.broker.dispatch.fields import OFFSET_MAX
 from raftmq.node.broker.fetch import MAX_BYTES_MAX
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.context import CALL_MS
 from raftmq.protocols.kafka.errors import reading_code
 from raftmq.protocols.kafka.records import READ_COMMITTED

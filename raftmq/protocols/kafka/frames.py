@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftmq.node.replica.resources import MemoryBudget, Share
+from raftmq.node.replica.resource_limits import MemoryBudget, Share
 from raftmq.protocols.kafka.encoding import Malformed
 
 IDLE_S = 600.0

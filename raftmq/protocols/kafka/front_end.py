@@ -9,26 +9,26 @@ from raftmq.common.ids import NodeId
 from raftmq.common.timers import next_turn
 from raftmq.config import NodeConfig
 from raftmq.node.broker import CallDispatcher
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.admin import AdminHandlers
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.configs import ConfigHandlers
 from raftmq.protocols.kafka.connection import KafkaServer
-from raftmq.protocols.kafka.coordinators import FindCoordinatorHandler
+from raftmq.protocols.kafka.consumer_protocol import MemberHandlers
 from raftmq.protocols.kafka.fetches import FetchHandler
+from raftmq.protocols.kafka.find_coordinator import FindCoordinatorHandler
+from raftmq.protocols.kafka.group_admin import GroupToolHandlers
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators
-from raftmq.protocols.kafka.group_tools import GroupToolHandlers
 from raftmq.protocols.kafka.groups import GroupHandlers
-from raftmq.protocols.kafka.members import MemberHandlers
 from raftmq.protocols.kafka.offsets import OffsetHandlers
 from raftmq.protocols.kafka.records import RecordHandlers
 from raftmq.protocols.kafka.request_handler import Handler
 from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.session import Address
 from raftmq.protocols.kafka.topics import TopicHandlers, default_policy
-from raftmq.protocols.kafka.transaction_tools import TransactionToolHandlers
+from raftmq.protocols.kafka.transaction_admin import TransactionToolHandlers
 from raftmq.protocols.kafka.transactions import TransactionHandlers
 
 SWEEP_EVERY_S = 10.0

@@ -15,11 +15,11 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import RaftmqError
 from raftmq.node.broker import rpc
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.rpc import RequestT, Rpc
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator
-from raftmq.protocols.kafka.coordinators import coordinated_at
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError
+from raftmq.protocols.kafka.find_coordinator import coordinated_at
 from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import groups_pb2
 

@@ -13,15 +13,15 @@ from raftmq.core.records import kafka
 from raftmq.core.records.batch import FLAG_TRANSACTIONAL, TIMESTAMP_MAX_MS, open_record_set, open_records, seal_batch
 from raftmq.errors import DeadlineExceeded, KeyRequired, RaftmqError, UnknownProducer
 from raftmq.node.broker import rpc
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.net.fairness import in_turn
 from raftmq.node.replica.reading import Visibility
 from raftmq.protocols.context import CALL_MS
-from raftmq.protocols.kafka.appends import Appended, Appends
+from raftmq.protocols.kafka.batch_merging import Appended, Appends
 from raftmq.protocols.kafka.errors import CloseConnection, ErrorCode, code_of, reading_code
 from raftmq.protocols.kafka.session import PendingStarts, Response, Session
-from raftmq.protocols.kafka.times import NewestRecords, TimeIndexes, first_since, last_batch
+from raftmq.protocols.kafka.timestamp_search import NewestRecords, TimeIndexes, first_since, last_batch
 from raftmq.protocols.kafka.topic_configs import has_time_of_append, timestamp_ahead_ms
 from raftmq.protocols.kafka.transactions import PRODUCE_ENLISTS_FROM, transaction_of
 from raftmq.protocols.kafka.unknown_producers import ProducerKey, UnknownProducers

@@ -1,6 +1,7 @@
 """Turns the bytes of a request into those of its response: header, authentication check, handler and encoding.
 
-An unauthenticated client gets only ApiVersions and the SASL exchange; see ``raftmq.node.broker.security.admission``.
+An unauthenticated client gets only ApiVersions and the SASL exchange; see
+``raftmq.node.broker.security.authentication_policy``.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from raftmq.common.auth.authentication import Authenticator, SignedIn
 from raftmq.common.auth.scram import MECHANISMS
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.sasl import PLAIN, parse_plain

@@ -14,8 +14,8 @@ from typing import TypeVar
 
 from aiohttp import web
 
+from raftmq.common.auth.access_keys import UnknownKey, is_key_id
 from raftmq.common.auth.callers import Caller
-from raftmq.common.auth.keys import UnknownKey, is_key_id
 from raftmq.common.frozen import frozen
 from raftmq.errors import NotReady, Unauthenticated
 from raftmq.protocols.sqs.connections import Connection

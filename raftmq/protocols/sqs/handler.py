@@ -16,7 +16,7 @@ from aiohttp import web
 from raftmq.common.auth.audit import client_address
 from raftmq.errors import RaftmqError
 from raftmq.protocols.listener import ConnectionRegistry
-from raftmq.protocols.sqs import query
+from raftmq.protocols.sqs import query_protocol
 from raftmq.protocols.sqs.auth import RequestAuthenticator, target_of
 from raftmq.protocols.sqs.connections import Connection, HttpServer
 from raftmq.protocols.sqs.context import SqsContext
@@ -49,7 +49,7 @@ class RequestHandler:
     async def _handle(self, request: web.BaseRequest, connection: Connection) -> web.Response:
         client_address.set(connection.host)  # for the audit log
         name, outcome = "", "OK"
-        service = None if "X-Amz-Target" in request.headers else query.SQS  # None: the JSON protocol
+        service = None if "X-Amz-Target" in request.headers else query_protocol.SQS  # None: the JSON protocol
         try:
             _reject_browsers(request)
             signed = await self._authenticator.before_body(request, connection)
@@ -67,20 +67,22 @@ class RequestHandler:
             activity = session.activity = connection.activity
             activity.user, activity.client_name = caller.name, request.headers.get("User-Agent", "")
             session.invocation_id = request.headers.get("amz-sdk-invocation-id", "")
-            operation = (sns.OPERATIONS if service is query.SNS else OPERATIONS)[name](session, params)
+            operation = (sns.OPERATIONS if service is query_protocol.SNS else OPERATIONS)[name](session, params)
             result = await (
                 self._authenticator.while_known(signed, operation) if name == "ReceiveMessage" else operation
             )
-            response = _response(result) if service is None else _in_xml(partial(query.answer, service, name, result))
+            response = (
+                _response(result) if service is None else _in_xml(partial(query_protocol.answer, service, name, result))
+            )
         except Exception as error:  # noqa: BLE001  one request must cost neither the others nor the node
             sqs_error = _error_of(error)
-            if service is query.SNS:
+            if service is query_protocol.SNS:
                 sqs_error = sns.to_sns_error(error if isinstance(error, RaftmqError) else sqs_error, name)
             outcome, status = sqs_error.name, sqs_error.status
             response = (
                 _error_response(sqs_error)
                 if service is None
-                else _in_xml(partial(query.error, service, sqs_error), status)
+                else _in_xml(partial(query_protocol.error, service, sqs_error), status)
             )
         self._context.requests[name, outcome] += 1
         return response
@@ -95,21 +97,21 @@ def _reject_browsers(request: web.BaseRequest) -> None:
         raise SqsError("AccessDenied", "This port does not answer browsers.", 403)
 
 
-def _parse_query_request(request: web.BaseRequest, body: bytes) -> tuple[query.Service, str, Json]:
+def _parse_query_request(request: web.BaseRequest, body: bytes) -> tuple[query_protocol.Service, str, Json]:
     """Return the service, operation and parameters of a query request. Older SDKs name a queue by the request's URL."""
     path, parameters = target_of(request)
-    params = query.read(parameters, body)
+    params = query_protocol.read(parameters, body)
     if request.method not in ("GET", "POST") or not (name := text(params, "Action")):
         raise SqsError(
             "MissingAction", "This port speaks Amazon SQS and SNS: a request has X-Amz-Target, or an Action."
         )
     if name in sns.OPERATIONS:
-        return query.SNS, name, params
-    if params.get("Version") == query.SNS.version:
+        return query_protocol.SNS, name, params
+    if params.get("Version") == query_protocol.SNS.version:
         raise sns.not_offered(name)
     if name not in OPERATIONS:
         raise SqsError("InvalidAction", f"The action {shown(name)} is not valid for this endpoint.")
-    return query.SQS, name, {"QueueUrl": path.decode(errors="replace").strip("/")} | params
+    return query_protocol.SQS, name, {"QueueUrl": path.decode(errors="replace").strip("/")} | params
 
 
 def _parse_json_request(request: web.BaseRequest, body: bytes) -> tuple[str, Json]:
@@ -176,5 +178,5 @@ def _error_response(sqs_error: SqsError) -> web.Response:
 def _in_xml(document: Callable[[str], bytes], status: int = 200) -> web.Response:
     """Build an XML response. `document` renders the body for a request id."""
     request_id = new_id()
-    headers = {"Content-Type": query.CONTENT_TYPE, "Server": "raftmq", "x-amzn-RequestId": request_id}
+    headers = {"Content-Type": query_protocol.CONTENT_TYPE, "Server": "raftmq", "x-amzn-RequestId": request_id}
     return web.Response(body=document(request_id), status=status, headers=headers)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from raftmq.protocols.sqs import moves, queues, receiving, sending
+from raftmq.protocols.sqs import move_tasks, queues, receiving, sending
 from raftmq.protocols.sqs.errors import SqsError
 from raftmq.protocols.sqs.fields import Json
 from raftmq.protocols.sqs.session import Session
@@ -39,9 +39,9 @@ OPERATIONS: Mapping[str, Operation] = {
     "DeleteMessageBatch": receiving.delete_message_batch,
     "ChangeMessageVisibility": receiving.change_message_visibility,
     "ChangeMessageVisibilityBatch": receiving.change_message_visibility_batch,
-    "StartMessageMoveTask": moves.start_message_move_task,
-    "ListMessageMoveTasks": moves.list_message_move_tasks,
-    "CancelMessageMoveTask": moves.cancel_message_move_task,
+    "StartMessageMoveTask": move_tasks.start_message_move_task,
+    "ListMessageMoveTasks": move_tasks.list_message_move_tasks,
+    "CancelMessageMoveTask": move_tasks.cancel_message_move_task,
     "AddPermission": _no_permissions,
     "RemovePermission": _no_permissions,
 }

@@ -16,7 +16,7 @@ from raftmq.errors import AlreadyExists, NotReady, UnexpectedVersion, UnknownQue
 from raftmq.node.broker import rpc
 from raftmq.node.broker.queues.admin import REDRIVE_MAX
 from raftmq.node.broker.queues.groups import settings_to_proto
-from raftmq.protocols import grants
+from raftmq.protocols import privileged_calls
 from raftmq.protocols.sqs import attributes, fields
 from raftmq.protocols.sqs.attributes import COUNTS, FIFO_SUFFIX, GROUP, OF_GROUP, Queue, queue_in
 from raftmq.protocols.sqs.errors import SqsError, invalid, missing
@@ -155,7 +155,7 @@ async def _until_started(session: Session, name: str, settings: QueueSettings) -
     """
     if settings.start == "latest":
         request = queue_pb2.DescribeGroupRequest(topic=name, group=GROUP)
-        await session.elevated(grants.SQS_GROUP_START).call(rpc.DESCRIBE_GROUP, request, retry=True)
+        await session.elevated(privileged_calls.SQS_GROUP_START).call(rpc.DESCRIBE_GROUP, request, retry=True)
 
 
 def _require_same(session: Session, queue: Queue, given: Mapping[str, str]) -> None:

@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import blake2b, md5, sha256
 
 from raftmq.core.records.batch import HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX
+from raftmq.core.records.header_seals import DEAD_LETTER_SEAL, SEAL_HEADERS, SQS_SEAL, Seals
 from raftmq.core.records.headers import (
     DEAD_LETTER_PREFIX,
     LEGACY_AMQP_ENVELOPE,
@@ -31,7 +32,6 @@ from raftmq.core.records.headers import (
     last_by_name,
     split_long_value,
 )
-from raftmq.core.records.seals import DEAD_LETTER_SEAL, SEAL_HEADERS, SQS_SEAL, Seals
 from raftmq.protocols.sqs import fields
 from raftmq.protocols.sqs.errors import SqsError, missing, shown
 from raftmq.protocols.sqs.fields import FORBIDDEN, Json

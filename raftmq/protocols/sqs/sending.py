@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from raftmq.core.records.batch import partition_for_key, seal_batch
-from raftmq.core.records.seals import SQS_SEAL
+from raftmq.core.records.header_seals import SQS_SEAL
 from raftmq.node.broker import rpc
 from raftmq.protocols.sqs import fields, records
 from raftmq.protocols.sqs.attributes import Queue

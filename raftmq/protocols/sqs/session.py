@@ -10,7 +10,7 @@ from typing import Any
 
 from raftmq.common.auth.callers import ANONYMOUS, Caller
 from raftmq.common.ids import GroupId
-from raftmq.core.records.seals import Seals
+from raftmq.core.records.header_seals import Seals
 from raftmq.errors import NotReady, UnexpectedVersion
 from raftmq.node.broker import rpc
 from raftmq.node.broker.dispatch.deadlines import CallContext

@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 from raftmq.common.frozen import frozen
 from raftmq.protocols.sqs.errors import SqsError
-from raftmq.protocols.sqs.query import pairs
+from raftmq.protocols.sqs.query_protocol import pairs
 
 ALGORITHM = "AWS4-HMAC-SHA256"
 SKEW_S = 900

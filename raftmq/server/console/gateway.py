@@ -19,12 +19,12 @@ from raftmq.errors import InvalidArgument, MessageTooLarge, NotReady, Permission
 from raftmq.node.broker import CallDispatcher
 from raftmq.node.broker.rpc import Rpc
 from raftmq.node.broker.security.authorizer import full_name
-from raftmq.node.replica.resources import Share
+from raftmq.node.replica.resource_limits import Share
 from raftmq.protocols.context import ClientContext
 from raftmq.server.observe.authentication import caller_of
+from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
 from raftmq.server.observe.http import BODY_BYTES_MAX, read_body
-from raftmq.server.observe.observed import NodeParts
-from raftmq.server.observe.pages import ASK_TO_SIGN_IN, NO_STORE
+from raftmq.server.observe.node_parts import NodeParts
 
 CALL_MS = 30_000
 DEPTH_MAX = 32

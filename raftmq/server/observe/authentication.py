@@ -9,7 +9,7 @@ from raftmq.common.auth.callers import Caller, by_certificate
 from raftmq.common.tls import node_name
 from raftmq.errors import NotReady, Unauthenticated
 from raftmq.node.net.profile import current_listener
-from raftmq.server.observe.observed import NodeParts
+from raftmq.server.observe.node_parts import NodeParts
 
 
 def session_cookie(request: web.Request, cluster_id: str) -> str:

@@ -6,7 +6,7 @@ lines are dropped and counted; once the sink takes lines again, a log line says 
 
 All that Python code of this process prints goes through the queue: structlog, the standard library's logging, and
 ``sys.stderr`` itself, each line as key=value pairs. Only native code writes to the descriptor directly: its last output
-before a crash must not be lost. gRPC's native code writes much there without need, and is silenced (``cli.serving``).
+before a crash must not be lost. gRPC's native code writes much there without need, and is silenced (``cli.run_node``).
 
 A line that names a Raft group also names its topic and partition, and a line about a failure says what the failure
 means (``advice``).
@@ -28,7 +28,7 @@ import structlog
 from structlog.typing import EventDict
 
 from raftmq.common.ids import CONTROLLER_GROUP, CONTROLLER_TOPIC, GroupId, NodeId, PartitionId
-from raftmq.server.observe.advice import ADVICE
+from raftmq.server.observe.log_advice import ADVICE
 
 QUEUE_BYTES_MAX = 4 * 1024 * 1024
 """The queue holds at most this much while the reader is blocked, which is some ten thousand lines."""

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 from raftmq.node.net.lazy_listener import LazyPort
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.server.listeners import ClientListener, client_listeners
-from raftmq.server.observe.observed import NodeParts
+from raftmq.server.observe.node_parts import NodeParts
 
 if TYPE_CHECKING:
-    from raftmq.server.observe.pages import AddRoutes, Pages
+    from raftmq.server.observe.endpoints import AddRoutes, Pages
 
 CONNECTIONS_MAX = 128
 """The maximum number of open connections. Beyond it, the connection that has been idle longest is closed."""
@@ -57,6 +57,6 @@ class HttpPort:
 
     def _load(self) -> Pages:
         """Import and build the pages. This runs on a thread, because it would block the event loop for too long."""
-        from raftmq.server.observe.pages import Pages
+        from raftmq.server.observe.endpoints import Pages
 
         return Pages(self._observed, None if self._further is None else self._further(), self._listener.profile)

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.errors import RaftmqError
-from raftmq.testing.chaos import disks, faults, observer, proxies, readout, shim, topology, workloads
+from raftmq.testing.chaos import disks, faults, final_read, observer, proxies, shim, topology, workloads
 from raftmq.testing.chaos.application.runner import Application
-from raftmq.testing.chaos.arena import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.experiment import Experiment, Occurrence, SqsClients, schedule
+from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults.base import Fault
-from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.plans import DiskFull, FaultPlan, PowerCut, Targeted
 from raftmq.testing.chaos.startup import Settings as Settings
 from raftmq.testing.chaos.startup import start_cluster
@@ -230,7 +230,7 @@ class _Run:
     async def _last_reading(self, load: Load) -> None:
         self.view.phase = "the last reading"
         self.view.note("wait until replicas are equal, and read everything")
-        for message, late in await readout.read_out(self.arena, load):
+        for message, late in await final_read.read_out(self.arena, load):
             self._amiss(message, late=late)
         observer.write_resources(self.arena.processes, self.recorder)
 
@@ -243,9 +243,9 @@ class _Run:
             _, stuck = await asyncio.wait(load.tasks, timeout=DRAIN_SECONDS)
         for task in stuck:
             self._amiss(f"{task.get_name()} had no answer {DRAIN_SECONDS:.0f} s after the load", late=True)
-        await readout.wait_drained(self.arena, load)
+        await final_read.wait_drained(self.arena, load)
         await _end_all(load.working)
-        await readout.wait_consumed(self.arena, load)
+        await final_read.wait_consumed(self.arena, load)
         await _end_all([*load.tasks, *load.endless])
 
     def _amiss(self, message: str, *, late: bool) -> None:

@@ -17,9 +17,9 @@ from raftmq.config.checking import line_of
 from raftmq.config.keys import suggestion
 from raftmq.config.reading import compose, parse_yaml
 from raftmq.testing.chaos.application.plan import ApplicationPlan
-from raftmq.testing.chaos.mistakes import problems_of
+from raftmq.testing.chaos.durations import IN_MILLISECONDS, IN_SECONDS
 from raftmq.testing.chaos.plans import FaultPlan, Model, StrikeApplication, StrikeWorkers, Targeted, Timed
-from raftmq.testing.chaos.units import IN_MILLISECONDS, IN_SECONDS
+from raftmq.testing.chaos.validation_errors import problems_of
 from raftmq.testing.history import properties
 
 FOLDERS = (Path("chaos"), Path(__file__).parent / "experiments")

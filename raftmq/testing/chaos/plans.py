@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
-from raftmq.testing.chaos.units import IN_MILLISECONDS, IN_SECONDS
+from raftmq.testing.chaos.durations import IN_MILLISECONDS, IN_SECONDS
 
 Seconds = Annotated[float, Field(ge=0, le=24 * 3600), IN_SECONDS]
 Span = Annotated[tuple[Seconds, Seconds], Field(strict=False)]

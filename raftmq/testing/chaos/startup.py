@@ -12,11 +12,11 @@ from pathlib import Path
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.testing.chaos import faults, shim, topology, workloads
-from raftmq.testing.chaos.arena import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, SqsClients
+from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults.base import Layered, Shimmed
-from raftmq.testing.chaos.frames import Frames
-from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.node_faults import Frames
 from raftmq.testing.chaos.observer import Observer, direct_client
 from raftmq.testing.chaos.proxies import Proxies
 from raftmq.testing.chaos.roles import Roles

@@ -1,7 +1,7 @@
 """Runs workers in separate processes, so that they can be killed, paused and cut off like real applications.
 
-Each process is ``python -m raftmq.testing.chaos.workloads.alone``. It writes its own history next to the run's, by the
-same clock, and ``recording.load`` merges them.
+Each process is ``python -m raftmq.testing.chaos.workloads.worker_process``. It writes its own history next to the
+run's, by the same clock, and ``recording.load`` merges them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftmq.testing.chaos.topology import Topology, link
 from raftmq.testing.history.history import FAR
 from raftmq.testing.history.recording import beside
 
-MODULE = "raftmq.testing.chaos.workloads.alone"
+MODULE = "raftmq.testing.chaos.workloads.worker_process"
 STOP = b"stop\n"
 """The command that a worker receives when the load ends. It exits when its input is closed."""
 BEGIN_SECONDS = 60.0

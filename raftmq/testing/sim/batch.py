@@ -29,7 +29,7 @@ from typing import Any
 from raftmq.testing.sim.group_plan import Life
 from raftmq.testing.sim.pairs.features import PAIR_STATES
 from raftmq.testing.sim.plan import KINDS, MEMBER_KINDS, Plan, Step, draw
-from raftmq.testing.sim.queueing import WorkerFault
+from raftmq.testing.sim.queue_workload import WorkerFault
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 from raftmq.testing.sim.world.network import NetworkConditions
 

@@ -18,7 +18,7 @@ from raftmq.node.interfaces import Frame
 from raftmq.node.replica.replica import Replica
 from raftmq.testing.sim.invariants import Invariant, ReplicaObservation, all_invariants
 from raftmq.testing.sim.oracle import Operation, Oracle
-from raftmq.testing.sim.retaining import Histories
+from raftmq.testing.sim.retention_plan import Histories
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 FULL_EVERY = 256

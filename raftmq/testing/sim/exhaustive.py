@@ -18,7 +18,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.errors import RaftmqError
 from raftmq.node.controller.operation_driver import Operations
 from raftmq.testing.sim.plan import Plan, Step
-from raftmq.testing.sim.retaining import RetentionPlan
+from raftmq.testing.sim.retention_plan import RetentionPlan
 from raftmq.testing.sim.simulation import Result, Simulation, finish
 from raftmq.testing.sim.workload import ProducerPlan
 from raftmq.testing.sim.world.network import Cut

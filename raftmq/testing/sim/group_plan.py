@@ -13,7 +13,7 @@ from raftmq.client._consume.commits import CommitMode
 from raftmq.client.groups import AssignorName
 from raftmq.common.frozen import frozen
 from raftmq.node.assembly import NodeCore
-from raftmq.testing.sim.retaining import RetentionPlan
+from raftmq.testing.sim.retention_plan import RetentionPlan
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.plan import Plan, Step

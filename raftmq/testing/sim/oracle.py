@@ -20,7 +20,7 @@ from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError
 from raftmq.testing.history.history import NEVER, History, Latest, Queue, Replica, TopicOperation, Transaction
 from raftmq.testing.history.history import Outcome as Sure
 from raftmq.testing.history.properties.records import fingerprints
-from raftmq.testing.sim.retaining import records
+from raftmq.testing.sim.retention_plan import records
 from raftmq.v1 import types_pb2
 
 

@@ -16,15 +16,15 @@ from random import Random
 from raftmq.client.types import Acks
 from raftmq.common.frozen import frozen
 from raftmq.node.assembly import NodeCore
-from raftmq.node.controller.truncation import HELD_BYTES_MAX, LOG_BYTES_MAX
-from raftmq.testing.sim import queueing
-from raftmq.testing.sim.compacting import CompactionPlan, draw_compaction
+from raftmq.node.controller.metadata_log_truncation import HELD_BYTES_MAX, LOG_BYTES_MAX
+from raftmq.testing.sim import queue_workload
+from raftmq.testing.sim.compaction_workload import CompactionPlan, draw_compaction
 from raftmq.testing.sim.group_plan import GroupPlan, draw_group
 from raftmq.testing.sim.oracle import Partition
 from raftmq.testing.sim.pairs.features import TRANSACTIONS
 from raftmq.testing.sim.pairs.plan import PairPlan, draw_pairs
-from raftmq.testing.sim.queueing import LETTERS, QueuePlan, WorkerFault, draw_worker_faults
-from raftmq.testing.sim.retaining import DepthPlan, RetentionPlan, draw_depth, draw_group_limit, draw_retention
+from raftmq.testing.sim.queue_workload import LETTERS, QueuePlan, WorkerFault, draw_worker_faults
+from raftmq.testing.sim.retention_plan import DepthPlan, RetentionPlan, draw_depth, draw_group_limit, draw_retention
 from raftmq.testing.sim.stub_clients import StubClientPlan
 from raftmq.testing.sim.transaction_plan import TransactionPlan, draw_transactions
 from raftmq.testing.sim.workload import ProducerPlan
@@ -193,7 +193,7 @@ def draw(seed: int) -> Plan:
     _add_rare_faults(plan, election)
     plan.group = draw_group(Random(f"group {seed}"), plan)
     rng = Random(f"queues {seed}")  # a separate random stream
-    if rng.random() < queueing.SHARE and plan.group is None:
+    if rng.random() < queue_workload.SHARE and plan.group is None:
         _work_on_queues(rng, plan)
         _show_faces(Random(f"faces {seed}"), plan)
         _limit_queues(seed, plan)
@@ -273,7 +273,7 @@ def _lose_one_disk(rng: Random, plan: Plan, kind: str, latest: tuple[int, int]) 
 
 def _work_on_queues(rng: Random, plan: Plan) -> None:
     """Add queue workers in place of most other clients, so that the seed takes no longer than others."""
-    plan.queues = queueing.draw_queues(rng, sorted(plan.topics), plan.election_ms)
+    plan.queues = queue_workload.draw_queues(rng, sorted(plan.topics), plan.election_ms)
     topic = plan.queues[0].topic
     plan.producers = [
         replace(producer, topic=topic, partitions=plan.topics[topic], pause_ms=rng.choice((30.0, 80.0)), burst=4)
@@ -292,14 +292,14 @@ def _work_on_queues(rng: Random, plan: Plan) -> None:
 
 def _share_topic(rng: Random, plan: Plan) -> None:
     """Add workers next to the consumer group, on a topic that removes only the records that both have finished."""
-    queue = queueing.draw_queues(rng, sorted(plan.topics), plan.election_ms)[0]
+    queue = queue_workload.draw_queues(rng, sorted(plan.topics), plan.election_ms)[0]
     plan.queues = [replace(queue, settings=replace(queue.settings, retention="all_groups"), special=0.0)]
     plan.worker_faults = draw_worker_faults(rng, plan.queues, plan.safety)
 
 
 def _show_faces(rng: Random, plan: Plan) -> None:
     """Draw optional queue features from a separate random stream, which leaves the rest of the plan unchanged."""
-    plan.queues = queueing.draw_faces(rng, plan.queues)
+    plan.queues = queue_workload.draw_faces(rng, plan.queues)
     if any(queue.settings.dead_letter_topic for queue in plan.queues):
         plan.topics[LETTERS] = rng.choice((1, 1, 2))
     plan.depth = draw_depth(rng, plan.queues[0].topic)
@@ -318,12 +318,14 @@ def _limit_queues(seed: int, plan: Plan) -> None:
     limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
     plan.queues[0] = replace(plan.queues[0], settings=limited)
     losses = Random(f"losses {seed}")
-    plan.queues = [queueing.draw_losses(losses, queue, plan.election_ms) for queue in plan.queues]
+    plan.queues = [queue_workload.draw_losses(losses, queue, plan.election_ms) for queue in plan.queues]
     leases = Random(f"leases {seed}")
-    plan.queues = [queueing.draw_leases(leases, queue) for queue in plan.queues]
+    plan.queues = [queue_workload.draw_leases(leases, queue) for queue in plan.queues]
     timing = Random(f"timing {seed}")
     may_delay = plan.depth is None and not any(queue.settings.depth.holds_back for queue in plan.queues)
-    plan.queues = [queueing.draw_timing(timing, queue, plan.election_ms, may_delay=may_delay) for queue in plan.queues]
+    plan.queues = [
+        queue_workload.draw_timing(timing, queue, plan.election_ms, may_delay=may_delay) for queue in plan.queues
+    ]
 
 
 def _leave_alone(rng: Random, plan: Plan) -> None:
@@ -331,7 +333,7 @@ def _leave_alone(rng: Random, plan: Plan) -> None:
     if rng.random() >= 0.25:
         return
     schedules = all(step.kind != "wall_jump" for step in plan.steps)
-    plan.queues = queueing.leave_alone(rng, plan.queues, plan.safety // 1000, schedules=schedules)
+    plan.queues = queue_workload.leave_alone(rng, plan.queues, plan.safety // 1000, schedules=schedules)
     if all(queue.settings.retention == "log" for queue in plan.queues):
         plan.retention = replace(plan.retention, size_bytes=rng.choice((1, 500)), trim_ms=plan.election_ms // 5)
 

@@ -16,11 +16,11 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.group import QueueCounter, QueueGroup
 from raftmq.errors import QueueFull
-from raftmq.testing.sim import queueing
+from raftmq.testing.sim import queue_workload
 from raftmq.testing.sim.oracle import Answer
-from raftmq.testing.sim.queue_truth import judged, letters_in, lives
-from raftmq.testing.sim.queueing import LETTERS, QueuePlan, WorkerFault
-from raftmq.testing.sim.retaining import FOREVER
+from raftmq.testing.sim.queue_model import judged, letters_in, lives
+from raftmq.testing.sim.queue_workload import LETTERS, QueuePlan, WorkerFault
+from raftmq.testing.sim.retention_plan import FOREVER
 from raftmq.testing.sim.workload import Task, until_done
 from raftmq.testing.sim.world.network import Cut
 from raftmq.testing.sim.world.process import WALL_START_MS, Process
@@ -48,17 +48,17 @@ class QueueWorkers:
         """Draw the optional fields of a record for `topic`."""
         wall_ms = WALL_START_MS + self._cluster.agenda.now // 1000
         plan = next((plan for plan in self._plans if plan.topic == topic), None)
-        return {} if plan is None else queueing.dressing(plan, rng, wall_ms)
+        return {} if plan is None else queue_workload.dressing(plan, rng, wall_ms)
 
     async def create(self, task: Task, topics: Awaitable[None]) -> None:
         await topics
-        await queueing.create(task, self._plans)
+        await queue_workload.create(task, self._plans)
 
     def start(self, client: Callable[[str, Callable[[Task], Awaitable[None]]], None]) -> None:
         """Start the workers and schedule their faults. ``client`` starts the operators."""
         for plan in self._plans:
             partitions, pause_ms = self._cluster.plan.topics[plan.topic], self._cluster.plan.election_ms
-            client(f"o{plan.group}", partial(queueing.tend, plan=plan, partitions=partitions, pause_ms=pause_ms))
+            client(f"o{plan.group}", partial(queue_workload.tend, plan=plan, partitions=partitions, pause_ms=pause_ms))
             for _ in range(plan.workers):
                 if plan.idle_ms:
                     self._cluster.agenda.after(1000 * plan.idle_ms, self._replace, plan)
@@ -73,7 +73,7 @@ class QueueWorkers:
         name = f"w{self._hired}.{plan.group}"
         process, client = self._cluster.client(name)
         task = Task(name, client, self._cluster.checker.oracle, Random(f"work {name} {self._cluster.plan.seed}"))
-        worker = queueing.Worker(task, plan, lambda: self._cluster.agenda.now)
+        worker = queue_workload.Worker(task, plan, lambda: self._cluster.agenda.now)
 
         async def whole() -> None:
             await until_done(client.__aenter__)

@@ -24,17 +24,17 @@ from raftmq.core.raft.types import Role
 from raftmq.errors import OverflowDropped
 from raftmq.node.interfaces import StorageError
 from raftmq.testing.sim import workload
-from raftmq.testing.sim.compacting import CompactionWorkload
+from raftmq.testing.sim.compaction_workload import CompactionWorkload
 from raftmq.testing.sim.faults import Faults
 from raftmq.testing.sim.groups import Memberships
 from raftmq.testing.sim.invariants import Final, Violated
 from raftmq.testing.sim.invariants.clients import first_violation
-from raftmq.testing.sim.members import Members
+from raftmq.testing.sim.membership_changes import Members
 from raftmq.testing.sim.oracle import Answer, Oracle, Partition
 from raftmq.testing.sim.pairs.run import PairRun
 from raftmq.testing.sim.plan import MEMBER_KINDS, Plan, draw
 from raftmq.testing.sim.queue_workers import QueueWorkers
-from raftmq.testing.sim.retaining import records
+from raftmq.testing.sim.retention_plan import records
 from raftmq.testing.sim.stub_clients import (
     StubClientPlan,
     call_anybody,

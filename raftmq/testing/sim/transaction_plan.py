@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.common.frozen import frozen
 from raftmq.node.assembly import NodeCore
-from raftmq.testing.sim.retaining import RetentionPlan
+from raftmq.testing.sim.retention_plan import RetentionPlan
 from raftmq.testing.sim.world.network import NetworkConditions
 
 if TYPE_CHECKING:

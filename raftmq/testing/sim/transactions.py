@@ -11,12 +11,12 @@ from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.errors import RaftmqError
-from raftmq.testing.sim.billing import Biller, create_queue
-from raftmq.testing.sim.committed_reading import WAYS, Found, ReadMode, follow, read_whole
 from raftmq.testing.sim.oracle import Partition, named
+from raftmq.testing.sim.read_committed import WAYS, Found, ReadMode, follow, read_whole
 from raftmq.testing.sim.transaction_history import TransactionHistory
 from raftmq.testing.sim.transaction_plan import ORDERS, TransactionPlan, UserLife
 from raftmq.testing.sim.transaction_users import User
+from raftmq.testing.sim.transactional_workers import Biller, create_queue
 from raftmq.testing.sim.workload import Task
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.testing.sim.world.cluster import SimCluster

@@ -19,8 +19,8 @@ from raftmq.common.auth.rules import (
     rights,
     with_rules,
 )
-from raftmq.core.metadata import access
-from raftmq.core.metadata.access import RulesSet, add_rules, remove_rules
+from raftmq.core.metadata import acls
+from raftmq.core.metadata.acls import RulesSet, add_rules, remove_rules
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, PreconditionFailed
 
@@ -94,7 +94,7 @@ def test_a_rule_that_makes_no_sense_is_refused(rule: Rule, field: str) -> None:
 
 
 def test_there_is_a_limit_which_changes_of_old_rules_do_not_reach(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(access, "RULES_MAX", 2)
+    monkeypatch.setattr(acls, "RULES_MAX", 2)
     image = image_of(Rule("a", TOPIC, "a", READ), Rule("b", TOPIC, "a", READ))
     assert add_rules(image, [Rule("a", TOPIC, "a", WRITE)])
     with pytest.raises(PreconditionFailed, match="2 rules"):

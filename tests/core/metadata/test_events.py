@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftmq.common.auth.rules import Resource, Rule
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.ids import BootCount, GroupId, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
-from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.events import (
     _CLASSES,
     VERSION,

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId
 from raftmq.core.metadata import features
-from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.events import (
     ClusterVersionRaised,
     Event,

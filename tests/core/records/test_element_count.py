@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.core.records import wire
+from raftmq.core.records import protobuf_wire
 from raftmq.core.records.batch import check_batch, decode_records
 from raftmq.core.records.compression import compress
 from raftmq.errors import CorruptBatch
@@ -19,7 +19,7 @@ LONG_TAG = b"\x8a\x80\x00"
 
 @pytest.fixture(autouse=True)
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wire, "ELEMENTS_MAX", MOST)
+    monkeypatch.setattr(protobuf_wire, "ELEMENTS_MAX", MOST)
 
 
 def read(raw: bytes, count: int) -> list[Record]:

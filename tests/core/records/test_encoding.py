@@ -4,7 +4,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftmq.core.records.batch import TIMESTAMP_MAX_MS
-from raftmq.core.records.wire import encode_record, encode_records, encoded_size, varint
+from raftmq.core.records.protobuf_wire import encode_record, encode_records, encoded_size, varint
 from raftmq.v1 import types_pb2
 
 BYTES = st.none() | st.binary(max_size=300)

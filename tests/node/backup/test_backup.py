@@ -16,7 +16,7 @@ from raftmq.errors import NotReady
 from raftmq.node.backup.contents import check, open_backup
 from raftmq.node.backup.files import DamagedBackup, NoBackup, read_manifest
 from raftmq.node.backup.restoring import plan_restore
-from raftmq.node.controller.formation import Formation
+from raftmq.node.controller.cluster_bootstrap import Formation
 from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.log_maintenance import Retention
 from tests.node.backup.cluster import (

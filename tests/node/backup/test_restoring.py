@@ -13,7 +13,7 @@ from raftmq.node.backup.files import NoBackup
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.offline import opened
 from raftmq.node.backup.restoring import UNFINISHED, check_restore_id, new_restore_id
-from raftmq.node.controller.formation import known_formation
+from raftmq.node.controller.cluster_bootstrap import known_formation
 from raftmq.node.interfaces import StorageRefused
 from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.verify import verify

@@ -18,7 +18,7 @@ from raftmq.core.transactions.transaction import Transaction
 from raftmq.node.backup.contents import check, open_backup
 from raftmq.node.backup.files import CUT_FORMAT, MANIFEST, Manifest, path_of
 from raftmq.node.backup.job import BackupJob
-from raftmq.node.backup.outcomes import resolve
+from raftmq.node.backup.transaction_outcomes import resolve
 from raftmq.settings import QueueSettings
 from tests.node.backup.cluster import created
 from tests.node.backup.transacting import (

@@ -19,10 +19,10 @@ from raftmq.errors import RaftmqError, Unavailable
 from raftmq.node.broker import CallDispatcher, ClientServer, Forwarder, RoutingCounts, ServerFacts, register_services
 from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.activity import Activity
-from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.transactions import TransactionClient
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.interfaces import Store
 from raftmq.node.replica.manager import ReplicaManager

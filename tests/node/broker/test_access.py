@@ -26,7 +26,7 @@ from raftmq.core.metadata.quota import ClientQuotaSet
 from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, QuotaExceeded, Unauthenticated
 from raftmq.node.broker.dispatch import dispatcher
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
-from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.broker.security.identity import Identification
 from raftmq.node.replica.reading import Fetched

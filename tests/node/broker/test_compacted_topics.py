@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import KeyRequired
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.records import RecordHandlers

@@ -19,8 +19,8 @@ from raftmq.core.metadata.users import NO_USERS, Users
 from raftmq.core.partition.queues.commands import Routed
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.records.batch import check_batch, check_records, decode_records, partition_for_key
+from raftmq.core.records.header_seals import DEAD_LETTER_SEAL
 from raftmq.core.records.headers import OTHER_HEADERS, join_long_values
-from raftmq.core.records.seals import DEAD_LETTER_SEAL
 from raftmq.errors import NotLeader, UnknownTopic
 from raftmq.node.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetters
 from raftmq.node.replica.queues.peek import Peeked, PeekRequest

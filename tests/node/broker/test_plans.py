@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.rules import Operation, Rule
-from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.errors import NotFound, PermissionDenied, UnknownPlan
 from raftmq.node.broker.plans.service import MAKERS, PLANS_MAX
 from raftmq.v1 import plans_pb2

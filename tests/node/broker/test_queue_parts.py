@@ -10,10 +10,10 @@ from google.protobuf.duration_pb2 import Duration
 
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.methods import FanOut
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.admin import KEYS_BYTES_MAX, QueueAdminMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.settle import Request, _part
-from raftmq.node.broker.view import MetadataView
 from raftmq.v1 import queue_pb2
 
 TOKENS = [b"a", b"b", b"c"]

@@ -11,7 +11,7 @@ from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.roles import Role, rules_of
 from raftmq.common.auth.rules import Operation, Resource, Rule
-from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import PermissionDenied

@@ -13,9 +13,9 @@ from raftmq.core.metadata.events import ClusterVersionRaised
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.topics import AlterTopic
 from raftmq.errors import ClusterTooOld, InvalidArgument
+from raftmq.node.broker.deduplication import former_counts
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.produce import PRODUCE
-from raftmq.node.broker.produce_once import former_counts
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.fakes import topic_record
 from tests.node.controller.nodes import Nodes, running

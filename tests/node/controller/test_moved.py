@@ -10,7 +10,7 @@ from raftmq.common.ids import BootCount, NodeId, ReplicaId, StoreId
 from raftmq.config import ClusterConfig, NodeConfig, parse
 from raftmq.core.metadata.events import NodeRegistered
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.node.controller.peers import REMEDY, PeerAddresses
+from raftmq.node.controller.peer_addresses import REMEDY, PeerAddresses
 from raftmq.testing.sim.world.node import MOVED, PEER_PORT
 from tests.node.controller.nodes import Nodes, running
 

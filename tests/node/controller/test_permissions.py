@@ -12,7 +12,7 @@ from raftmq.common.auth.callers import ANONYMOUS, NODE, Caller
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.ids import NodeId
 from raftmq.errors import NotReady, PermissionDenied, Unauthenticated
-from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.v1 import rules_pb2
 from tests.node.controller.nodes import Nodes, formed

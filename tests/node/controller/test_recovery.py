@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId, StoreId
 from raftmq.core.metadata.image import is_vacant
-from raftmq.core.raft.forcing import era
+from raftmq.core.raft.forced_reconfiguration import era
 from raftmq.errors import PreconditionFailed
 from raftmq.node.storage.memory import MemoryStore
 from raftmq.testing.sim.world.network import Cut

@@ -12,9 +12,9 @@ from raftmq.common.health.types import (
     Restraint,
     TopicDescription,
 )
-from raftmq.node.broker.monitoring import explaining
-from raftmq.node.broker.monitoring.explaining import Explanation, duration
-from raftmq.node.broker.monitoring.explaining_groups import explain_group, explain_queue
+from raftmq.node.broker.monitoring import diagnostics
+from raftmq.node.broker.monitoring.diagnostics import Explanation, duration
+from raftmq.node.broker.monitoring.group_diagnostics import explain_group, explain_queue
 from raftmq.v1 import groups_pb2, queue_pb2
 from tests.support.monitoring.explaining import PARTITION, TOPIC, snapshot
 
@@ -47,7 +47,7 @@ def commands(found: Explanation) -> str:
 )
 def test_partitions(seen: Snapshot, level: Level, cause: str, command: str) -> None:
     topic = seen.cluster.topics[0]
-    found = explaining.explain_partition(seen, topic, topic.partitions[0])
+    found = diagnostics.explain_partition(seen, topic, topic.partitions[0])
     assert (found.level, cause in found.cause, command in commands(found)) == (level, True, True), found
 
 
@@ -63,18 +63,18 @@ def test_partitions(seen: Snapshot, level: Level, cause: str, command: str) -> N
     ],
 )
 def test_nodes(seen: Snapshot, cause: str, command: str) -> None:
-    found = explaining.explain_node(seen, 2)
+    found = diagnostics.explain_node(seen, 2)
     assert found is not None
     assert cause in found.cause, found
     assert command in commands(found)
-    assert explaining.explain_node(seen, 9) is None
+    assert diagnostics.explain_node(seen, 9) is None
 
 
 def test_a_process_that_hangs_is_ended_first() -> None:
     """Its ports are taken: another one cannot be started, and its disk is sound."""
     seen = snapshot(2, disk="low")
     assert seen.survey is not None
-    found = explaining.explain_node(replace(seen, survey=replace(seen.survey, hanging=frozenset({2}))), 2)
+    found = diagnostics.explain_node(replace(seen, survey=replace(seen.survey, hanging=frozenset({2}))), 2)
     assert found is not None
     assert "hangs" in found.cause
     assert commands(found).startswith("kill -9 PID | systemctl start raftmq")
@@ -94,10 +94,10 @@ def seeing(**changes: object) -> Snapshot:
 
 def test_a_slow_disk_is_named() -> None:
     seen = seeing(slow_sync_ms=1_500)
-    found = explaining.explain_node(seen, 2)
+    found = diagnostics.explain_node(seen, 2)
     assert found is not None
     assert "the node's disk is slow: a sync takes 1.5 s" in found.cause
-    assert explaining.explain_cluster(seen).cause == "the disk of node 2 is slow: a sync takes 1.5 s"
+    assert diagnostics.explain_cluster(seen).cause == "the disk of node 2 is slow: a sync takes 1.5 s"
 
 
 @pytest.mark.parametrize(
@@ -105,14 +105,14 @@ def test_a_slow_disk_is_named() -> None:
     [(NOW + 59_000, None), (NOW + 7 * 86_400_000, "node 2 is 7 days ahead"), (NOW - 300_000, "node 2 is 5 min behind")],
 )
 def test_a_clock_that_is_wrong_is_named(time_ms: int, said: str | None) -> None:
-    found = explaining.explain_cluster(seeing(time_ms=time_ms))
+    found = diagnostics.explain_cluster(seeing(time_ms=time_ms))
     assert (found.level is Level.HEALTHY) == (said is None)
     assert said is None or said in found.cause
 
 
 def test_the_cluster_leads_on_to_what_is_broken() -> None:
-    assert explaining.explain_cluster(snapshot()).level is Level.HEALTHY
-    found = explaining.explain_cluster(snapshot(2, 3, topic=partition(leader=None, in_sync=())))
+    assert diagnostics.explain_cluster(snapshot()).level is Level.HEALTHY
+    found = diagnostics.explain_cluster(snapshot(2, 3, topic=partition(leader=None, in_sync=())))
     assert found.level is Level.UNAVAILABLE
     assert commands(found).startswith(
         "raftmq explain node 2 | raftmq explain node 3 | raftmq explain partition orders 0"
@@ -123,10 +123,10 @@ def test_operations() -> None:
     running = OperationDescription(
         7, "drain_node", "running", 2, "", 0, 0, 5, 2, "waits for orders/0", NOW - 5_000, None
     )
-    found = explaining.explain_operation(running, NOW)
+    found = diagnostics.explain_operation(running, NOW)
     assert (found.cause, found.evidence[1]) == ("the operation is running: waits for orders/0", "3 of 5 replicas moved")
     assert "operations cancel 7" in commands(found)
-    assert explaining.explain_operation(replace(running, state="done", ended_ms=NOW), NOW).level is Level.HEALTHY
+    assert diagnostics.explain_operation(replace(running, state="done", ended_ms=NOW), NOW).level is Level.HEALTHY
 
 
 # -- groups ------------------------------------------------------------------------------------------------------------

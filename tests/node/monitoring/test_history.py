@@ -10,7 +10,7 @@ from typing import Any
 from raftmq.common.histogram import Histogram
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.node.broker.monitoring.activity import Activity, Usage, quantile
-from raftmq.node.broker.monitoring.history import INTERVAL_MS, SAMPLES, History, join
+from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS, SAMPLES, History, join
 from raftmq.v1 import monitoring_pb2
 
 

@@ -12,7 +12,7 @@ from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 from raftmq.node.broker.connections import add_leases
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues
-from raftmq.node.broker.monitoring.history import INTERVAL_MS, SAMPLES
+from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS, SAMPLES
 from raftmq.node.broker.monitoring.queue_history import QueueHistory, QueueLevels
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2, queue_pb2

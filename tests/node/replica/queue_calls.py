@@ -11,8 +11,8 @@ from raftmq.core.partition.queues.commands import SettleKind, Status
 from raftmq.core.partition.queues.group import RecordState
 from raftmq.node.replica.leader.append import Ack, AppendRequest
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
-from raftmq.node.replica.queues.local_queues import LocalQueues
 from raftmq.node.replica.queues.peek import ParkedFilter, Peeked, PeekRequest, RedriveCount, RedriveRequest
+from raftmq.node.replica.queues.queue_leaders import LocalQueues
 from raftmq.node.replica.queues.requests import DeliveryToken, PublishRequest, Received, ReceiveRequest, SettleRequest
 from tests.node.replica.world import GROUP
 

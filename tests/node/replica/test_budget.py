@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.errors import MemoryPressure, Outcome
-from raftmq.node.replica.resources import LEAST_SHARE, MemoryBudget, MemoryWatch, resident_bytes
+from raftmq.node.replica.resource_limits import LEAST_SHARE, MemoryBudget, MemoryWatch, resident_bytes
 from tests.clock import LoopClock
 
 MIB = 1024 * 1024

@@ -19,8 +19,8 @@ from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.core.records.entry import LogEntry
 from raftmq.errors import MessageTooLarge, NoLeader, Outcome, OverflowDropped, Overloaded, QueueFull
 from raftmq.node.replica.leader.append import Ack, Acks
-from raftmq.node.replica.leader.depth import DepthContext, DepthLimiter, Overflows
-from raftmq.node.replica.leader.measuring import Depth, measured, start_that_fits
+from raftmq.node.replica.leader.backlog_size import Depth, measured, start_that_fits
+from raftmq.node.replica.leader.depth_limits import DepthContext, DepthLimiter, Overflows
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Extents, Proposal
 from raftmq.settings import DepthLimit, Overflow, TopicSettings

@@ -16,7 +16,7 @@ from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.group import QueueCounter
 from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.errors import Outcome, QueueFull
-from raftmq.node.replica.leader import depth
+from raftmq.node.replica.leader import depth_limits
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.queues import maintenance
 from raftmq.node.replica.queues.requests import DeliveryToken, SettleKind, SettleRequest
@@ -291,7 +291,7 @@ def test_the_lowest_priorities_go_first_however_much_there_is(
     limited: Limited, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(maintenance, "ENQUEUE_STEP", 7)
-    monkeypatch.setattr(depth, "DROPPED_AT_ONCE", 3)
+    monkeypatch.setattr(depth_limits, "DROPPED_AT_ONCE", 3)
     limited.limit_to(DepthLimit(max_records=10, overflow=Overflow.DROP_LOWEST_PRIORITY))
     for number in range(30):
         limited.put(batch(priority=(9, 0, 4)[number % 3]))
@@ -309,7 +309,7 @@ def test_a_sample_is_not_sampled_again_and_has_no_more_than_twice_the_limit(limi
     left = [one.offset for one in limited.take(999)]
     assert 40 <= len(left) <= 80
     assert 15 < len([offset for offset in left if offset < 60]) < 45
-    counts = Counted(depth._is_sampled(offset, 2) for offset in left if offset < 50)
+    counts = Counted(depth_limits._is_sampled(offset, 2) for offset in left if offset < 50)
     assert counts[True] > counts[False]
 
 

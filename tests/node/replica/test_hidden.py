@@ -14,8 +14,8 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import BATCH_VERSION, FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, TRANSACTION_VERSION
 from raftmq.core.records.entry import LogEntry
 from raftmq.node.replica import hidden_offsets
-from raftmq.node.replica.leader.depth import QueueGroupDepth
-from raftmq.node.replica.leader.measuring import Depth, measured, start_that_fits
+from raftmq.node.replica.leader.backlog_size import Depth, measured, start_that_fits
+from raftmq.node.replica.leader.depth_limits import QueueGroupDepth
 from raftmq.node.replica.log import Extents
 from raftmq.settings import DepthLimit, Overflow
 from raftmq.v1 import types_pb2

@@ -64,7 +64,7 @@ async def test_a_broken_disk_is_reported() -> None:
 THREADS = """
 import threading
 from raftmq.node.replica.idle_memory import trim_allocator, use_one_arena
-from raftmq.node.replica.resources import resident_bytes
+from raftmq.node.replica.resource_limits import resident_bytes
 
 def work():
     together.wait()

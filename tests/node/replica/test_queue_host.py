@@ -23,8 +23,8 @@ from raftmq.errors import NotLeader, OffsetOutOfRange, QueuePaused, RaftmqError,
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.replica.queues import group_leader, lookahead
 from raftmq.node.replica.queues.group_leader import NOTHING, QueueGroupLeader
-from raftmq.node.replica.queues.local_queues import LocalQueues
 from raftmq.node.replica.queues.lookahead import AHEAD, STEP_AHEAD
+from raftmq.node.replica.queues.queue_leaders import LocalQueues
 from raftmq.node.replica.queues.records import ENQUEUE_MAX, DecodedBatch, RecordCache, Records
 from raftmq.node.replica.queues.requests import ReceiveRequest
 from raftmq.node.replica.queues.settings import SettingsContext

@@ -25,8 +25,8 @@ from raftmq.errors import (
     UnknownQueueGroup,
 )
 from raftmq.node.replica.leader.append import Ack
-from raftmq.node.replica.queues.local_queues import LocalQueues
 from raftmq.node.replica.queues.peek import RedriveCount
+from raftmq.node.replica.queues.queue_leaders import LocalQueues
 from raftmq.node.replica.queues.requests import DeliveryToken, ExtendRequest, GroupDepth, SettleKind
 from tests.node.controller.nodes import formed
 from tests.node.replica.appends import request

@@ -16,8 +16,8 @@ from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.leader.transactions import Enlistment, TransactionEnd
-from raftmq.node.replica.queues.local_queues import LocalQueues
 from raftmq.node.replica.queues.queue_leader import QueueLeader
+from raftmq.node.replica.queues.queue_leaders import LocalQueues
 from raftmq.node.replica.queues.settings import SettingsContext
 from tests.node.replica.world import GROUP as PARTITION
 from tests.support.replica.verdicts_with_batch import GROUP, SECRET, depths, leased

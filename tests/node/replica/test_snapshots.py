@@ -17,7 +17,7 @@ from raftmq.node.interfaces import Channel, DiskLevel, SnapshotEnd, SnapshotEntr
 from raftmq.node.replica import membership
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.log_maintenance import Retention
-from raftmq.node.replica.rows import fresh_row, next_generation
+from raftmq.node.replica.replica_rows import fresh_row, next_generation
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.node.replica.snapshots.outgoing import capture_snapshot
 from tests.node.replica.world import GROUP, World

@@ -14,10 +14,10 @@ from raftmq.common.ids import NodeId
 from raftmq.core.raft.messages import AppendEntries
 from raftmq.errors import NotEnoughReplicas, Outcome, StorageFull
 from raftmq.node.interfaces import Channel, DiskLevel, Frame, StorageError, StorageExhausted
-from raftmq.node.replica import resources
+from raftmq.node.replica import resource_limits
 from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.log_maintenance import Retention
-from raftmq.node.replica.resources import Space, SpaceWatch, Watermark, measure
+from raftmq.node.replica.resource_limits import Space, SpaceWatch, Watermark, measure
 from tests.node.controller.nodes import formed
 from tests.node.replica.world import World
 from tests.support.replica.host import GROUP, Partition
@@ -109,7 +109,7 @@ async def test_only_changes_are_told_and_room_is_made_seldom() -> None:
 
 
 async def test_room_is_made_again_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resources, "RECLAIM_EVERY_S", 0.0)
+    monkeypatch.setattr(resource_limits, "RECLAIM_EVERY_S", 0.0)
     disk = Disk()
     for disk.free in (999, 999, 5_000, 5_000):
         await disk.watch.look()

@@ -13,7 +13,7 @@ from raftmq.core.raft.types import HardState, Membership
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.interfaces import Anchor, LostTail, ReplicaRow, StateKind, StorageError
 from raftmq.node.storage import keys
-from raftmq.node.storage.checks import decode_entry
+from raftmq.node.storage.integrity_checks import decode_entry
 from raftmq.node.storage.rows import (
     DiskIdentity,
     decode_identity,

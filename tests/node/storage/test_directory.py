@@ -15,9 +15,9 @@ from raftmq.node.interfaces import PutReplica, StorageRefused
 from raftmq.node.storage import directory, opening
 from raftmq.node.storage.database import Database
 from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key
-from raftmq.node.storage.marker import read_marker
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.tail_marker import read_marker
 from raftmq.node.storage.verify import verify
 from tests.node.storage.build import NODE, row
 from tests.support.storage.rocks_store import abandon

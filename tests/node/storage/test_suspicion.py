@@ -12,10 +12,10 @@ import pytest
 
 from raftmq.common.ids import BootCount, GroupId, StoreId, Term
 from raftmq.node.interfaces import LostTail, PutReplica, ReplicaRow, StorageRefused
-from raftmq.node.storage.marker import Marker, MarkerRecord, read_marker
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.suspect_disks import UNKNOWN_GROUP, loss, next_boot, suspect
+from raftmq.node.storage.tail_marker import Marker, MarkerRecord, read_marker
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, put, put_row, row, write_past_stalls
 from tests.node.storage.conformance import read_all
 from tests.support.storage.rocks_store import abandon

@@ -13,7 +13,7 @@ from raftmq.core.raft.types import HardState
 from raftmq.core.records.segment import KEY, RECORD, ROW, SegmentRow, deletion_key, record_key
 from raftmq.node.interfaces import PutHeld, PutReplica, ReplicaRow
 from raftmq.node.replica.compaction.segment import CompactionStep, make_slice
-from raftmq.node.replica.rows import trimmed_row
+from raftmq.node.replica.replica_rows import trimmed_row
 from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.verify import Severity, verify
 from tests.node.storage.build import GENERATION, MEMBERS, NODE, put

@@ -14,10 +14,10 @@ from pamqp import commands, encode, frame, header
 
 from raftmq.core.records.batch import check_records
 from raftmq.protocols.amqp import fields, methods
-from raftmq.protocols.amqp.deaths import closes_cycle, dead_letter_envelope
 from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.records import PROPERTIES_BYTES_MAX, envelope_of, written_record
+from raftmq.protocols.amqp.x_death import closes_cycle, dead_letter_envelope
 from raftmq.v1 import types_pb2
 
 SEEDED = settings(max_examples=100, derandomize=True, deadline=None)

@@ -12,7 +12,6 @@ from raftmq.core.metadata.checks import check_name
 from raftmq.core.metadata.exchanges import ExchangeKind
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.protocols.amqp import declarations
-from raftmq.protocols.amqp.deaths import closes_cycle, dead_letter_envelope
 from raftmq.protocols.amqp.declarations import (
     Declaration,
     binding_of,
@@ -23,6 +22,7 @@ from raftmq.protocols.amqp.declarations import (
 )
 from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
 from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.x_death import closes_cycle, dead_letter_envelope
 
 
 def lasting(**arguments: object) -> Declaration:

@@ -17,7 +17,7 @@ from raftmq.core.records.batch import (
     open_record_set,
     transaction_end,
 )
-from raftmq.core.records.columns import first_without_key
+from raftmq.core.records.column_decoder import first_without_key
 from raftmq.errors import CorruptBatch, InvalidArgument, MessageTooLarge, RaftmqError
 from raftmq.v1 import types_pb2
 from tests.support.kafka.batches import CODECS, RECORDS, batch_of

@@ -17,10 +17,10 @@ import structlog
 
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.tls.node import PLAIN_TEXT
-from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.node.replica.resources import MemoryBudget
+from raftmq.node.replica.resource_limits import MemoryBudget
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.connection import KafkaServer
 from raftmq.protocols.kafka.encoding import ITEMS_MAX, Malformed

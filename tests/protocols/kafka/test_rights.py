@@ -13,9 +13,9 @@ from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Permissions
 from raftmq.config import parse
 from raftmq.node.broker import rpc
-from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.encoding import Field

@@ -21,11 +21,11 @@ from raftmq.errors import (
     UnknownTransaction,
 )
 from raftmq.node.broker import rpc
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.messages import APIS
-from raftmq.protocols.kafka.transaction_tools import OPEN, TransactionToolHandlers
+from raftmq.protocols.kafka.transaction_admin import OPEN, TransactionToolHandlers
 from raftmq.protocols.kafka.transactions import TransactionHandlers
 from raftmq.v1 import broker_pb2, transactions_pb2
 from tests.node.broker.fakes import FakeCluster, FakeHost, FakeQueues, image_of, topic_record

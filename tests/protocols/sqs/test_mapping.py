@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from raftmq import errors
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.core.records.batch import check_records
-from raftmq.core.records.seals import NO_SEALS
+from raftmq.core.records.header_seals import NO_SEALS
 from raftmq.protocols.sqs import attributes, fields, records
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.label import Label, label_of

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftmq.common.ids import NodeId
-from raftmq.server.observe.advice import ADVICE
+from raftmq.server.observe.log_advice import ADVICE
 from raftmq.server.observe.logs import LINE_BYTES_MAX, QUEUE_BYTES_MAX, LogSink, logging_to
 
 PIPE_BYTES = 4096

@@ -9,9 +9,9 @@ import pytest
 from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.rules import Resource, Rule
-from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from tests.node.broker.cluster import Node
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftmq.server.observe.metrics import Readings
 from raftmq.server.observe.monotonic_counters import Outcomes
-from raftmq.server.observe.queues import collect
+from raftmq.server.observe.queue_metrics import collect
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.support.coordinator.transactions import Cluster
 

@@ -8,7 +8,7 @@ from raftmq.common.auth.rules import Resource, Rule
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.ids import GroupId, NodeId, ProducerId
 from raftmq.core.metadata import events
-from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.exchanges import (
     Binding,

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.server.observe.collecting import collect
+from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.metrics import Metric
-from raftmq.server.observe.observed import NodeParts
+from raftmq.server.observe.node_parts import NodeParts
 from tests.node.controller.nodes import Nodes
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.queues.local_queues import LocalQueues
+from raftmq.node.replica.queues.queue_leaders import LocalQueues
 from raftmq.node.replica.queues.settings import SettingsContext
 from tests.node.replica.world import World
 

@@ -16,10 +16,10 @@ from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.errors import NotReady
 from raftmq.testing.chaos import topology
-from raftmq.testing.chaos.arena import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.experiment import ClusterPlan
+from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults import probe
-from raftmq.testing.chaos.frames import Frames
+from raftmq.testing.chaos.node_faults import Frames
 from raftmq.testing.chaos.proxies import Toxic
 from raftmq.testing.chaos.roles import Roles
 from raftmq.testing.chaos.shim import Shim

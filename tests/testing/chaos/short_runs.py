@@ -12,7 +12,7 @@ from raftmq.cli.supervisor import LocalCluster
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, parse
-from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.verdict import Level, Verdict
 from raftmq.testing.history.history import History
 

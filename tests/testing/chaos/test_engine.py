@@ -18,10 +18,10 @@ from raftmq.cli.main import build
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.errors import NotReady
 from raftmq.testing.chaos import engine
-from raftmq.testing.chaos.arena import RunContext
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Occurrence, parse
-from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.fault_targets import RunContext
+from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.plans import Kill
 from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import FAULTS_FILE, REPORT_FILE, VERDICT_FILE, Level, Verdict, judge_folder

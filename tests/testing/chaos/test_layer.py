@@ -16,9 +16,9 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import Channel, Frame, NodeHeartbeat, PeerInfo, SnapshotEnd, SnapshotPart
 from raftmq.node.transport import calls
 from raftmq.node.transport.server import PeerServer
-from raftmq.testing.chaos import wrapped
-from raftmq.testing.chaos.frames import Count, Frames, Order
-from raftmq.testing.chaos.wrapped import FaultyReceiver
+from raftmq.testing.chaos import faulty_node
+from raftmq.testing.chaos.faulty_node import FaultyReceiver
+from raftmq.testing.chaos.node_faults import Count, Frames, Order
 
 
 class Heard:
@@ -194,7 +194,7 @@ def test_the_layer_is_put_around_the_receiver_of_a_peer_listener(
     given: list[Any] = []
     monkeypatch.setattr(PeerServer, "__init__", lambda _self, *arguments: given.extend(arguments))
     monkeypatch.setattr(PeerServer, "_fetch_snapshot", PeerServer._fetch_snapshot)
-    wrapped.install(cells, random.Random(1))
+    faulty_node.install(cells, random.Random(1))
 
     async def nobody(*_arguments: Any) -> Any:
         raise AssertionError
@@ -253,7 +253,7 @@ class Listener:
 async def listener(cells: Frames, heard: Heard, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listener]:
     for name in ("__init__", "_fetch_snapshot"):
         monkeypatch.setattr(PeerServer, name, getattr(PeerServer, name))
-    wrapped.install(cells, random.Random(1))
+    faulty_node.install(cells, random.Random(1))
     async with Listener(cells, heard) as listener:
         yield listener
 

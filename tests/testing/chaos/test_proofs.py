@@ -12,10 +12,10 @@ import pytest
 from pydantic import TypeAdapter
 
 from raftmq.testing.chaos import disks, faults
-from raftmq.testing.chaos.arena import Capabilities, RunContext
-from raftmq.testing.chaos.faults import base, cluster, deaths, disk, processes, shimmed
+from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
+from raftmq.testing.chaos.faults import base, cluster, crash_points, disk, preloaded, processes
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
-from raftmq.testing.chaos.frames import Order, Write
+from raftmq.testing.chaos.node_faults import Order, Write
 from raftmq.testing.chaos.plans import FaultPlan
 from tests.testing.chaos import fake_arena
 
@@ -97,8 +97,8 @@ def _without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "_damage", lambda path, what: {})
     monkeypatch.setattr(shutil, "rmtree", lambda directory: None)
     for module, name in (
-        (base, "STOPS_SECONDS"), (shimmed, "STARTS_SECONDS"), (processes, "READY_SECONDS"),
-        (deaths, "WRITES_SECONDS"),
+        (base, "STOPS_SECONDS"), (preloaded, "STARTS_SECONDS"), (processes, "READY_SECONDS"),
+        (crash_points, "WRITES_SECONDS"),
         (cluster, "REMOVED_SECONDS"), (cluster, "FETCHED_SECONDS"), (disk, "WRITES_SECONDS"),
     ):  # fmt: skip
         monkeypatch.setattr(module, name, 0.05)
@@ -180,7 +180,7 @@ def test_a_node_is_outlived_in_what_it_holds(starts: dict[int, int], outlived: b
 
 def test_every_fault_is_among_them() -> None:
     every = {
-        deaths.DieAtWriteFault,
+        crash_points.DieAtWriteFault,
         *faults._CLASSES.values(),
         *faults._WITHOUT_PROXIES.values(),
         *faults._WITHOUT_DISKS.values(),

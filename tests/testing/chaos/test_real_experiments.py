@@ -12,7 +12,7 @@ from raftmq.cli.supervisor import LocalCluster
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, find, load
-from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.proxies import BINARY_VARIABLE, why_missing
 from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import HISTORY_FILE, Level, Verdict, judge_folder

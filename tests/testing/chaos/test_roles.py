@@ -11,9 +11,9 @@ import pytest
 from pydantic import TypeAdapter
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos import arena, faults, topology
-from raftmq.testing.chaos.arena import Capabilities, NotAsPlanned, RunContext
+from raftmq.testing.chaos import fault_targets, faults, topology
 from raftmq.testing.chaos.experiment import ClusterPlan, parse
+from raftmq.testing.chaos.fault_targets import Capabilities, NotAsPlanned, RunContext
 from raftmq.testing.chaos.faults import network, probe
 from raftmq.testing.chaos.plans import FaultPlan, Kill
 from raftmq.testing.chaos.roles import RoleProof, Roles
@@ -171,7 +171,7 @@ def test_a_role_without_a_proof_is_invalid() -> None:
 
 
 async def test_a_fault_waits_for_an_election(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arena, "ROLE_SECONDS", 3600)
+    monkeypatch.setattr(fault_targets, "ROLE_SECONDS", 3600)
     nodes.log(2, "ended", 1, 1)
     waiting = asyncio.create_task(nodes.arena.wait_for_role(kill("leader")))
     await asyncio.sleep(0)

@@ -17,8 +17,8 @@ from raftmq.node.interfaces import DropReplica, PutReplica, PutState, StateKind,
 from raftmq.node.replica import replica
 from raftmq.node.storage.memory import MemoryStore
 from raftmq.node.storage.rocks import RocksStore
-from raftmq.testing.chaos.frames import Count, Frames, Order, Write
-from raftmq.testing.chaos.wrapped import CrashInjector, group_of
+from raftmq.testing.chaos.faulty_node import CrashInjector, group_of
+from raftmq.testing.chaos.node_faults import Count, Frames, Order, Write
 from tests.node.storage.build import GENERATION, GROUP, MEMBERS, NODE, mixed_log, put, put_row, replica_id, row
 
 OLD = row()
@@ -137,7 +137,7 @@ def test_a_real_process_dies_between_a_vote_and_its_sync(cells: Frames, tmp_path
     cells[Order.DIE_BEFORE_SYNC], cells[Order.WRITE] = 1, Write.HARD_STATE
     code = (
         "from pathlib import Path\nfrom raftmq.testing.chaos import wrapped\n"
-        "from raftmq.testing.chaos.frames import SharedCounters\n"
+        "from raftmq.testing.chaos.node_faults import SharedCounters\n"
         "from tests.node.storage.build import *\nfrom raftmq.node.storage.rocks import RocksStore\n"
         f"wrapped.install_writes(SharedCounters(Path({str(cells.path)!r}), create=False))\n"
         f"store = RocksStore({str(tmp_path / 'data')!r}, node=NODE)\nstore.write([put_row()])\nstore.sync()\n"

@@ -9,7 +9,7 @@ BY_SOURCE = {
     **{f"proto/{file.name}": grpc_api.page_of(file.name) for file in grpc_api.files()},
     "raftmq/client/__init__.py": python_api.CLIENT_PAGE,
     "raftmq/cli/main.py": "reference/commands.md",
-    "raftmq/cli/exits.py": "reference/exit-codes.md",
+    "raftmq/cli/exit_codes.py": "reference/exit-codes.md",
     "raftmq/config/models.py": "reference/cluster-yml.md",
     "raftmq/settings.py": "reference/settings.md",
     "raftmq/errors.py": "reference/errors.md",

@@ -20,13 +20,13 @@ import raftmq
 from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import AcksOption, PartitionsOption, SecondsOption, SizeOption
-from raftmq.cli.commands.bench.connecting import connect, dialled
+from raftmq.cli.commands.bench.connection import connect, dialled
 from raftmq.cli.commands.bench.floor import MANY, Floors
 from raftmq.cli.commands.bench.loads import ProduceResults, together
 from raftmq.cli.commands.bench.result import Figure, Latency, Result
 from raftmq.cli.commands.bench.workers import Signals
 from raftmq.cli.commands.produce import AcksName
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.output import plural
 from raftmq.client import Acks
 from raftmq.common.frozen import frozen

@@ -11,11 +11,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from raftmq.cli import output
-from raftmq.cli.commands.bench.connecting import using
+from raftmq.cli.commands.bench.connection import using
+from raftmq.cli.commands.bench.resource_usage import Usage, watching
 from raftmq.cli.commands.bench.result import Check
-from raftmq.cli.commands.bench.usage import Usage, watching
 from raftmq.cli.commands.bench.workers import Load, OutcomeT, run_all, working
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, Target
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client, TopicDescription

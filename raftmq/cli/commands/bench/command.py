@@ -12,12 +12,12 @@ from raftmq.cli.commands.bench.end_to_end import end_to_end
 from raftmq.cli.commands.bench.failover import failover
 from raftmq.cli.commands.bench.idle import idle
 from raftmq.cli.commands.bench.latency import latency
-from raftmq.cli.commands.bench.plain import plain
 from raftmq.cli.commands.bench.produce import produce
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.restart import restart
 from raftmq.cli.commands.bench.soak import soak
 from raftmq.cli.commands.bench.suite import everything
+from raftmq.cli.commands.bench.typical_app import plain
 from raftmq.cli.runtime import JsonOption, run
 
 app = typer.Typer(

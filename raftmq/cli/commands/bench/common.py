@@ -20,7 +20,7 @@ from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.result import Result
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.durations import duration_option
-from raftmq.cli.exits import ExitCode
+from raftmq.cli.exit_codes import ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, BootstrapOption, ConfigOption, JsonOption, Target, run
 from raftmq.config import load
 from raftmq.testing.history import charts

@@ -22,8 +22,8 @@ from raftmq.cli.commands.bench.common import (
 )
 from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.loads import ConsumeLoad, ConsumeResults, ProduceResults, Setting
+from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result, latency_panel
-from raftmq.cli.commands.bench.usage import Usage
 from raftmq.cli.commands.bench.workers import working
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.output import plural

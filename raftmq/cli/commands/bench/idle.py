@@ -11,9 +11,9 @@ import typer
 from raftmq.cli.commands.bench.cluster import BenchCluster
 from raftmq.cli.commands.bench.common import Benchmark, SecondsOption
 from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.resource_usage import Usage, watching
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
-from raftmq.cli.commands.bench.usage import Usage, watching
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.common.ids import NodeId
 
 SETTLE_SECONDS = 5.0

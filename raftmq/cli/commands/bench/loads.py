@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from raftmq.cli.commands.bench.connecting import connect
+from raftmq.cli.commands.bench.connection import connect
 from raftmq.cli.commands.bench.workers import Signals
 from raftmq.cli.output import plural
 from raftmq.client import Acks, BatchReceipt, Consumer, NewRecord, Producer, RecordReceipt, TopicDescription

@@ -18,10 +18,10 @@ from raftmq.cli.commands.bench.common import (
 )
 from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.loads import ProduceResults, Setting, together
+from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
-from raftmq.cli.commands.bench.usage import Usage
 from raftmq.cli.commands.produce import AcksName
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.client import Acks
 from raftmq.testing.history import statistics
 from raftmq.testing.history.charts import Line, Panel

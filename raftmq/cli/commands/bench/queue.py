@@ -15,13 +15,13 @@ import typer
 from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.cluster import BenchCluster, counted
 from raftmq.cli.commands.bench.common import PartitionsOption, SecondsOption, SizeOption
-from raftmq.cli.commands.bench.connecting import dialled
+from raftmq.cli.commands.bench.connection import dialled
 from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.loads import Setting
+from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
-from raftmq.cli.commands.bench.usage import Usage
 from raftmq.cli.commands.bench.workers import Signals, run_all, working
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.output import plural
 from raftmq.client import Acks, TopicDescription
 from raftmq.client.queue_admin import QueueCounts

@@ -10,7 +10,7 @@ from rich.console import RenderableType
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.commands.bench.usage import Usage
+from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.common.frozen import frozen
 from raftmq.testing.history import statistics
 from raftmq.testing.history.charts import Line, Panel

@@ -20,8 +20,8 @@ from raftmq.cli.commands.bench.common import (
 )
 from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.loads import Setting
+from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result
-from raftmq.cli.commands.bench.usage import Usage
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.durations import duration_option
 from raftmq.client import Acks

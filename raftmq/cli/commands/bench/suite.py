@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.commands.bench import readme
+from raftmq.cli.commands.bench import markdown
 from raftmq.cli.commands.bench.calls import CallsBenchmark
 from raftmq.cli.commands.bench.common import (
     DIRECTORY,
@@ -28,13 +28,13 @@ from raftmq.cli.commands.bench.end_to_end import end_to_end
 from raftmq.cli.commands.bench.failover import Victim, failover
 from raftmq.cli.commands.bench.idle import idle
 from raftmq.cli.commands.bench.latency import latency
-from raftmq.cli.commands.bench.plain import plain
 from raftmq.cli.commands.bench.produce import produce
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.restart import VOLUME_MEGABYTES, restart
 from raftmq.cli.commands.bench.result import Result
+from raftmq.cli.commands.bench.typical_app import plain
 from raftmq.cli.durations import duration_option
-from raftmq.cli.exits import CommandError, ExitCode, explain
+from raftmq.cli.exit_codes import CommandError, ExitCode, explain
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, run
 from raftmq.errors import RaftmqError
 from raftmq.version import __version__
@@ -88,21 +88,21 @@ def everything(
 
     async def command() -> None:
         for document in filter(None, (summary, details)):
-            readme.insert(await asyncio.to_thread(document.read_text), "")  # better to know now than at the end
+            markdown.insert(await asyncio.to_thread(document.read_text), "")  # better to know now than at the end
         results, failed = await _run_all(
             selection(seconds, kills, partitions, volume),
             Setup(cluster=True, tls=tls, directory=directory, config=config, as_json=as_json),
         )
         if as_json:
             results_json = [result.as_json() for _, result in results]
-            output.show_json({"machine": readme.describe_machine(), "version": __version__, "results": results_json})
+            output.show_json({"machine": markdown.describe_machine(), "version": __version__, "results": results_json})
         if failed:
             raise CommandError(f"failed: {', '.join(failed)}", code=ExitCode.FAILED)
-        measured = (readme.describe_machine(), where_the_load_is(own=True), date.today().isoformat())
+        measured = (markdown.describe_machine(), where_the_load_is(own=True), date.today().isoformat())
         if summary is not None:
-            await asyncio.to_thread(_write, summary, readme.summary(results, *measured))
+            await asyncio.to_thread(_write, summary, markdown.summary(results, *measured))
         if details is not None:
-            table = readme.document([result for _, result in results], *measured, __version__)
+            table = markdown.document([result for _, result in results], *measured, __version__)
             await asyncio.to_thread(_write, details, table)
 
     run(command)
@@ -134,7 +134,7 @@ async def _run_all(
     benchmarks: Sequence[tuple[str, Benchmark]], setup: Setup
 ) -> tuple[list[tuple[str, Result]], list[str]]:
     """Run the benchmarks. Return the named results, baseline first, and the names of those that failed."""
-    output.notice(f"{readme.describe_machine()}; {where_the_load_is(own=True)}")
+    output.notice(f"{markdown.describe_machine()}; {where_the_load_is(own=True)}")
     floors = await measure_floor(setup.directory, FLOOR_SECONDS)
     floor = floors.result(setup.directory)
     results = [("bare gRPC for Python, without raftmq", floor)]
@@ -161,5 +161,5 @@ def _show(result: Result, setup: Setup) -> None:
 
 
 def _write(document: Path, between: str) -> None:
-    document.write_text(readme.insert(document.read_text(), between))
+    document.write_text(markdown.insert(document.read_text(), between))
     output.notice(f"the figures are in {document}")

@@ -23,7 +23,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import uvloop
 
-from raftmq.cli.exits import CommandError
+from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.runtime import TLS_VARIABLE
 
 # A fork of this process would take the locks of gRPC's threads with it. So all are forked from one that only imports.

@@ -12,14 +12,14 @@ from typing import Annotated
 
 import typer
 
-from raftmq.cli import listeners, output
+from raftmq.cli import output, port_owners
 from raftmq.cli.commands.demo import dataset
 from raftmq.cli.commands.demo.dataset import Dataset, DatasetError
+from raftmq.cli.commands.demo.failover import Demo, Report
 from raftmq.cli.commands.demo.flash_sale import FlashSale, Sale
-from raftmq.cli.commands.demo.flights import Demo, Report
-from raftmq.cli.commands.demo.view import View
+from raftmq.cli.commands.demo.progress import View
 from raftmq.cli.durations import duration_option
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import DelimiterOption, EncodingOption, delimiter_of, reading_of
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, run
 from raftmq.cli.supervisor import LocalCluster
@@ -207,7 +207,7 @@ def topology(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
     else:
         pattern = None
         wanted = [(i, f"rack-{i}", (9400 + i, 9500 + i, 9600 + i)) for i in range(1, NODES_MIN + 1)]
-    if any(listeners.obstacle(Address(HOST, port)) for _, _, ports in wanted for port in ports):
+    if any(port_owners.obstacle(Address(HOST, port)) for _, _, ports in wanted for port in ports):
         free = free_ports(3 * len(wanted))
         wanted = [(i, rack, (free.pop(), free.pop(), free.pop())) for i, rack, _ in wanted]
     nodes = tuple(entry(i, directory, ports, rack=rack) for i, rack, ports in wanted)

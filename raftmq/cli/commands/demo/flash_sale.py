@@ -14,9 +14,9 @@ from dataclasses import asdict, dataclass, field
 from rich.console import RenderableType
 
 import raftmq
-from raftmq.cli.commands.bench import usage
+from raftmq.cli.commands.bench import resource_usage
 from raftmq.cli.commands.demo.checks import Check, report
-from raftmq.cli.commands.demo.view import View
+from raftmq.cli.commands.demo.progress import View
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client._net.connection import Address, NodeChannel
 from raftmq.client.queue import QueueMessage
@@ -212,7 +212,7 @@ class FlashSale:
 
     def _memory(self) -> dict[int, int]:
         pids = {int(node): self._cluster.pid(node) for node in self._cluster.nodes}
-        return {node: usage.read(pid).memory_bytes >> 20 for node, pid in pids.items() if pid is not None}
+        return {node: resource_usage.read(pid).memory_bytes >> 20 for node, pid in pids.items() if pid is not None}
 
     def _judge(self) -> None:
         sale = self._sale

@@ -13,11 +13,11 @@ import typer
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raftmq.cli import output
-from raftmq.cli.commands.rabbitmq import definitions, source
+from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions
 from raftmq.cli.commands.rabbitmq.importing import KINDS, ImportResult, carry_out
-from raftmq.cli.commands.rabbitmq.moving import Move
+from raftmq.cli.commands.rabbitmq.message_transfer import Move
 from raftmq.cli.commands.rabbitmq.plan import Plan, Remarks, plan_of
-from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import reading_of
 from raftmq.cli.runtime import JsonOption, RetryNotifier, Target, client_command
 from raftmq.errors import UnknownTopic
@@ -125,7 +125,7 @@ async def move(
             "--from",
             envvar=SOURCE_VARIABLE,
             metavar="URL",
-            help=f"The URL of the source broker: {source.FORM}.",
+            help=f"The URL of the source broker: {amqp_consumer.FORM}.",
             show_default=False,
         ),
     ],
@@ -150,7 +150,7 @@ async def move(
     interruption. Ctrl-C leaves no message in both brokers, but a crash may.
     """
     try:
-        address = source.Address.parse(url)
+        address = amqp_consumer.Address.parse(url)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--from") from None
     if ca is not None and not address.is_tls:
@@ -162,7 +162,7 @@ async def move(
         except UnknownTopic:
             hint = "'raftmq rabbitmq import' creates it, as does an application that declares it; --to names another"
             raise CommandError(f"there is no queue {to or queue} here", hint=hint, code=ExitCode.REFUSED) from None
-        async with client.producer(name) as producer, source.opened(address, queue, ca) as opened:
+        async with client.producer(name) as producer, amqp_consumer.opened(address, queue, ca) as opened:
             ready, consumers = await opened.count()
             if consumers:
                 output.notice(f"{queue} has {output.plural(consumers, 'consumer')} there: what they get is not moved")

@@ -21,13 +21,13 @@ from typing import NamedTuple
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import LeaseId
+from raftmq.core.partition.queues.backlog_bytes import SizeTotals
 from raftmq.core.partition.queues.index import Dispatch, KeyQueues, Schedule
 from raftmq.core.partition.queues.leases import Breaker, Lease, Leases, Rate, TokenBucket
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
 from raftmq.core.partition.queues.offset_set import OffsetSet, StoredOffsetSet, members
 from raftmq.core.partition.queues.records import SHIFT, WIDTH, HeldRecords, Parked, ParkedRecord, ProcessedKeys, Records
 from raftmq.core.partition.queues.settings import DUE_RULES, Ordering, QueueSettings
-from raftmq.core.partition.queues.sizes import SizeTotals
 
 
 class QueueCounter(IntEnum):

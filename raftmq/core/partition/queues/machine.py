@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
-from raftmq.core.partition.queues import commands, ops, rows
-from raftmq.core.partition.queues.checks import check_group, check_numbers
+from raftmq.core.partition.queues import commands, ops, stored_state
 from raftmq.core.partition.queues.commands import (
     DONE,
     QueueAnswer,
@@ -19,6 +18,7 @@ from raftmq.core.partition.queues.commands import (
     Settle,
 )
 from raftmq.core.partition.queues.group import GroupCounts, Now, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.invariants import check_group, check_numbers
 from raftmq.core.partition.queues.leases import Breaker
 from raftmq.core.partition.queues.records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueRetention
@@ -228,10 +228,10 @@ class Queues:
             return []
         changed: dict[tuple[StateKind, bytes], bytes | None] = {**self._gone}
         for queue_id in sorted(self._changed):
-            for kind, key, value in rows.changed_rows(queue_id, self.groups[queue_id]):
+            for kind, key, value in stored_state.changed_rows(queue_id, self.groups[queue_id]):
                 changed[kind, key] = value
         for offset in self.held.changed:
-            changed[StateKind.QUEUE_HELD, rows.held_key(offset)] = self.held.records.get(offset)
+            changed[StateKind.QUEUE_HELD, stored_state.held_key(offset)] = self.held.records.get(offset)
         self._changed.clear()
         self._gone.clear()
         self.held.changed.clear()
@@ -239,8 +239,10 @@ class Queues:
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
         """Return all rows, sorted by kind and key."""
-        found = [row for queue_id in sorted(self.groups) for row in rows.all_rows(queue_id, self.groups[queue_id])]
-        found += [(StateKind.QUEUE_HELD, rows.held_key(at), record) for at, record in self.held.records.items()]
+        found = [
+            row for queue_id in sorted(self.groups) for row in stored_state.all_rows(queue_id, self.groups[queue_id])
+        ]
+        found += [(StateKind.QUEUE_HELD, stored_state.held_key(at), record) for at, record in self.held.records.items()]
         return sorted(found)
 
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]], now: Now) -> None:
@@ -249,19 +251,19 @@ class Queues:
         for kind, key, value in sorted(stored, key=lambda row: row[:2]):
             if kind is StateKind.QUEUE_GROUP:
                 (number,) = struct.unpack(">Q", key)
-                self.groups[QueueId(number)] = rows.restore_group(value, self.held)
+                self.groups[QueueId(number)] = stored_state.restore_group(value, self.held)
             elif kind is StateKind.QUEUE_HELD:
                 (number,) = struct.unpack(">Q", key)
                 self.held.put(number, value)
             else:
                 others.append((kind, key, value))
         for kind, key, value in others:
-            rows.restore_row(self.groups, kind, key, value)
+            stored_state.restore_row(self.groups, kind, key, value)
         self._now = now
         for group in self.groups.values():
             group.reindex(now)
             check_numbers(group)
-            rows.stored(group)
+            stored_state.stored(group)
         self.held.changed.clear()
 
     # -- within ----------------------------------------------------------------------------------------------------
@@ -337,7 +339,7 @@ class Queues:
                 raise AssertionError(f"an op of no group: {op}")
 
     def _remove(self, queue_id: QueueId, group: QueueGroup) -> None:
-        self._gone.update(dict.fromkeys(rows.all_keys(queue_id, group)))
+        self._gone.update(dict.fromkeys(stored_state.all_keys(queue_id, group)))
         self.held.closed.update(offset for offset in self.held.records if offset in group.open)
         self._changed.discard(queue_id)
         del self.groups[queue_id]

@@ -19,7 +19,7 @@ from raftmq.common.auth.callers import Caller
 from raftmq.common.auth.permissions import Sees, everything
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
 from raftmq.common.timers import next_turn
-from raftmq.core.records.wire import parse_request
+from raftmq.core.records.protobuf_wire import parse_request
 from raftmq.errors import (
     DeadlineExceeded,
     NoLeader,
@@ -53,14 +53,14 @@ from raftmq.node.broker.dispatch.methods import (
 )
 from raftmq.node.broker.dispatch.routing import Forwarder, may_route_again, route
 from raftmq.node.broker.dispatch.streams import Send, Stream
-from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.quotas import Allowance, Quotas
 from raftmq.node.broker.security.redaction import retelling
 from raftmq.node.controller.controller import Controller
-from raftmq.node.controller.unused import Readers
+from raftmq.node.controller.unused_topics import Readers
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import no_leader
-from raftmq.node.replica.resources import MemoryBudget
+from raftmq.node.replica.resource_limits import MemoryBudget
 
 BACKSTOP_MS = 20
 """Grace period after the deadline before a handler is cancelled. A handler's own timeout error says more."""

@@ -21,7 +21,7 @@ from raftmq.node.broker.security.quotas import FETCHING, FREE, Allowance
 from raftmq.node.net.bind import Listener
 from raftmq.node.net.interceptor import Behaviour, CallCounts, CallInterceptor, CallLimits, Context
 from raftmq.node.net.tls_sniffing import PlainTextClients
-from raftmq.node.replica.resources import MemoryBudget
+from raftmq.node.replica.resource_limits import MemoryBudget
 
 HEALTH_SERVICE = "grpc.health.v1.Health"
 _SERVING = health_pb2.HealthCheckResponse.SERVING

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from raftmq.common.auth.callers import Caller
-from raftmq.core.records.wire import parse_request
+from raftmq.core.records.protobuf_wire import parse_request
 from raftmq.node.broker.dispatch.client_activity import ClientActivity, Source
 from raftmq.node.broker.dispatch.methods import StreamMethod
 from raftmq.node.broker.security.quotas import Allowance

@@ -24,8 +24,8 @@ from raftmq.node.broker.dispatch.client_activity import ACTIVE_S
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.monitoring.alerts import note
-from raftmq.node.broker.monitoring.explaining_groups import BEHIND_MS, is_stuck
-from raftmq.node.broker.monitoring.history import INTERVAL_MS, History
+from raftmq.node.broker.monitoring.group_diagnostics import BEHIND_MS, is_stuck
+from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS, History
 from raftmq.node.broker.monitoring.queue_history import QueueHistory, QueueLevels
 from raftmq.node.broker.monitoring.trends import SAMPLES, QueueSample, QueueTrends
 from raftmq.node.controller.controller import Controller

@@ -15,8 +15,8 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authorizer import full_name
-from raftmq.node.broker.view import MetadataView
 
 PART_MS = 2_000
 """Timeout for another node's part of a response. A late part is omitted."""

@@ -21,11 +21,11 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, partial
 from raftmq.node.broker.dispatch.fields import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
-from raftmq.node.broker.monitoring.scanning import LIMIT, LIMIT_MAX, preview
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, preview
 from raftmq.node.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.security.authorizer import full_name
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.peek import PEEK_BYTES, SCAN_STEP, Peeked, PeekRequest
 from raftmq.v1 import monitoring_pb2

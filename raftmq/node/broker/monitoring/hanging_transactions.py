@@ -12,7 +12,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.health.health import Level, duration
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.monitoring.explaining import Explanation
+from raftmq.node.broker.monitoring.diagnostics import Explanation
 from raftmq.node.broker.security.authorizer import full_name
 from raftmq.v1 import broker_pb2, transactions_pb2
 

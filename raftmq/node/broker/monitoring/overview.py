@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from raftmq.common.auth.callers import NODE
 from raftmq.common.auth.rules import is_own
 from raftmq.common.health import convert
-from raftmq.common.health.encryption import progress
 from raftmq.common.health.health import Level, Snapshot, health, openness
-from raftmq.common.health.joining import Survey
+from raftmq.common.health.merge_reports import Survey
+from raftmq.common.health.tls_migration import progress
 from raftmq.common.health.types import ClusterDescription, ClusterNodeDescription
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError

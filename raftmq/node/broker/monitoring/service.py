@@ -22,18 +22,26 @@ from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.methods import MethodHandler, Responders, Target
-from raftmq.node.broker.monitoring import alerts, declarations, explaining, explaining_groups, history, paging, tracing
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.monitoring import (
+    alerts,
+    diagnostics,
+    group_diagnostics,
+    metric_history,
+    paging,
+    record_trace,
+    settings_schema,
+)
 from raftmq.node.broker.monitoring.activity import Activity, add_queue
 from raftmq.node.broker.monitoring.all_nodes import PART_MS, AllNodes
 from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues
-from raftmq.node.broker.monitoring.explaining import Explanation
+from raftmq.node.broker.monitoring.diagnostics import Explanation
 from raftmq.node.broker.monitoring.hanging_transactions import Position, find_holding
 from raftmq.node.broker.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
 from raftmq.node.broker.monitoring.queue_history import QueueLevels
 from raftmq.node.broker.monitoring.queue_names import declared_name, queue_name
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.security.authorizer import full_name
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.interfaces import Clock
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
@@ -116,7 +124,10 @@ class MonitoringService:
             past, usages = self._activity.history.to_proto(), [self._activity.usage()]
         else:
             parts = await self._all_nodes.call("Monitoring.GetHistory", request, context)
-            past, usages = history.join(part.history for part in parts), [one for part in parts for one in part.usages]
+            past, usages = (
+                metric_history.join(part.history for part in parts),
+                [one for part in parts for one in part.usages],
+            )
         return monitoring_pb2.GetHistoryResponse(header=self._view.controller_header(), history=past, usages=usages)
 
     async def _queue_history(
@@ -128,7 +139,7 @@ class MonitoringService:
             return self._activity.queue_history.to_proto(group.id)
         parts = await self._all_nodes.call("Monitoring.GetHistory", request, context)
         # Nodes of earlier releases ignore the queue, and send their own series.
-        return history.join(
+        return metric_history.join(
             part.history for part in parts if all(one.name in QueueLevels._fields for one in part.history.series)
         )
 
@@ -199,10 +210,10 @@ class MonitoringService:
     ) -> monitoring_pb2.DescribeSettingsResponse:
         if request.of_queue_groups:
             group = QueueGroupMethods(self._view).group(request.topic, request.group) if request.group else None
-            settings = declarations.described(QUEUE_GROUP_SETTINGS, group and group.settings)
+            settings = settings_schema.described(QUEUE_GROUP_SETTINGS, group and group.settings)
         else:
             topic = self._view.topic(request.topic) if request.topic else None
-            settings = declarations.described(TOPIC_SETTINGS, topic and topic.settings)
+            settings = settings_schema.described(TOPIC_SETTINGS, topic and topic.settings)
         return monitoring_pb2.DescribeSettingsResponse(header=self._view.controller_header(), settings=settings)
 
     # -- lists -------------------------------------------------------------------------------------------------------
@@ -370,15 +381,15 @@ class MonitoringService:
                 snapshot = await self._snapshot()
                 for topic in snapshot.cluster.topics:
                     if topic.name == wanted.topic and wanted.partition < len(topic.partitions):
-                        state = explaining.explain_partition(snapshot, topic, topic.partitions[wanted.partition])
+                        state = diagnostics.explain_partition(snapshot, topic, topic.partitions[wanted.partition])
                         at = Position(wanted.topic, wanted.partition)
                         return await self._unless_held(state, [at], own) if state.level is Level.HEALTHY else state
                 raise UnknownTopic(f"{wanted.topic} was just created: try again", field="partition.topic")
             case "group":
                 asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group)
                 group = await dispatcher.call(full_name("Groups.DescribeConsumerGroup"), asked, own)
-                state = explaining_groups.explain_group(group, self._clock.wall_ms())
-                behind = explaining_groups.standing(group) if group.members else ()
+                state = group_diagnostics.explain_group(group, self._clock.wall_ms())
+                behind = group_diagnostics.standing(group) if group.members else ()
                 return await self._unless_held(state, behind, own) if state.level is Level.DEGRADED else state
             case "queue":
                 asked_queue = queue_pb2.DescribeGroupRequest(topic=request.queue.topic, group=request.queue.group)
@@ -387,21 +398,21 @@ class MonitoringService:
                 is_leased = any(part.leased for part in queue.partitions)
                 held_ms = await self._oldest_unacknowledged_ms(request.queue, context) if is_leased else 0
                 state, unseen = (
-                    explaining_groups.explain_queue(queue, sources, held_ms),
-                    explaining_groups.unseen(queue),
+                    group_diagnostics.explain_queue(queue, sources, held_ms),
+                    group_diagnostics.unseen(queue),
                 )
                 return await self._unless_held(state, unseen, own) if state.level is Level.DEGRADED else state
             case "node_id":
-                found = explaining.explain_node((await self._of_nodes())[0], request.node_id)
+                found = diagnostics.explain_node((await self._of_nodes())[0], request.node_id)
                 if found is None:
                     raise UnknownNode(f"there is no node {request.node_id}", field="node_id")
                 return found
             case "operation_id":
                 operation = cluster_pb2.GetOperationRequest(operation_id=request.operation_id)
                 answer = await dispatcher.call(full_name("Cluster.GetOperation"), operation, own)
-                return explaining.explain_operation(convert.operation(answer.operation), self._clock.wall_ms())
+                return diagnostics.explain_operation(convert.operation(answer.operation), self._clock.wall_ms())
             case _:
-                return explaining.explain_cluster(await self._snapshot())
+                return diagnostics.explain_cluster(await self._snapshot())
 
     async def _oldest_unacknowledged_ms(self, queue: monitoring_pb2.QueueSubject, context: CallContext) -> int:
         """Return the age of a queue's oldest unacknowledged message. It asks as the node, and reveals no client."""
@@ -436,7 +447,7 @@ class MonitoringService:
         topic, partition = self._partition(request)
         local_partitions, offset = self._view.local_partitions, Offset(request.offset)
         fetched = await local_partitions.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
-        row = tracing.found_row(fetched.batches, offset, fetched.bounds)
+        row = record_trace.found_row(fetched.batches, offset, fetched.bounds)
         replica = local_partitions.replicas.group(partition.group)
         if replica is None or not isinstance(replica.machine, PartitionMachine):
             raise UnknownPartition(f"{topic.name}/{partition.partition} has just moved: try again", field="partition")
@@ -446,28 +457,30 @@ class MonitoringService:
             if group.topic_id == topic.topic_id
         }
         moving = {queue for queue, group in queues.items() if group.settings.dead_letter_remove}
-        trace = tracing.RecordTrace(offset, {queue: group.settings.lease_ms for queue, group in queues.items()}, moving)
+        trace = record_trace.RecordTrace(
+            offset, {queue: group.settings.lease_ms for queue, group in queues.items()}, moving
+        )
         is_complete = True
         if queues:
-            is_complete = await tracing.scan(
+            is_complete = await record_trace.scan(
                 self._copies, partition.group, LogIndex(row.index + 1), replica.machine, trace
             )
         appended = f"in term {row.term}, and committed on a majority of its replicas"
         if row.span:
             appended = "committed, and the latest record of its key when the partition was compacted"
-        events = [tracing.event(row.wall_ms, monitoring_pb2.RECORD_EVENT_KIND_APPENDED, detail=appended)]
+        events = [record_trace.event(row.wall_ms, monitoring_pb2.RECORD_EVENT_KIND_APPENDED, detail=appended)]
         events += [
-            tracing.event(at, kind, queues[queue].name, worker, detail)
+            record_trace.event(at, kind, queues[queue].name, worker, detail)
             for at, queue, kind, worker, detail in trace.events
         ]
         events += await self._readers(request, row.wall_ms, context)
         events.sort(key=lambda event: event.time.ToMilliseconds())
         now = replica.stamp(self._clock.tick(), self._clock.wall_ms())
         for queue, group in sorted(queues.items()):
-            if state := tracing.state_of(replica.machine, QueueId(queue), offset, now):
+            if state := record_trace.state_of(replica.machine, QueueId(queue), offset, now):
                 kind, last = monitoring_pb2.RECORD_EVENT_KIND_STATE, trace.last_detail(queue)
-                state = last if state == "done" and last in (tracing.DROPPED, tracing.MOVED) else state
-                events.append(tracing.event(self._clock.wall_ms(), kind, group.name, detail=state))
+                state = last if state == "done" and last in (record_trace.DROPPED, record_trace.MOVED) else state
+                events.append(record_trace.event(self._clock.wall_ms(), kind, group.name, detail=state))
         response = monitoring_pb2.TraceRecordResponse(header=self._view.header(partition.group), events=events)
         if not is_complete:
             response.incomplete_after.FromMilliseconds(trace.scanned_ms or row.wall_ms)
@@ -502,7 +515,7 @@ class MonitoringService:
         found = zip(names, await asyncio.gather(*map(committed, names)), strict=True)
         kind = monitoring_pb2.RECORD_EVENT_KIND_READ
         events = [
-            tracing.event(appended_ms, kind, name, detail=f"has since committed offset {part.offset}")
+            record_trace.event(appended_ms, kind, name, detail=f"has since committed offset {part.offset}")
             for name, offsets in found
             for part in offsets
             if part.offset > request.offset

@@ -15,8 +15,8 @@ from raftmq.common.schema import Schema, Value
 from raftmq.errors import InvalidArgument, PlanOutdated, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.rpc import RequestT, ResponseT, Rpc
-from raftmq.node.broker.view import MetadataView
 
 
 class PlanContext:

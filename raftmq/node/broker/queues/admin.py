@@ -33,8 +33,8 @@ from raftmq.node.broker.dispatch.fields import (
     timestamp_ms,
 )
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.peek import ParkedFilter, Peeked, PeekRequest, RedriveRequest
 from raftmq.node.replica.queues.requests import GroupDepth

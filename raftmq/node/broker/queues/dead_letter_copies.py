@@ -30,6 +30,7 @@ from raftmq.core.records.batch import (
     partition_for_key,
     seal_batch,
 )
+from raftmq.core.records.header_seals import DEAD_LETTER_SEAL, Seals
 from raftmq.core.records.headers import (
     DEAD_LETTER_PREFIX,
     OTHER_HEADERS,
@@ -39,9 +40,8 @@ from raftmq.core.records.headers import (
     headers_of,
     split_long_value,
 )
-from raftmq.core.records.seals import DEAD_LETTER_SEAL, Seals
 from raftmq.errors import InvalidArgument, PreconditionFailed, Unroutable
-from raftmq.node.broker.view import positions_by_partition
+from raftmq.node.broker.metadata_view import positions_by_partition
 from raftmq.v1 import broker_pb2, types_pb2
 
 PATH = DEAD_LETTER_PREFIX + "path"

@@ -32,10 +32,10 @@ from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.errors import DataLoss, RaftmqError, Unroutable
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import PRODUCE
 from raftmq.node.broker.queues.dead_letter_copies import Copies
 from raftmq.node.broker.queues.dead_letter_copies import DeadLetter as DeadLetter
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.peek import Peeked, PeekRequest
 

@@ -21,18 +21,18 @@ from raftmq.common.auth.rules import Resource
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.shared_queues import AMQP, other_groups
 from raftmq.core.records.batch import partition_for_key
+from raftmq.core.records.header_seals import AMQP_SEAL, DEAD_LETTER_SEAL
 from raftmq.core.records.headers import DEAD_LETTER_PREFIX, DEATH_VALID_IN, LAST_DEATH_QUEUE, LEGACY_AMQP_ENVELOPE
-from raftmq.core.records.seals import AMQP_SEAL, DEAD_LETTER_SEAL
 from raftmq.errors import Outcome, PreconditionFailed, RaftmqError
 from raftmq.node.broker import rpc
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fields import milliseconds
 from raftmq.node.broker.dispatch.methods import MethodHandler
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues, DeadLetterSource
 from raftmq.node.broker.monitoring.queue_names import declared_name
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.broker.view import MetadataView
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
 WORK_MS = 20_000

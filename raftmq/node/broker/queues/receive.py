@@ -37,8 +37,8 @@ from raftmq.node.broker.dispatch.fan_out import Answers, answered, complete
 from raftmq.node.broker.dispatch.fields import duration_ms, expect_at_most, milliseconds
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest, Target
 from raftmq.node.broker.dispatch.routing import may_route_again
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.replica.queues.requests import DeliveryToken, Received, ReceiveRequest, SettleRequest
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.v1 import queue_pb2

@@ -24,17 +24,17 @@ from raftmq.common.ids import GroupId, PartitionId, ProducerId
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, SettleKind, Status
 from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
-from raftmq.core.records.columns import check_keys
+from raftmq.core.records.column_decoder import check_keys
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, partial
 from raftmq.node.broker.dispatch.fields import check_transaction, duration_ms, expect_named, milliseconds
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, receipt_of
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.receive import add_statuses, common_partition, lease_ms_of, partition_of, unpack_tokens
-from raftmq.node.broker.view import MetadataView
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest
 from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.requests import (

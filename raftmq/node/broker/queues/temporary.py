@@ -12,7 +12,7 @@ from raftmq.errors import RaftmqError, UnknownNode
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import queue_pb2
 
 METHOD = "/raftmq.v1.Queue/ListTemporaryQueues"

@@ -33,7 +33,7 @@ from raftmq.errors import (
     UnknownQueueGroup,
     UnknownTopic,
 )
-from raftmq.node.broker.security import removal
+from raftmq.node.broker.security import destructive_requests
 from raftmq.node.broker.security.redaction import redacted, retell_results
 from raftmq.v1.access_pb2 import CreateAccessKeyResponse
 
@@ -74,7 +74,7 @@ SIGNED_IN: tuple[Need, ...] = ()
 
 def _is_of_one_group(request: Any, caller: Caller, image: MetadataImage) -> bool:
     """Return whether the request affects only one group and the message stays in the log for the others."""
-    return bool(request.group) and removal.passes_nothing_over(request, caller, image)
+    return bool(request.group) and destructive_requests.passes_nothing_over(request, caller, image)
 
 
 def _is_gentle(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
@@ -148,10 +148,11 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
         Need(CREATE, TOPIC, "name"), Need(ALTER, GROUP, "queue_groups[].name"),
         Need(READ, TOPIC, "name", unless=_has_no_groups), _topic(WRITE, "queue_groups[].settings.dead_letter_topic"),
         Need(WRITE, EXCHANGE, "queue_groups[].settings.dead_letter_exchange"),
-        Need(DELETE, TOPIC, "name", unless=removal.creates_what_stays, purpose="it would be deleted when unused"),
+        Need(DELETE, TOPIC, "name", unless=destructive_requests.creates_what_stays,
+             purpose="it would be deleted when unused"),
     ),
     "Admin.CreateTopics": SIGNED_IN,  # each topic is a CreateTopic
-    "Admin.AlterTopic": (_topic(ALTER, "name"), _removal(removal.alters_no_retention, "name")),
+    "Admin.AlterTopic": (_topic(ALTER, "name"), _removal(destructive_requests.alters_no_retention, "name")),
     "Admin.DeleteTopic": (_topic(DELETE, "name"),),
     "Admin.DeleteRecords": (_topic(DELETE),),
     "Admin.ListTopics": SIGNED_IN,
@@ -196,16 +197,16 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Queue.FindProcessedKeys": _WORK,
     "Queue.SetGroup": (
         Need(ALTER, GROUP, "group"), _topic(READ), _topic(WRITE, "settings.dead_letter_topic"),
-        Need(WRITE, EXCHANGE, "settings.dead_letter_exchange"), _removal(removal.sets_no_removal),
+        Need(WRITE, EXCHANGE, "settings.dead_letter_exchange"), _removal(destructive_requests.sets_no_removal),
     ),
     "Queue.DeleteGroup": (Need(DELETE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
     "Queue.ListGroups": (_topic(DESCRIBE),),
     "Queue.ListTemporaryQueues": SIGNED_IN,  # each node leaves out what may not be seen
     "Queue.DescribeGroup": (Need(DESCRIBE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
     "Queue.Redrive": _ALTER_QUEUE,
-    "Queue.DropParked": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
-    "Queue.Purge": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
-    "Queue.SeekGroup": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
+    "Queue.DropParked": (*_ALTER_QUEUE, _removal(destructive_requests.passes_nothing_over)),
+    "Queue.Purge": (*_ALTER_QUEUE, _removal(destructive_requests.passes_nothing_over)),
+    "Queue.SeekGroup": (*_ALTER_QUEUE, _removal(destructive_requests.passes_nothing_over)),
     "Queue.ResumeGroup": _ALTER_QUEUE,
     "Queue.MoveBack": (*_ALTER_QUEUE, *_WORK),  # and WRITE on the destinations, which it appends to as the caller
     # Without a group, the message is cancelled for all groups. Permission to write includes cancelling.
@@ -218,11 +219,11 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Groups.DescribeConsumerGroup": (Need(DESCRIBE, GROUP, "group", UnknownGroup),),
     "Groups.ResetOffsets": (
         Need(ALTER, GROUP, "group"), _topic(DESCRIBE, "topic.topic"),
-        _removal(removal.resets_nothing_kept, "topic.topic"),
+        _removal(destructive_requests.resets_nothing_kept, "topic.topic"),
     ),
     "Groups.DeleteOffsets": (
         Need(ALTER, GROUP, "group", UnknownGroup), _topic(DESCRIBE, "topic.topic"),
-        _removal(removal.resets_nothing_kept, "topic.topic"),
+        _removal(destructive_requests.resets_nothing_kept, "topic.topic"),
     ),
     "Groups.DeleteConsumerGroup": (Need(DELETE, GROUP, "group", UnknownGroup),),
     # A transactional id belongs to its user, like a producer id.

@@ -40,7 +40,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import Generation, LogIndex, Offset, ProducerId, Term
 from raftmq.core.partition.transactions import Aborted
 from raftmq.core.records.batch import FLAG_CONTROL, FLAG_TRANSACTIONAL, open_record_set
-from raftmq.core.records.columns import decode_keys
+from raftmq.core.records.column_decoder import decode_keys
 from raftmq.core.records.entry import CorruptEntry, LogEntry
 from raftmq.core.records.segment import (
     DELETION,

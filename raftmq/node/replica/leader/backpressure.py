@@ -15,7 +15,7 @@ from raftmq.core.partition.queues.machine import Queues
 from raftmq.errors import QueueFull
 from raftmq.node.interfaces import Clock
 from raftmq.node.replica.leader.append import AppendRequest
-from raftmq.node.replica.leader.depth import DepthContext, rooms
+from raftmq.node.replica.leader.depth_limits import DepthContext, rooms
 from raftmq.node.replica.log_maintenance import LogMaintenance
 from raftmq.settings import Overflow
 

@@ -63,7 +63,7 @@ from raftmq.node.replica.leader.append import (
     Place,
     nodes_of,
 )
-from raftmq.node.replica.leader.depth import DepthContext, DepthLimiter
+from raftmq.node.replica.leader.depth_limits import DepthContext, DepthLimiter
 from raftmq.node.replica.leader.transactions import Enlistment, Enlistments, TransactionEnd
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import Proposal

@@ -26,7 +26,7 @@ from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Te
 from raftmq.core.raft.config import RaftConfig
 from raftmq.node.interfaces import Clock, DiskLevel, ListenerAddresses, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
-from raftmq.node.replica.liveness.led_sets import LedGroups, differences
+from raftmq.node.replica.liveness.leadership_deltas import LedGroups, differences
 
 if TYPE_CHECKING:
     from raftmq.node.replica.replica import Replica

@@ -53,6 +53,8 @@ from raftmq.errors import (
 from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.leader.partition_leader import AlreadyProcessed
 from raftmq.node.replica.queues import peek, settling
+from raftmq.node.replica.queues.expiry_sweeper import Sweeper
+from raftmq.node.replica.queues.lease_scope import LeaseScope
 from raftmq.node.replica.queues.lookahead import Lookahead
 from raftmq.node.replica.queues.pending_receives import NOTHING, PendingReceive, PendingReceives, still_leased
 from raftmq.node.replica.queues.requests import (
@@ -64,10 +66,8 @@ from raftmq.node.replica.queues.requests import (
     SettleRequest,
     by_lease,
 )
-from raftmq.node.replica.queues.scope import LeaseScope
 from raftmq.node.replica.queues.settings import age_of, settings_of
-from raftmq.node.replica.queues.sweeper import Sweeper
-from raftmq.node.replica.queues.worker_line import WorkerLine
+from raftmq.node.replica.queues.single_active_worker import WorkerLine
 
 if TYPE_CHECKING:
     from raftmq.node.replica.queues.queue_leader import QueueLeader

@@ -18,7 +18,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import GroupId, Offset, QueueId, Term
 from raftmq.common.timers import next_turn
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.maps import differences
+from raftmq.core.metadata.immutable_maps import differences
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import Drop, Hold, Overflowed
@@ -26,12 +26,12 @@ from raftmq.core.partition.queues.group import Now
 from raftmq.core.raft.errors import RaftError
 from raftmq.errors import RaftmqError
 from raftmq.node.replica.clock_checkpoints import tick_draft
-from raftmq.node.replica.leader.depth import QueueGroupDepth, rooms
+from raftmq.node.replica.leader.depth_limits import QueueGroupDepth, rooms
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.queues.local_queues import LocalQueues
 from raftmq.node.replica.queues.lookahead import WAITING_MAX
 from raftmq.node.replica.queues.queue_leader import QueueLeader
+from raftmq.node.replica.queues.queue_leaders import LocalQueues
 from raftmq.node.replica.queues.records import pack_held
 from raftmq.node.replica.replica import Replica
 

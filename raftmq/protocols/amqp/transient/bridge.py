@@ -18,16 +18,16 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.routing import Headers
 from raftmq.protocols.amqp.context import AmqpContext
-from raftmq.protocols.amqp.deaths import from_client
 from raftmq.protocols.amqp.declarations import exchange_of
 from raftmq.protocols.amqp.envelopes import TTL_MS_MAX, Envelope, route_of
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.queue import Receipt
-from raftmq.protocols.amqp.queues import Queues
+from raftmq.protocols.amqp.queue_registry import Queues
 from raftmq.protocols.amqp.records import envelope_of
 from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.transient.directory import place_of
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
+from raftmq.protocols.amqp.x_death import from_client
 from raftmq.v1 import types_pb2
 
 

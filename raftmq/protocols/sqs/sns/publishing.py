@@ -26,7 +26,7 @@ from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker import rpc
 from raftmq.node.broker.exchanges import PUBLISH, TOPICS_MAX
 from raftmq.node.broker.routing import Headers
-from raftmq.protocols import grants
+from raftmq.protocols import privileged_calls
 from raftmq.protocols.context import CALL_MS
 from raftmq.protocols.sqs import fields, records, sending
 from raftmq.protocols.sqs.attributes import GROUP, Queue, queue_in
@@ -197,7 +197,7 @@ async def _deliver(
         for copy, delivery in zip(copies, its, strict=True):
             copy.deduplication_id = copy.deduplication_id or f"sns {delivery.message.id}"
     try:
-        await sending.append(session.elevated(grants.SNS_DELIVERY), queue, copies)
+        await sending.append(session.elevated(privileged_calls.SNS_DELIVERY), queue, copies)
     except UnknownTopic:
         return None
     except RaftmqError as error:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from string import Template
 
-from raftmq.testing.chaos.tail import LogTail
+from raftmq.testing.chaos.log_tail import LogTail
 from raftmq.testing.history.recording import Recorder
 
 POLL_S = 0.02

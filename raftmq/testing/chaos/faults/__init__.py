@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.testing.chaos.arena import Capabilities
+from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults import (
     application,
     clients,
     cluster,
-    deaths,
+    crash_points,
     disk,
     messages,
     network,
+    preloaded,
     processes,
-    shimmed,
 )
 from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.plans import Die, FaultPlan
@@ -31,15 +31,15 @@ _CLASSES: dict[str, type[Fault[Any]]] = {
     "cut": network.CutFault,
     "disturb": network.DisturbFault,
     "messages": messages.MessagesFault,
-    "sync-error": shimmed.SyncErrorFault,
-    "slow-sync": shimmed.SlowSyncFault,
-    "read-error": shimmed.ReadErrorFault,
-    "slow-read": shimmed.SlowReadFault,
-    "die": deaths.DieFault,
+    "sync-error": preloaded.SyncErrorFault,
+    "slow-sync": preloaded.SlowSyncFault,
+    "read-error": preloaded.ReadErrorFault,
+    "slow-read": preloaded.SlowReadFault,
+    "die": crash_points.DieFault,
     "disk-full": disk.DiskFullFault,
     "power-cut": disk.PowerCutFault,
-    "clock-jump": shimmed.ClockJumpFault,
-    "clock-rate": shimmed.ClockRateFault,
+    "clock-jump": preloaded.ClockJumpFault,
+    "clock-rate": preloaded.ClockRateFault,
     "damage": disk.DamageFault,
     "twin": cluster.TwinFault,
     "leader-storm": cluster.LeaderStormFault,
@@ -55,13 +55,13 @@ _WITHOUT_PROXIES: dict[str, type[Fault[Any]]] = {
     "disturb": messages.LateFault,
     "outlive": cluster.LayeredOutliveFault,
 }
-_WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {"disk-full": shimmed.NoSpaceFault, "power-cut": disk.UnsyncedLossFault}
+_WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {"disk-full": preloaded.NoSpaceFault, "power-cut": disk.UnsyncedLossFault}
 
 
 def kind(plan: FaultPlan, means: Capabilities) -> type[Fault[Any]]:
     """Return the class that implements the fault here, which is a fallback if root or proxies are unavailable."""
     if isinstance(plan, Die) and plan.write is not None:
-        return deaths.DieAtWriteFault
+        return crash_points.DieAtWriteFault
     instead: dict[str, type[Fault[Any]]] = {}
     if means.why_no_proxies:
         instead |= _WITHOUT_PROXIES

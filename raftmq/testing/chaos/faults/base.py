@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, TypeVar
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos.arena import Capabilities, RunContext
-from raftmq.testing.chaos.arena import NotAsPlanned as NotAsPlanned
+from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
+from raftmq.testing.chaos.fault_targets import NotAsPlanned as NotAsPlanned
 from raftmq.testing.chaos.plans import Targeted, Timed
 from raftmq.testing.chaos.roles import RoleProof
 

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 
 from raftmq.common.tls.client import open_channel
-from raftmq.testing.chaos.arena import TOPIC, Capabilities
+from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities
 from raftmq.testing.chaos.faults import network, probe
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
 from raftmq.testing.chaos.faults.network import LOOK_SECONDS, answering, owned, proxies_of

@@ -17,7 +17,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.config.source import environment_without_overrides
 from raftmq.errors import RaftmqError
-from raftmq.testing.chaos.arena import TOPIC, RunContext
+from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
 from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, until
 from raftmq.testing.chaos.faults.messages import SilenceFault
 from raftmq.testing.chaos.faults.network import CutFault

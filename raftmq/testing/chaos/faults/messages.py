@@ -1,4 +1,4 @@
-"""Faults of peer messages, injected in the receiving node. See ``raftmq/testing/chaos/frames.py``.
+"""Faults of peer messages, injected in the receiving node. See ``raftmq/testing/chaos/node_faults.py``.
 
 This is the only way to duplicate, reorder or replay messages. It also cuts and delays links if there is no
 toxiproxy-server. The proof is the counters of the layer in the nodes.
@@ -7,10 +7,10 @@ toxiproxy-server. The proof is the counters of the layer in the nodes.
 from __future__ import annotations
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos.arena import Capabilities
+from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults import network
 from raftmq.testing.chaos.faults.base import Layered, PlanT, named
-from raftmq.testing.chaos.frames import Count, Order
+from raftmq.testing.chaos.node_faults import Count, Order
 from raftmq.testing.chaos.plans import Cut, Disturb, Messages
 
 NOT_BY_MESSAGES = "only a proxy can do this: {why_no_proxies}"

@@ -14,7 +14,7 @@ from dataclasses import asdict
 from itertools import combinations, permutations, product
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos.arena import RunContext
+from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.faults import probe
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
 from raftmq.testing.chaos.plans import Cut, Disturb

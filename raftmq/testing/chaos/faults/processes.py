@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos.arena import Capabilities
+from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults.base import Fault, until
 from raftmq.testing.chaos.plans import Kill, Pause, RollingRestart, Starve
 

@@ -8,8 +8,8 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from raftmq.testing.chaos.arena import TOPIC
 from raftmq.testing.chaos.experiment import Experiment
+from raftmq.testing.chaos.fault_targets import TOPIC
 from raftmq.testing.chaos.report import application, charts
 from raftmq.testing.chaos.report.summary import sentences
 from raftmq.testing.chaos.verdict import PropertyResult, Verdict

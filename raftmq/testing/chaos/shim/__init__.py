@@ -11,7 +11,7 @@ import subprocess
 from importlib import resources
 from pathlib import Path
 
-from raftmq.testing.chaos.frames import SharedCounters
+from raftmq.testing.chaos.node_faults import SharedCounters
 from raftmq.testing.chaos.shim.unsynced import Synced
 
 FAIL_SYNCS, SLOW_SYNC_US, CLOCK_NS, FAIL_READS, SLOW_READ_US, DIE_BEFORE_SYNC, DIE_AFTER_SYNC, DIE_IN_WRITE = range(8)

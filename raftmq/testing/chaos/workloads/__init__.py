@@ -24,7 +24,7 @@ from raftmq.testing.chaos.experiment import (
     WorkQueue,
     Zombie,
 )
-from raftmq.testing.chaos.workloads import amqp, group, kafka, newest, records, sqs, transactions, work_queue
+from raftmq.testing.chaos.workloads import amqp, compaction, group, kafka, records, sqs, transactions, work_queue
 from raftmq.testing.chaos.workloads.base import Load
 
 
@@ -62,7 +62,7 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
                 user = transactions.TransactionLoop(plan, load, transactions.producer_name(number, i), rng)
                 load.start(f"transactions-{number}-{i}", user.run())
         case NewestOfEachKey():
-            load.start(f"newest-{number}", newest.Keys(plan, load, number, seed).run())
+            load.start(f"newest-{number}", compaction.Keys(plan, load, number, seed).run())
 
 
 def amqp_settings(plans: Sequence[WorkloadPlan], topic: str) -> str:

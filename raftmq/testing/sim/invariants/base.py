@@ -13,8 +13,8 @@ from raftmq.node.replica.replica import Replica
 from raftmq.testing.history.history import History
 from raftmq.testing.history.properties.findings import Findings
 from raftmq.testing.sim.oracle import Operation, Oracle, Partition
-from raftmq.testing.sim.queue_truth import Letter, LetterOf, QueueOutcome
-from raftmq.testing.sim.retaining import DepthPlan
+from raftmq.testing.sim.queue_model import Letter, LetterOf, QueueOutcome
+from raftmq.testing.sim.retention_plan import DepthPlan
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.node import NodeProcess, SimNode

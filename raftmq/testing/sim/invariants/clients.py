@@ -15,7 +15,7 @@ from raftmq.testing.history.properties.bounds import Bounds
 from raftmq.testing.history.properties.records import delivered, read_whole
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation, Violated
 from raftmq.testing.sim.oracle import Oracle, named
-from raftmq.testing.sim.queueing import LETTERS
+from raftmq.testing.sim.queue_workload import LETTERS
 from raftmq.testing.sim.world.node import NodeProcess
 
 NOT_HERE = {"delivered", "resources", "availability", "elections", "liveness"}

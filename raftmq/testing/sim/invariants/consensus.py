@@ -6,7 +6,7 @@ from itertools import combinations, pairwise
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, ReplicaId, Term
 from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.raft.forcing import era
+from raftmq.core.raft.forced_reconfiguration import era
 from raftmq.core.raft.membership import halves
 from raftmq.core.raft.messages import AppendReply, Message, RequestVote, VoteReply
 from raftmq.core.raft.types import Membership, Role

@@ -12,7 +12,7 @@ from raftmq.core.records.entry import LogEntry
 from raftmq.errors import OverflowDropped
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.oracle import Operation, OutOfRange, Partition, Send
-from raftmq.testing.sim.retaining import DepthPlan, Histories, History, too_deep
+from raftmq.testing.sim.retention_plan import DepthPlan, Histories, History, too_deep
 from raftmq.testing.sim.world.node import SimNode
 from raftmq.v1 import types_pb2
 

@@ -14,7 +14,7 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.entry import LogEntry
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.oracle import Answer, Operation, TopicChange
-from raftmq.testing.sim.retaining import Histories
+from raftmq.testing.sim.retention_plan import Histories
 from raftmq.testing.sim.world.node import NodeProcess
 
 

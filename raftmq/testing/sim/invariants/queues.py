@@ -13,8 +13,8 @@ from hashlib import blake2b
 
 from raftmq.common.ids import GroupId, LogIndex
 from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.partition.queues.checks import check_numbers
 from raftmq.core.partition.queues.group import Now
+from raftmq.core.partition.queues.invariants import check_numbers
 from raftmq.core.partition.queues.ops import UNWORKED
 from raftmq.node.replica.replica import Replica
 from raftmq.settings import QueueSettings
@@ -31,8 +31,8 @@ from raftmq.testing.history.properties.queues import (
 from raftmq.testing.sim.ack_and_publish import is_result
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.oracle import Partition, PublishedResults, named
-from raftmq.testing.sim.queue_truth import Group, LetterOf, QueueLog, QueueOutcome, acknowledged
-from raftmq.testing.sim.retaining import stored
+from raftmq.testing.sim.queue_model import Group, LetterOf, QueueLog, QueueOutcome, acknowledged
+from raftmq.testing.sim.retention_plan import stored
 
 
 class ExclusiveToken(Invariant):

@@ -21,8 +21,8 @@ from raftmq.core.transactions.transaction import Transaction
 from raftmq.testing.history.history import Outcome
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.oracle import Partition, Unit
-from raftmq.testing.sim.queue_truth import replay
-from raftmq.testing.sim.retaining import Histories
+from raftmq.testing.sim.queue_model import replay
+from raftmq.testing.sim.retention_plan import Histories
 from raftmq.v1 import types_pb2
 
 

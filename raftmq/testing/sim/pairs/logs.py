@@ -16,7 +16,7 @@ from raftmq.core.records.batch import FLAG_CONTROL, decode_records
 from raftmq.core.records.entry import LogEntry
 from raftmq.testing.sim.pairs.journal import Message, id_in
 from raftmq.testing.sim.pairs.plan import TOPIC
-from raftmq.testing.sim.retaining import Histories, left_out
+from raftmq.testing.sim.retention_plan import Histories, left_out
 from raftmq.v1 import types_pb2
 
 

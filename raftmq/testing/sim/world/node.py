@@ -22,12 +22,12 @@ from raftmq.internal.v1 import peer_pb2, transactions_pb2
 from raftmq.node.assembly import NodeCore
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.security.quotas import Allowance
+from raftmq.node.controller.cluster_bootstrap import empty_answer, join, known_formation
 from raftmq.node.controller.disk_epochs import HistoryLost, lost_history, regain
-from raftmq.node.controller.formation import empty_answer, join, known_formation
 from raftmq.node.interfaces import Channel, PeerInfo, StorageError
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.rows import may_rebuild
+from raftmq.node.replica.replica_rows import may_rebuild
 from raftmq.node.replica.snapshots.install import SnapshotFetch
 from raftmq.node.storage.memory import Disk, MemoryStore
 from raftmq.protocols.assembly import FrontEnds

@@ -1,0 +1,109 @@
+"""Formats benchmark results as Markdown tables, and inserts them between two markers in a document."""
+
+from __future__ import annotations
+
+import os
+import platform
+from collections.abc import Iterable, Sequence
+from importlib.metadata import version
+from pathlib import Path
+
+from raftmq.cli.commands.bench.result import MEGABYTE, Result, milliseconds
+from raftmq.cli.exit_codes import CommandError, ExitCode
+
+BEGIN = "<!-- bench: begin, written by `make bench` -->"
+END = "<!-- bench: end -->"
+COLUMNS = ("Benchmark", "Setting", "Result", "Ratio to the bare machine", "p50 / p99 / max, ms", "Node that uses most")
+
+
+SUMMARY_COLUMNS = ("Benchmark", "Result", "Median / 99th percentile, ms")
+
+
+def document(results: Sequence[Result], machine: str, note: str, day: str, version: str) -> str:
+    """Return the full report, to be inserted between the markers of the page that explains it."""
+    return f"raftmq {version}, {day}, in one run, on {machine}; {note}.\n\n{_table(COLUMNS, map(row, results))}"
+
+
+def summary(results: Iterable[tuple[str, Result]], machine: str, note: str, day: str) -> str:
+    """Return a table with a row per named result, to be inserted between the markers of the front page."""
+    table = _table(SUMMARY_COLUMNS, (summary_row(name, result) for name, result in results))
+    return f"{table}\n\nMeasured on {day}, in one run, on {machine}; {note}."
+
+
+def summary_row(name: str, result: Result) -> tuple[str, ...]:
+    """Return a result's summary row, with its first figure and its first latency, if any."""
+    spread = result.latencies[0].percentiles if result.latencies else None
+    times = "" if spread is None else f"{milliseconds(spread.p50)} / {milliseconds(spread.p99)}"
+    return (name, f"{result.figures[0].name} {result.figures[0]}", times)
+
+
+def row(result: Result) -> tuple[str, ...]:
+    ratios = [*(figure.against for figure in result.figures), *(latency.against for latency in result.latencies)]
+    return (
+        result.benchmark,
+        result.setting,
+        "<br>".join(f"{figure.name} {figure}".strip() for figure in result.figures),
+        "<br>".join(filter(None, ratios)),
+        "<br>".join(
+            f"{latency.name} {' / '.join(milliseconds(v) for v in (s.p50, s.p99, s.maximum))}"
+            for latency in result.latencies
+            for s in (latency.percentiles,)
+        ),
+        _most(result),
+    )
+
+
+def insert(text: str, between: str) -> str:
+    """Replace the text between the markers. Raises CommandError unless each marker appears once, in order."""
+    begin, end = text.find(BEGIN), text.find(END)
+    if not 0 <= begin < end or text.count(BEGIN) != 1 or text.count(END) != 1:
+        raise CommandError(f"the document needs one line {BEGIN} and, below it, one {END}", code=ExitCode.USAGE)
+    return f"{text[: begin + len(BEGIN)]}\n\n{between}\n\n{text[end:]}"
+
+
+def _table(columns: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
+    lines = [columns, ("---",) * len(columns), *rows]
+    return "\n".join(f"| {' | '.join(cell.replace('|', '/') for cell in cells)} |" for cells in lines)
+
+
+def _most(result: Result) -> str:
+    nodes = [usage for usage in result.usage if usage.name.startswith("node ")]
+    if not nodes:
+        return ""
+    cpu = max(node.cpu_share for node in nodes) * 100
+    memory = max(node.memory_max for node in nodes) / MEGABYTE
+    text = f"{cpu:.0f} % of a core, {memory:,.0f} MB"
+    if result.payload_bytes:
+        text += (
+            f", {max(node.written_bytes for node in nodes) / result.payload_bytes:.1f} bytes written per payload byte"
+        )
+    return text
+
+
+# -- the machine -------------------------------------------------------------------------------------------------------
+
+
+GIBIBYTE = 1024**3
+
+
+def describe_machine() -> str:
+    """Describe the cores, CPU, memory, kernel, Python and key libraries in one sentence."""
+    cores = len(os.sched_getaffinity(0))
+    libraries = ", ".join(f"{name} {version(name)}" for name in ("grpcio", "rocksdict", "uvloop"))
+    return (
+        f"{cores} core{'' if cores == 1 else 's'} of {_processor()}, {_memory_bytes() / GIBIBYTE:.0f} GiB memory, "
+        f"Linux {platform.release()}, Python {platform.python_version()}, {libraries}"
+    )
+
+
+def _processor() -> str:
+    try:
+        lines = Path("/proc/cpuinfo").read_text().splitlines()
+    except OSError:
+        lines = []
+    names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
+    return next(names, "") or platform.machine()
+
+
+def _memory_bytes() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

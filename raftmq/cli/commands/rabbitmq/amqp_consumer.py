@@ -1,0 +1,257 @@
+"""Consumes one queue from an AMQP 0-9-1 broker.
+
+It uses the AMQP listener's own codec, because a client library would decode and re-encode message properties in its own
+way. All functions raise CommandError.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from urllib.parse import unquote, urlsplit
+
+from raftmq.cli.exit_codes import CommandError, ExitCode
+from raftmq.protocols.amqp import methods
+from raftmq.protocols.amqp.envelopes import route_of
+from raftmq.protocols.amqp.errors import AmqpError, Code
+from raftmq.protocols.amqp.methods import BODY, FRAME_END, FRAME_HEAD, HEADER, HEARTBEAT, METHOD
+
+FORM = "amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://"
+PREFETCH = 2_000
+FRAME_BYTES = 128 * 1024
+HEARTBEAT_S = 30
+SILENCE_S = 60.0
+"""A broker that stays silent this long after a request is considered dead."""
+_CHANNEL = 1
+_PORTS = {"amqp": 5672, "amqps": 5671}
+_ABOUT_ME = {
+    "product": "raftmq rabbitmq move",
+    "capabilities": {"consumer_cancel_notify": True, "authentication_failure_close": True},
+}
+
+
+@dataclass(frozen=True)
+class Address:
+    """The parts of an AMQP URL."""
+
+    host: str
+    port: int
+    vhost: str
+    user: str
+    password: str = field(repr=False)
+    is_tls: bool
+
+    @classmethod
+    def parse(cls, url: str) -> Address:
+        """Parse an AMQP URL. Raises ValueError, whose message never quotes the URL because it may contain a
+        password."""
+        try:
+            parts = urlsplit(url)
+            port = parts.port or _PORTS[parts.scheme]
+        except (ValueError, KeyError):
+            parts = urlsplit("")
+        if parts.scheme not in _PORTS or not parts.hostname or parts.query or parts.fragment or "@" in parts.path:
+            raise ValueError(f"it has the form {FORM}; in a password, write / ? # as %2F %3F %23")
+        user, password = (unquote("guest" if part is None else part) for part in (parts.username, parts.password))
+        return cls(parts.hostname, port, unquote(parts.path[1:]) or "/", user, password, parts.scheme == "amqps")
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.port}"
+
+
+class Delivery(NamedTuple):
+    """A message received from the source broker."""
+
+    tag: int
+    route: bytes
+    properties: bytes
+    """The encoded properties. They and `route` are in the form that an `Envelope` takes."""
+    body: bytes
+
+
+@asynccontextmanager
+async def opened(address: Address, queue: str, ca: Path | None) -> AsyncIterator[Source]:
+    """Connect to the source broker for the duration of the block.
+
+    `ca` signs the broker's certificate, and None uses the system's CAs. Messages that are unacknowledged when the block
+    ends return to the queue.
+    """
+    try:
+        tls = ssl.create_default_context(cafile=ca) if address.is_tls else None
+        async with asyncio.timeout(SILENCE_S):
+            reader, writer = await asyncio.open_connection(address.host, address.port, ssl=tls)
+    except OSError as error:
+        why = error.strerror or "it does not answer"
+        raise CommandError(f"{address} cannot be reached: {why}", code=ExitCode.UNAVAILABLE) from None
+    source = Source(address, queue, reader, writer)
+    beating = asyncio.create_task(source.beat())
+    try:
+        await source.sign_in()
+        yield source
+    finally:
+        beating.cancel()
+        writer.close()
+
+
+class Source:
+    """A connection that consumes one queue at the source broker.
+
+    It reads from the socket only while a caller is waiting, so unread messages stay at the broker. Every method can be
+    cancelled.
+    """
+
+    def __init__(self, address: Address, queue: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter):
+        self.queue = queue
+        self._address = address
+        self._reader = reader
+        self._writer = writer
+        self._unread = b""
+        self._answers: deque[tuple[str, SimpleNamespace]] = deque()
+        self._arrived: list[Delivery] = []
+        self._deliver = SimpleNamespace()
+        self._properties = b""
+        self._body: list[bytes] = []
+        self._left = 0
+        self._consumer = ""
+        self._is_cancelled = False
+
+    async def sign_in(self) -> None:
+        address = self._address
+        self._writer.write(methods.PROTOCOL)
+        await self._answer("connection.start")
+        response = f"\0{address.user}\0{address.password}".encode()
+        self._send("connection.start_ok", properties=_ABOUT_ME, mechanism="PLAIN", response=response, locale="en_US")
+        offered = await self._answer("connection.tune")
+        self._send(
+            "connection.tune_ok",
+            channels=_CHANNEL,
+            frame_bytes=offered.frame_bytes or FRAME_BYTES,
+            heartbeat_s=HEARTBEAT_S,
+        )
+        await self._ask("connection.open", vhost=address.vhost)
+        await self._ask("channel.open")
+
+    async def beat(self) -> None:
+        """Send heartbeats, which keep the connection alive even while nothing reads from it."""
+        while True:
+            await asyncio.sleep(HEARTBEAT_S / 3)
+            if self._writer.is_closing():
+                return
+            self._writer.write(methods.frame(HEARTBEAT, 0, b""))
+
+    async def count(self) -> tuple[int, int]:
+        """Return the queue's number of ready messages and of consumers."""
+        answer = await self._ask("queue.declare", name=self.queue, passive=True)
+        return answer.messages, answer.consumers
+
+    async def consume(self) -> None:
+        await self._ask("basic.qos", count=PREFETCH)
+        self._consumer = (await self._ask("basic.consume", name=self.queue)).tag
+
+    def stop(self) -> None:
+        """Cancel the consumer. `take` still returns the messages in flight."""
+        self._send("basic.cancel", tag=self._consumer)
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the consumer is cancelled and all messages that were in flight have been taken."""
+        return self._is_cancelled and not self._arrived
+
+    async def close(self) -> None:
+        """Return when the broker has taken note of all acknowledgements."""
+        await self._ask("channel.close", code=200)
+        await self._ask("connection.close", code=200)
+
+    def acknowledge(self, tag: int, *, with_earlier: bool) -> None:
+        self._send("basic.ack", tag=tag, multiple=with_earlier)
+
+    async def take(self, wait_s: float) -> list[Delivery]:
+        """Return the next messages, or [] if none arrives within `wait_s`."""
+        while not self._arrived and not self._is_cancelled and await self._read(wait_s):
+            pass
+        arrived, self._arrived = self._arrived, []
+        return arrived
+
+    # -- frames ------------------------------------------------------------------------------------------------------
+
+    def _send(self, name: str, /, **values: Any) -> None:
+        if not self._writer.is_closing():  # then the next read tells why
+            channel = 0 if name.startswith("connection.") else _CHANNEL
+            self._writer.write(methods.frame(METHOD, channel, methods.encode(name, **values)))
+
+    async def _ask(self, name: str, /, **values: Any) -> SimpleNamespace:
+        self._send(name, **values)
+        return await self._answer(f"{name}_ok")
+
+    async def _answer(self, name: str) -> SimpleNamespace:
+        while True:
+            while self._answers:
+                if (answer := self._answers.popleft())[0] == name:  # others answer calls that were cancelled
+                    return answer[1]
+            if not await self._read(SILENCE_S):
+                raise self._lost(f"has not answered for {SILENCE_S:.0f} s")
+
+    def _lost(self, what: str) -> CommandError:
+        return CommandError(f"{self._address} {what}", code=ExitCode.UNAVAILABLE)
+
+    async def _read(self, wait_s: float) -> bool:
+        """Whether anything has come."""
+        try:
+            async with asyncio.timeout(wait_s) as limit:
+                chunk = await self._reader.read(8 * FRAME_BYTES)
+        except OSError as error:
+            if limit.expired():
+                return False
+            raise self._lost(f"is lost: {error.strerror or error}") from None
+        if not chunk:
+            raise self._lost("has closed the connection")
+        data, at = self._unread + chunk, 0
+        try:
+            while len(data) - at >= FRAME_HEAD.size:
+                kind, _, size = FRAME_HEAD.unpack_from(data, at)
+                end = at + FRAME_HEAD.size + size
+                if kind not in (METHOD, HEADER, BODY, HEARTBEAT) or data[end : end + 1] not in (b"", b"%c" % FRAME_END):
+                    raise AmqpError(Code.FRAME_ERROR, f"it sent {data[at : at + 20]!r}")
+                if end >= len(data):
+                    break
+                self._on_frame(kind, data[at + FRAME_HEAD.size : end])
+                at = end + 1
+        except AmqpError as error:
+            hint = "AMQP is mostly at port 5672, and with TLS (amqps://) at 5671"
+            said = f"{self._address} does not speak AMQP 0-9-1: {error}"
+            raise CommandError(said, hint=hint, code=ExitCode.UNAVAILABLE) from None
+        self._unread = data[at:]
+        return True
+
+    def _on_frame(self, kind: int, payload: bytes) -> None:
+        if kind == METHOD:
+            self._on_method(*methods.decode(payload))
+        elif kind == HEADER:
+            self._left, self._properties, self._body = int.from_bytes(payload[4:12], "big"), payload[12:], []
+        elif kind == BODY:
+            self._body.append(payload)
+            self._left -= len(payload)
+        if kind in (HEADER, BODY) and not self._left:
+            route = route_of(self._deliver.exchange, self._deliver.key)
+            self._arrived.append(Delivery(self._deliver.tag, route, self._properties, b"".join(self._body)))
+
+    def _on_method(self, name: str, values: SimpleNamespace) -> None:
+        if name == "basic.deliver":
+            self._deliver = values
+        elif name in ("channel.close", "connection.close"):
+            self._send(f"{name}_ok")
+            code = ExitCode.UNAVAILABLE if values.code == Code.CONNECTION_FORCED else ExitCode.REFUSED
+            raise CommandError(f"{self._address} says: {values.text.decode(errors='replace')}", code=code)
+        elif name == "basic.cancel_ok":
+            self._is_cancelled = True
+        elif name == "basic.cancel":
+            raise self._lost(f"gives no more of queue {self.queue}: it was deleted, or its node is down")
+        else:
+            self._answers.append((name, values))

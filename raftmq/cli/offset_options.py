@@ -1,0 +1,136 @@
+"""Parses the offsets and times that users pass to commands, and tracks the offsets of scheduled records."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from shlex import quote
+from typing import TYPE_CHECKING, Literal
+
+import typer
+
+from raftmq.cli.exit_codes import CommandError, ExitCode, explain
+from raftmq.cli.times import meant_by, time_of
+from raftmq.errors import OffsetOutOfRange
+
+if TYPE_CHECKING:
+    from raftmq.client import Client
+
+Position = Literal["earliest", "latest"] | int | datetime
+
+
+def start_of(text: str, now: datetime, option: str = "--from") -> Position:
+    """Parse the position at which a command begins to read. Raises typer.BadParameter.
+
+    Digits alone are an offset: `check_reached` finds out whether the topic can have such an offset.
+    """
+    if text == "earliest":
+        return "earliest"
+    if text == "latest":
+        return "latest"
+    if text.isdecimal():
+        return int(text)
+    with contextlib.suppress(ValueError, OverflowError):
+        return time_of(text, now, ahead=False)
+    raise typer.BadParameter(f"'{text}' is not an offset, a time, 'earliest' or 'latest'", param_hint=option)
+
+
+def now_of(client: Client) -> datetime:
+    """Return the cluster's time, from which spans such as 15m are counted: this machine's clock may be wrong."""
+    return datetime.fromtimestamp(client.time_ms() / 1000, UTC)
+
+
+async def check_reached(
+    client: Client, topic: str, position: Position | None, partitions: Sequence[int] | None, option: str
+) -> None:
+    """Raise CommandError for an offset beyond the end of every partition in `partitions`, or of the topic if None.
+
+    Such an offset would skip all records, and is mostly a time in milliseconds, or a date. An offset that a single
+    partition has reached is accepted for all partitions.
+    """
+    if not isinstance(position, int):
+        return
+    bounds = await client.list_offsets(topic, partitions or None)
+    end = max(partition.high_watermark for partition in bounds)
+    if position > end:
+        raise _beyond(position, end, topic, option)
+
+
+def explain_out_of_range(error: OffsetOutOfRange, begin: Position, topics: Sequence[str], group: str) -> CommandError:
+    """Say why a consumer that began at `begin` finds no record at its offset, and how to go on."""
+    explained = explain(error)
+    start, end = (error.metadata.get(name, "") for name in ("log_start_offset", "high_watermark"))
+    if not start or not end:
+        return explained
+    if isinstance(begin, int) and begin > int(end):
+        return _beyond(begin, int(end), topics[0], "--from")
+    topic = topics[0] if len(topics) == 1 else "TOPIC"
+    go_on = f"'raftmq group reset {quote(group)} --topic {topic} --to earliest'" if group else "--from earliest"
+    return CommandError(
+        f"{explained.message}: the records before {start} are gone, removed by the topic's retention or its limits",
+        hint=f"{go_on} continues with the oldest remaining record",
+        code=explained.code,
+    )
+
+
+def _beyond(offset: int, end: int, topic: str, option: str) -> CommandError:
+    time = meant_by(str(offset))
+    return CommandError(
+        f"{option}: there is no offset {offset} in topic {topic}, which ends at {end}",
+        hint=f"{f'the time is written {time}; ' if time else ''}'latest' is the end",
+        code=ExitCode.REFUSED,
+    )
+
+
+RUNS_SHOWN = 10
+
+
+class OffsetRanges:
+    """Collects record offsets by topic and partition as ranges, which keeps them compact in memory and on screen."""
+
+    def __init__(self) -> None:
+        self._runs: defaultdict[tuple[str, int], list[tuple[int, int]]] = defaultdict(list)
+        """First and last offset of each run, in the order of acknowledgement: not always by offset."""
+
+    def add(self, topic: str, partition: int, first: int | None, count: int = 1) -> None:
+        """Add `count` records from offset `first` on. The offset is None for old duplicates and with acks NONE."""
+        if first is None:
+            return
+        runs = self._runs[topic, partition]
+        if runs and runs[-1][1] + 1 == first:
+            first, count = runs[-1][0], count + first - runs[-1][0]
+            runs.pop()
+        runs.append((first, first + count - 1))
+
+    def partitions(self, topic: str) -> list[int]:
+        """Return the partitions of a topic that have offsets here."""
+        return sorted(partition for found, partition in self._runs if found == topic)
+
+    def describe(self, topic: str, partition: int) -> str:
+        """Write offsets for a message: `` at offset 3``, or `` at offsets 3 to 5, 9``; empty where there are none."""
+        runs = self._merged(topic, partition)
+        if not runs:
+            return ""
+        shown = ", ".join(str(first) if first == last else f"{first} to {last}" for first, last in runs[:RUNS_SHOWN])
+        left = sum(last - first + 1 for first, last in runs[RUNS_SHOWN:])
+        is_one = len(runs) == 1 and runs[0][0] == runs[0][1]
+        return f" at offset{'' if is_one else 's'} {shown}{f' and {left:,} more, which --json lists' if left else ''}"
+
+    def document(self) -> list[dict[str, object]]:
+        """List every run, for ``--json``."""
+        return [
+            {"topic": topic, "partition": partition, "first_offset": first, "last_offset": last}
+            for topic, partition in sorted(self._runs)
+            for first, last in self._merged(topic, partition)
+        ]
+
+    def _merged(self, topic: str, partition: int) -> list[tuple[int, int]]:
+        merged: list[tuple[int, int]] = []
+        for first, last in sorted(self._runs.get((topic, partition), ())):
+            if merged and first <= merged[-1][1] + 1:
+                merged[-1] = merged[-1][0], max(last, merged[-1][1])
+            else:
+                merged.append((first, last))
+        return merged

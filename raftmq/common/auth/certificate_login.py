@@ -1,0 +1,87 @@
+"""Certificate logins for clusters whose TLS handshake does not request a client certificate (``client_certificates:
+false``).
+
+The client signs the node's challenge with the key of its certificate: a JSON web token with the certificate chain in
+its header ``x5c`` (RFC 7515), the audience ``raftmq login`` and the challenge as the claim ``nonce``. No IO.
+"""
+
+from __future__ import annotations
+
+import base64
+import datetime as dt
+import time
+
+import jwt
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.x509 import verification
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from raftmq.common.auth.callers import AlternativeNameKind, certified_name
+from raftmq.common.auth.jwt_tokens import TOKEN_BYTES_MAX, USABLE, algorithms_of, claims_of
+from raftmq.common.tls.certificates import subject_names
+from raftmq.common.tls.pem import Pems, blocks
+from raftmq.errors import Unauthenticated
+
+AUDIENCE = "raftmq login"
+VALID_S = 60
+CHAIN_MAX = 5
+_NO_MATCH = "the certificate is not signed by an authority that the cluster trusts, or it has expired"
+
+
+def make_assertion(pems: Pems, challenge: str) -> bytes:
+    """Sign `challenge` with the certificate and key in `pems`. Raises Unauthenticated if the key type is
+    unsupported.
+    """
+    key = serialization.load_pem_private_key(pems.key, None)
+    chain = [x509.load_pem_x509_certificate(pem) for label, pem in blocks(pems.certificate) if label == "CERTIFICATE"]
+    content = {"aud": AUDIENCE, "nonce": challenge, "exp": int(time.time()) + VALID_S}
+    ders = [base64.b64encode(one.public_bytes(serialization.Encoding.DER)).decode() for one in chain]
+    if not (algorithms := algorithms_of(chain[0].public_key())):
+        kind = type(key).__name__.removesuffix("PrivateKey")
+        size = f" of {bits} bits" if (bits := getattr(key, "key_size", 0)) else ""
+        raise Unauthenticated(f"the certificate has a key that cannot sign a login ({kind}{size}): it takes {USABLE}")
+    return jwt.encode(content, key, algorithm=algorithms[0], headers={"x5c": ders}).encode()  # type: ignore[arg-type]
+
+
+def check_assertion(
+    data: bytes, roots: bytes, challenge: str, user_name_from: AlternativeNameKind | None = None
+) -> tuple[str, int]:
+    """Verify an assertion, and return the certificate's user name and its expiry in Unix seconds.
+
+    `roots` holds the trusted certificate authorities as PEM. Raises Unauthenticated.
+    """
+    if len(data) > 4 * TOKEN_BYTES_MAX:
+        raise Unauthenticated("the assertion is too long")
+    try:
+        listed = jwt.get_unverified_header(data).get("x5c")
+        if not isinstance(listed, list) or not 0 < len(listed) <= CHAIN_MAX:
+            raise Unauthenticated("the assertion has no certificate in its header 'x5c'")
+        chain = [x509.load_der_x509_certificate(base64.b64decode(text, validate=True)) for text in listed]
+        _verify(chain, roots)
+        key = chain[0].public_key()
+        content = claims_of(data, key, algorithms_of(key), AUDIENCE, ("exp", "aud", "nonce"))
+    except verification.VerificationError:
+        raise Unauthenticated(_NO_MATCH) from None
+    except (jwt.PyJWTError, ValueError, TypeError, RecursionError) as error:
+        raise Unauthenticated(f"the assertion cannot be used: {error}") from None
+    if content["nonce"] != challenge:
+        raise Unauthenticated("the assertion is for a different challenge")
+    return certified_name(*subject_names(chain[0]), user_name_from), int(chain[0].not_valid_after_utc.timestamp())
+
+
+def _verify(chain: list[x509.Certificate], roots: bytes) -> None:
+    """Raise VerificationError unless the first certificate is a client certificate that chains to one of `roots`."""
+    trusted = verification.Store(x509.load_pem_x509_certificates(roots))
+    # A client's certificate need not have alternative names, which the defaults ask for.
+    policy = verification.PolicyBuilder().store(trusted).time(dt.datetime.now(dt.UTC))
+    any_extensions = verification.ExtensionPolicy.permit_all()
+    authorities = any_extensions.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, None)
+    policy = policy.extension_policies(ca_policy=authorities, ee_policy=any_extensions)
+    policy.build_client_verifier().verify(chain[0], chain[1:])
+    try:
+        uses = chain[0].extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except x509.ExtensionNotFound:
+        return
+    if ExtendedKeyUsageOID.CLIENT_AUTH not in uses:
+        raise verification.VerificationError("a certificate that is not valid for client authentication")

@@ -1,0 +1,297 @@
+"""Encodes the metadata image as rows, and decodes it again. Together the rows are the snapshot of the metadata log.
+
+Each record of the image has its own row, so the cost of storing a change does not depend on the size of the image. A
+key starts with one byte for its `Table`. Numbers in keys have 8 bytes and are big-endian, so that rows sort in the
+order in which their records were created. The values are defined in ``metadata_rows.proto`` and ``storage.proto``.
+The indexes of the image are not stored: `decode` rebuilds them.
+
+All rows have the kind ``StateKind.METADATA``, even the header with the applied index. Releases before cluster version
+13 never read that kind. They would treat a row of any kind that they know as damage, and discard the replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import fields
+from enum import IntEnum
+from functools import lru_cache
+from types import MappingProxyType
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from raftmq.common.auth.rules import Rule, Rules, with_rules
+from raftmq.common.ids import NodeId, ReplicaId, StoreId
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.common.schema import Schema
+from raftmq.core.metadata.exchanges import Binding, Bindings, ExchangeRecord
+from raftmq.core.metadata.image import MetadataImage, NodeRecord, OperationRecord, PartitionRecord, TopicRecord
+from raftmq.core.metadata.immutable_maps import SharedMap, changed_keys, differences
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.metadata.quota import ClientQuotaSet
+from raftmq.core.metadata.users import AccessKeyMade, Users, UserSet
+from raftmq.core.records.state import parse_strictly
+from raftmq.internal.v1 import metadata_rows_pb2 as rows_pb2
+from raftmq.internal.v1 import storage_pb2
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings, TopicSettings
+
+T = TypeVar("T")
+
+Change = tuple[bytes, bytes | None]
+"""The key of a row and its new value, or None if the row is deleted."""
+_Rows = list[tuple[bytes, bytes]]
+
+
+class Table(IntEnum):
+    """The first byte of a key. The numbers are on disk: never change or reuse one."""
+
+    HEADER = 0
+    NODES = 1
+    TOPIC = 2
+    """The topic id follows."""
+    PARTITION = 3
+    """The topic id and the partition number follow."""
+    OPERATION = 4
+    """The operation id follows."""
+    QUEUE_GROUP = 5
+    """The id of the queue group follows."""
+    EXCHANGE = 6
+    """The name of the exchange follows."""
+    BINDING = 7
+    """The name of the exchange, a zero byte and the position of the binding follow."""
+    QUOTA = 8
+    """The client id follows."""
+    USERS = 9
+    USER = 10
+    """The user name follows."""
+    ACCESS_KEY = 11
+    """The key id follows."""
+    LOGOUTS = 12
+    """The user name follows."""
+    RULE = 13
+    """The user name, a zero byte, the kind of resource as one byte, and the name of the resource follow."""
+
+    def key(self, *parts: int | str) -> bytes:
+        encoded = (part.encode() if isinstance(part, str) else part.to_bytes(_NUMBER_BYTES, "big") for part in parts)
+        return bytes((self,)) + b"".join(encoded)
+
+
+_NUMBER_BYTES = 8
+_COUNTERS = tuple(field.name for field in rows_pb2.MetadataHeaderRow.DESCRIPTOR.fields if field.name != "applied")
+_SETTINGS: dict[type, tuple[Schema[Any], type[Message]]] = {
+    TopicSettings: (TOPIC_SETTINGS, storage_pb2.TopicAltered),
+    QueueSettings: (QUEUE_GROUP_SETTINGS, storage_pb2.QueueGroupSet),
+}
+_SETTINGS_CACHED = 256
+"""Settings take longer to convert than the rest of a row, and most topics share theirs with many others."""
+
+
+# -- encoding ----------------------------------------------------------------------------------------------------------
+
+
+def header(image: MetadataImage, applied: storage_pb2.AppliedRow) -> tuple[bytes, bytes]:
+    """Return the row that holds the counters of `image` and the log position that it corresponds to."""
+    row = rows_pb2.MetadataHeaderRow(applied=applied, **{name: getattr(image, name) for name in _COUNTERS})
+    return Table.HEADER.key(), row.SerializeToString()
+
+
+def changes(before: MetadataImage, after: MetadataImage) -> dict[bytes, bytes | None]:
+    """Return the writes that turn the rows of `before` into the rows of `after`, except for the header.
+
+    `after` must descend from `before`. Every image descends from the empty image.
+    """
+    if after is before:
+        return {}
+    return dict(
+        (
+            *_node_changes(before, after),
+            *_topic_changes(before.topics, after.topics),
+            *_table_changes(Table.OPERATION, rows_pb2.MetadataOperationRow, before.operations, after.operations),
+            *_table_changes(Table.QUEUE_GROUP, rows_pb2.MetadataQueueGroupRow, before.queue_groups, after.queue_groups),
+            *_exchange_changes(before.exchanges, after.exchanges),
+            *_table_changes(Table.QUOTA, storage_pb2.ClientQuotaSet, before.quotas, after.quotas),
+            *_user_changes(before.users, after.users),
+            *_rule_changes(before.rules, after.rules),
+        )
+    )
+
+
+def _encode(message: type[Message], record: Any, omit: str = "", **others: Any) -> bytes:
+    """Serialize every field of `record` except `omit`. Raises ValueError for a field that `message` lacks."""
+    values = {field.name: getattr(record, field.name) for field in fields(record) if field.name != omit}
+    if "settings" in values:
+        values["settings"] = _encode_settings(values["settings"])
+    return message(**{name: to_fields(value) for name, value in values.items()}, **others).SerializeToString()
+
+
+@lru_cache(_SETTINGS_CACHED)
+def _encode_settings(settings: TopicSettings | QueueSettings) -> bytes:
+    schema, message_class = _SETTINGS[type(settings)]
+    message = message_class()
+    schema.to_log(settings, message)
+    return message.SerializeToString()
+
+
+def _table_changes(
+    table: Table, message: type[Message], before: Mapping[Any, Any], after: Mapping[Any, Any]
+) -> Iterator[Change]:
+    """Yield the changes of a mapping that has one row per entry."""
+    for key in changed_keys(before, after):
+        yield table.key(key), _encode(message, after[key]) if key in after else None
+
+
+def _node_changes(before: MetadataImage, after: MetadataImage) -> Iterator[Change]:
+    if after.nodes != before.nodes or after.removed != before.removed:
+        nodes, removed = to_fields(tuple(after.nodes.values())), to_fields(tuple(sorted(after.removed)))
+        yield Table.NODES.key(), rows_pb2.MetadataNodesRow(nodes=nodes, removed=removed).SerializeToString()
+
+
+def _topic_changes(before: Mapping[str, TopicRecord], after: Mapping[str, TopicRecord]) -> Iterator[Change]:
+    for old, new in differences(before, after):
+        stored = () if old is None else old.partitions
+        if old is not None and (new is None or new.topic_id != old.topic_id):
+            yield Table.TOPIC.key(old.topic_id), None
+            yield from ((Table.PARTITION.key(old.topic_id, partition.partition), None) for partition in stored)
+            stored = ()
+        if new is None:
+            continue
+        yield Table.TOPIC.key(new.topic_id), _encode(rows_pb2.MetadataTopicRow, new, omit="partitions")
+        for number, partition in enumerate(new.partitions):
+            if number >= len(stored) or partition is not stored[number]:
+                yield Table.PARTITION.key(new.topic_id, number), _encode(rows_pb2.MetadataPartitionRow, partition)
+
+
+def _exchange_changes(before: Mapping[str, ExchangeRecord], after: Mapping[str, ExchangeRecord]) -> Iterator[Change]:
+    for name in changed_keys(before, after):
+        old, new = (Bindings(each[name].bindings if name in each else ()) for each in (before, after))
+        row = None
+        if name in after:
+            row = _encode(rows_pb2.MetadataExchangeRow, after[name], omit="bindings", next_position=new.next_position)
+        yield Table.EXCHANGE.key(name), row
+        # Deletions come first, because an exchange that was deleted and declared again reuses positions.
+        moved = [(binding, new.positions.get(binding)) for binding in changed_keys(old.positions, new.positions)]
+        for binding, _ in moved:
+            if binding in old:
+                yield Table.BINDING.key(name, "\0", old.positions[binding]), None
+        for binding, position in moved:
+            if position is not None:
+                yield Table.BINDING.key(name, "\0", position), _encode(storage_pb2.Binding, binding)
+
+
+def _user_changes(before: Users, after: Users) -> Iterator[Change]:
+    if (after.newest_version, after.seals) != (before.newest_version, before.seals):
+        shared = rows_pb2.MetadataUsersRow(
+            newest_version=after.newest_version, secret=after.secret, seals_since_ms=after.seals_since_ms
+        )
+        yield Table.USERS.key(), shared.SerializeToString()
+    yield from _table_changes(Table.USER, storage_pb2.UserSet, before.by_name, after.by_name)
+    yield from _table_changes(Table.ACCESS_KEY, storage_pb2.AccessKeyMade, before.keys, after.keys)
+    for name in changed_keys(before.ended, after.ended):
+        if (ended := after.ended.get(name)) != before.ended.get(name):
+            row = None if ended is None else rows_pb2.MetadataLogoutsRow(expires_s=ended).SerializeToString()
+            yield Table.LOGOUTS.key(name), row
+
+
+def _rule_changes(before: Rules, after: Rules) -> Iterator[Change]:
+    for user in changed_keys(before, after):
+        old, new = (each[user].by_name if user in each else {} for each in (before, after))
+        for resource, name in changed_keys(old, new):
+            rule = new.get((resource, name))
+            key = Table.RULE.key(user, "\0", chr(resource), name)
+            yield key, None if rule is None else _encode(storage_pb2.AccessRule, rule)
+
+
+# -- decoding ----------------------------------------------------------------------------------------------------------
+
+
+def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storage_pb2.AppliedRow]:
+    """Return the image that the rows hold, and the log position that it corresponds to.
+
+    Raises ValueError or KeyError if the rows are malformed, are incomplete, or have fields that this version lacks.
+    """
+    tables: dict[Table, _Rows] = {table: [] for table in Table}
+    for key, value in sorted(stored):
+        tables[Table(int.from_bytes(key[:1], "big"))].append((key[1:], value))
+    if not tables[Table.HEADER]:
+        raise ValueError("the metadata has no header row")
+    head = _only(rows_pb2.MetadataHeaderRow, tables[Table.HEADER])
+    nodes = _only(rows_pb2.MetadataNodesRow, tables[Table.NODES])
+    operations = _records(OperationRecord, rows_pb2.MetadataOperationRow, tables[Table.OPERATION])
+    quotas = _records(ClientQuotaSet, storage_pb2.ClientQuotaSet, tables[Table.QUOTA])
+    image = MetadataImage(
+        **{name: getattr(head, name) for name in _COUNTERS},
+        nodes=_by(lambda node: node.id.node, (from_message(NodeRecord, node) for node in nodes.nodes)),
+        removed=frozenset(ReplicaId(NodeId(disk.node), StoreId(disk.store)) for disk in nodes.removed),
+        topics=_by(lambda topic: topic.name, _topics(tables[Table.TOPIC], tables[Table.PARTITION])),
+        operations=_by(lambda operation: operation.id, operations),
+        queue_groups=_by(lambda group: group.id, _queue_groups(tables[Table.QUEUE_GROUP])),
+        quotas=_by(lambda quota: quota.client_id, quotas),
+        exchanges=_by(lambda exchange: exchange.name, _exchanges(tables[Table.EXCHANGE], tables[Table.BINDING])),
+        users=_users(tables),
+        rules=with_rules({}, list(_records(Rule, storage_pb2.AccessRule, tables[Table.RULE]))),
+    )
+    return image.reindexed(), head.applied
+
+
+def _only(message: type[Message], rows: _Rows) -> Any:
+    """Parse a table that has at most one row. A missing row stands for the defaults."""
+    ((_, value),) = rows or [(b"", b"")]
+    return parse_strictly(message, value)
+
+
+def _records(cls: type[T], message: type[Message], rows: _Rows) -> Iterator[T]:
+    return (from_message(cls, parse_strictly(message, value)) for _, value in rows)
+
+
+def _by(key: Callable[[T], Any], records: Iterable[T]) -> Mapping[Any, T]:
+    return SharedMap({key(record): record for record in records})
+
+
+@lru_cache(_SETTINGS_CACHED)
+def _decode_settings(cls: type, value: bytes) -> Any:
+    schema, message = _SETTINGS[cls]
+    return schema.from_log(parse_strictly(message, value))
+
+
+def _topics(topic_rows: _Rows, partition_rows: _Rows) -> Iterator[TopicRecord]:
+    by_topic: dict[bytes, list[PartitionRecord]] = {key: [] for key, _ in topic_rows}
+    for key, value in partition_rows:
+        row = parse_strictly(rows_pb2.MetadataPartitionRow, value)
+        by_topic[key[:_NUMBER_BYTES]].append(from_message(PartitionRecord, row))
+    for key, value in topic_rows:
+        topic, partitions = parse_strictly(rows_pb2.MetadataTopicRow, value), tuple(by_topic[key])
+        if not partitions or partitions[-1].partition != len(partitions) - 1:
+            raise ValueError(f"a partition of topic {topic.name} has no row")
+        settings = _decode_settings(TopicSettings, topic.settings)
+        yield from_message(TopicRecord, topic, partitions=partitions, settings=settings)
+
+
+def _queue_groups(rows: _Rows) -> Iterator[QueueGroupRecord]:
+    for _, value in rows:
+        row = parse_strictly(rows_pb2.MetadataQueueGroupRow, value)
+        yield from_message(QueueGroupRecord, row, settings=_decode_settings(QueueSettings, row.settings))
+
+
+def _exchanges(exchange_rows: _Rows, binding_rows: _Rows) -> Iterator[ExchangeRecord]:
+    positions: dict[bytes, dict[Binding, int]] = {name: {} for name, _ in exchange_rows}
+    for key, value in binding_rows:
+        name, _, position = key.partition(b"\0")
+        binding = from_message(Binding, parse_strictly(storage_pb2.Binding, value))
+        positions[name][binding] = int.from_bytes(position, "big")
+    for name, value in exchange_rows:
+        row = parse_strictly(rows_pb2.MetadataExchangeRow, value)
+        yield from_message(ExchangeRecord, row, bindings=Bindings.restored(positions[name], row.next_position))
+
+
+def _users(tables: Mapping[Table, _Rows]) -> Users:
+    ended = {
+        name.decode(): tuple(parse_strictly(rows_pb2.MetadataLogoutsRow, value).expires_s)
+        for name, value in tables[Table.LOGOUTS]
+    }
+    return from_message(
+        Users,
+        _only(rows_pb2.MetadataUsersRow, tables[Table.USERS]),
+        by_name=_by(lambda user: user.name, _records(UserSet, storage_pb2.UserSet, tables[Table.USER])),
+        keys=_by(lambda key: key.key_id, _records(AccessKeyMade, storage_pb2.AccessKeyMade, tables[Table.ACCESS_KEY])),
+        ended=MappingProxyType(ended),
+    )

@@ -1,0 +1,280 @@
+"""Finds a consistent cut: an index in each log, such that the prefixes contain every transaction whole or not at all.
+
+A backup reads the states of partitions and coordinators at different moments, while transactions keep committing. One
+state can show a commit whose records another state lacks. A state cannot be rolled back, but it can be rolled forward:
+the backup reads the *tail* of each log, the entries after its state, and keeps as much of it as these rules require.
+
+1. If the cut contains a step of a producer, it contains all earlier steps of that producer (see ``steps``).
+2. If the cut contains offsets that a transaction committed, it contains the records below these offsets, and the
+   markers that made them readable. A chain of transactional programs therefore still processes each record once.
+3. If the cut contains the record that dead letters were copied, it contains the copies.
+
+**Atomicity.** By rule 1, a marker in the cut implies that the decision is in the cut, and the decision implies that all
+writes are. A transaction that is still open in a participant is therefore either its coordinator's latest decided one,
+and complete, or undecided, and committed nowhere. ``outcomes`` commits or aborts it accordingly. It does not matter
+that a coordinator remembers only the latest transaction of an id: if it has moved on, all earlier markers are in the
+cut. A write belongs to a transaction if it was acknowledged before the commit was requested.
+
+**Durability.** A coordinator's state is read after the backup began, so it contains every decision that was
+acknowledged before. The cut never moves backwards.
+
+**Completeness.** The rules can only be applied to entries that have been read. The cut is final once a whole round of
+reading has added no step to it. That round started after every step in the cut had happened, so it saw all earlier
+steps.
+
+**Termination.** Let T be the moment at which the last state was read. Rules 1 and 2 only add entries that were
+committed before an entry of the cut, so the cut never passes T, however busy the cluster is. The first round reads
+beyond T, and the second one confirms the result. More rounds are needed only if a state has to be read again, or if
+rule 3 moves the cut of a dead-letter topic that takes part in transactions.
+
+This module does no IO.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain
+from operator import itemgetter
+
+from raftmq.common.ids import LogIndex, ProducerId
+from raftmq.core.consumer_groups import commands as group_commands
+from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.machines import LogMachine
+from raftmq.core.partition import commands as partition_commands
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.queues.commands import QueueCommand, Reserve, Routed
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.batch import TRANSACTION_VERSION
+from raftmq.core.records.entry import LogEntry
+from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.transaction import State, Transaction
+from raftmq.node.backup.transaction_order import (
+    Participant,
+    Phase,
+    Position,
+    Step,
+    coordinator_steps,
+    group_step,
+    participant_steps,
+    participants,
+    partition_step,
+)
+from raftmq.v1 import types_pb2
+
+
+@dataclass(slots=True)
+class _LoggedStep:
+    index: LogIndex
+    producer_id: ProducerId
+    step: Step
+    participant: Participant = ""
+
+
+class Tail:
+    """Replays the entries that follow the state of one log, and indexes what the rules need to know of them.
+
+    `stage` is the log's place in the order of reading (``job.in_stages``). `machine` is modified.
+    """
+
+    def __init__(self, key: TopicPartition, stage: int, machine: LogMachine) -> None:
+        self.key, self.stage, self.machine = key, stage, machine
+        self.start = self.cut = machine.applied_index
+        self.steps = deque[_LoggedStep]()
+        """The steps that the cut has not taken in yet, by index. Those of the state have the index `start`."""
+        self.writes: dict[tuple[ProducerId, Participant], list[_LoggedStep]] = {}
+        """The WROTE steps whose number is still a lower bound."""
+        self.offsets = deque[tuple[LogIndex, TopicPartition, int]]()
+        """The offsets that transactions committed, by index."""
+        self.routed = deque[LogIndex]()
+        """The indexes at which dead letters were recorded as copied."""
+        self.stable: list[tuple[int, LogIndex]] = []
+        """Each last stable offset of a partition, with the index at which it was reached."""
+        self.last_plain_batch = self.start
+        """The index of the last batch outside of transactions. Dead letters arrive in such batches."""
+        self.producers: dict[ProducerId, Step] = {}
+        """The latest step of each producer that a transaction coordinator knows."""
+        self.enlisted: dict[ProducerId, dict[Position, frozenset[Participant]]] = {}
+        """The participants of a coordinator's transactions, by the position at which each transaction started."""
+        for participant, producer_id, step in participant_steps(machine, key):
+            self._note(producer_id, step, participant)
+        if isinstance(machine, TransactionsMachine):
+            for row in machine.transactions.values():
+                self._note_row(row)
+        elif isinstance(machine, PartitionMachine):
+            self.stable.append((machine.last_stable_offset, self.start))
+
+    def apply(self, entry: LogEntry) -> None:
+        """Replay the next entry. Raises PoisonEntry."""
+        match self.machine:
+            case PartitionMachine():
+                self._apply_to_partition(self.machine, entry)
+            case GroupsMachine():
+                self._apply_to_groups(self.machine, entry)
+            case TransactionsMachine():
+                for result in self.machine.apply(entry):
+                    if isinstance(result, Transaction):
+                        self._note_row(result)
+
+    def assume_dependencies(self) -> None:
+        """Apply rules 2 and 3 to the state itself, because it was read later than the states of later stages."""
+        if isinstance(self.machine, GroupsMachine):
+            for name, producer_id in self.machine.producers:
+                if (group := self.machine.groups.get(name)) is not None:
+                    offsets = [(key, committed.position) for key, committed in group.offsets.items()]
+                    offsets += group.pending.of(producer_id).items()
+                    self.offsets += [(self.start, key, position.offset) for key, position in offsets]
+        elif isinstance(self.machine, PartitionMachine) and self.machine.queues:
+            self.routed.append(self.start)
+
+    def _apply_to_partition(self, machine: PartitionMachine, entry: LogEntry) -> None:
+        producer_ids: set[ProducerId] = set()
+        if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
+            producer_ids.add(ProducerId(types_pb2.BatchHeader.FromString(entry.inline).producer_id))
+        elif entry.kind is EntryKind.DATA:
+            self.last_plain_batch = entry.index
+        elif entry.kind is EntryKind.COMMAND:
+            command = partition_commands.decode(entry.inline, entry.version)
+            ops = command.ops if isinstance(command, QueueCommand) else ()
+            producer_ids.update(op.producer_id for op in ops if isinstance(op, Reserve))
+            if any(isinstance(op, Routed) for op in ops):
+                self.routed.append(entry.index)
+        before = {number: machine.producers.get(number, entry.log_tick) for number in sorted(producer_ids)}
+        machine.apply(entry)
+        for producer_id, old in before.items():
+            state = machine.producers.get(producer_id, entry.log_tick)
+            if state is not None and state is not old:  # A rejected request is no step, however late it comes.
+                self._note(producer_id, partition_step(state), self.key)
+        if machine.last_stable_offset > self.stable[-1][0]:
+            self.stable.append((machine.last_stable_offset, entry.index))
+
+    def _apply_to_groups(self, machine: GroupsMachine, entry: LogEntry) -> None:
+        command = group_commands.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else None
+        changes = [
+            (name, change, machine.producers.get((name, change.producer_id)))
+            for name, change in (command.changes if isinstance(command, group_commands.Changes) else ())
+            if isinstance(change, group_commands.Commit | group_commands.EndTransaction) and change.producer_id
+        ]
+        machine.apply(entry)
+        for name, change, old in changes:
+            state = machine.producers.get((name, change.producer_id))
+            if state is None or state is old:
+                continue
+            position, _ = group_step(machine, name, change.producer_id)
+            if isinstance(change, group_commands.Commit):
+                self._note(change.producer_id, Step(position, Phase.WROTE), name)
+                self.offsets += [(entry.index, key, committed.offset) for key, committed in change.offsets]
+            else:
+                self._note(change.producer_id, Step(position, Phase.MARKED), name)
+
+    def _note_row(self, row: Transaction) -> None:
+        steps = coordinator_steps(row)
+        for producer_id, step in steps.items():
+            if self.producers.get(producer_id) != step:
+                self.producers[producer_id] = step
+                self._note(producer_id, step)
+        epoch, number = steps[row.producer_id].position
+        if row.state is State.OPEN or (row.state.is_ending and number):
+            start = Position(epoch, number - row.state.is_ending)
+            self.enlisted.setdefault(row.producer_id, {})[start] = participants(row)
+
+    def _note(self, producer_id: ProducerId, step: Step, participant: Participant = "") -> None:
+        self.steps.append(_LoggedStep(self.machine.applied_index, producer_id, step, participant))
+        if step.phase is Phase.WROTE:
+            self.writes.setdefault((producer_id, participant), []).append(self.steps[-1])
+        elif step.phase is Phase.MARKED and step.position.number:
+            for write in self.writes.pop((producer_id, participant), ()):
+                write.step = Step(Position(step.position.epoch, step.position.number - 1), Phase.WROTE)
+
+
+class ConsistentCut:
+    """The tails of all logs, and the cut through them. See the module docstring."""
+
+    def __init__(self) -> None:
+        self.tails: dict[TopicPartition, Tail] = {}
+        self._frontier: dict[ProducerId, Step] = {}
+        """The latest step of each producer in the cut."""
+        self._required: dict[TopicPartition, set[int]] = {}
+        """The offsets that rule 2 requires, and that no tail has reached yet."""
+
+    @property
+    def has_transactions(self) -> bool:
+        return bool(self._frontier)
+
+    def needs_round(self) -> bool:
+        """Return whether a state has been added that shows steps which no round has considered."""
+        return any(tail.steps and tail.steps[0].index <= tail.cut for tail in self.tails.values())
+
+    def advance(self, *, has_all_coordinators: bool) -> bool:
+        """Apply the rules after a round that has read the tails of all logs, stage by stage. Returns whether the cut
+        is final."""
+        before, tails = dict(self._frontier), list(self.tails.values())
+        self._number_writes(tails)
+        known = {producer_id for tail in tails for producer_id in tail.producers}
+        if has_all_coordinators:
+            # The coordinators were read last. A producer that they do not know has been replaced, and has finished.
+            for tail in tails:
+                tail.cut = max([tail.cut, *(one.index for one in tail.steps if one.producer_id not in known)])
+        while True:
+            cuts = [tail.cut for tail in tails]
+            for tail in tails:
+                self._take_in(tail)
+            for tail in tails:
+                tail.cut = max(tail.cut, self._last_earlier_step(tail), self._last_required_offset(tail))
+            if cuts == [tail.cut for tail in tails]:
+                break
+        self._follow_offsets(tails)
+        return self._frontier == before
+
+    @staticmethod
+    def _number_writes(tails: Sequence[Tail]) -> None:
+        """Give each write without a numbered marker the position of its transaction: the first one, not before the
+        lower bound, that has enlisted the participant."""
+        enlisted = {producer_id: found for tail in tails for producer_id, found in tail.enlisted.items()}
+        starts = {producer_id: sorted(found) for producer_id, found in enlisted.items()}
+        for tail in tails:
+            for write in chain.from_iterable(tail.writes.values()):
+                bound, candidates = write.step.position, starts.get(write.producer_id, [])
+                for at in range(bisect_left(candidates, bound), bisect_left(candidates, (bound.epoch + 1, 0))):
+                    if write.participant in enlisted[write.producer_id][candidates[at]]:
+                        write.step = Step(candidates[at], Phase.WROTE)
+                        break
+            tail.writes.clear()
+
+    def _take_in(self, tail: Tail) -> None:
+        """Record the dependencies of the entries that the cut of `tail` has passed."""
+        while tail.steps and tail.steps[0].index <= tail.cut:
+            one = tail.steps.popleft()
+            self._frontier[one.producer_id] = max(one.step, self._frontier.get(one.producer_id, one.step))
+        while tail.offsets and tail.offsets[0][0] <= tail.cut:
+            _, key, offset = tail.offsets.popleft()
+            self._required.setdefault(key, set()).add(offset)
+        if tail.routed and tail.routed[0] <= tail.cut:
+            tail.routed = deque(index for index in tail.routed if index > tail.cut)
+            for other in self.tails.values():
+                if other.stage > tail.stage:
+                    other.cut = max(other.cut, other.last_plain_batch)
+
+    def _last_earlier_step(self, tail: Tail) -> LogIndex:
+        """Return the index that rule 1 requires."""
+        earlier = (one for one in reversed(tail.steps) if one.step < self._frontier.get(one.producer_id, one.step))
+        return next((one.index for one in earlier), tail.cut)
+
+    def _last_required_offset(self, tail: Tail) -> LogIndex:
+        """Return the index that rule 2 requires. A client can commit any offset, so some may never be reached."""
+        required = self._required.get(tail.key, set())
+        reached = {offset for offset in required if tail.stable and offset <= tail.stable[-1][0]}
+        required -= reached
+        return tail.stable[bisect_left(tail.stable, max(reached), key=itemgetter(0))][1] if reached else tail.cut
+
+    @staticmethod
+    def _follow_offsets(tails: Sequence[Tail]) -> None:
+        """Keep the whole tails of partitions that no rule concerns, if the cut of a group coordinator has moved. That
+        cut may have passed plain offset commits, and the results of those consumers should not be older."""
+        if any(isinstance(tail.machine, GroupsMachine) and tail.cut > tail.start for tail in tails):
+            for tail in tails:
+                if not tail.steps and not tail.routed:
+                    tail.cut = max(tail.cut, tail.last_plain_batch)

@@ -1,0 +1,101 @@
+"""Deduplication by message id across an increase in a topic's partition count.
+
+Each partition detects duplicates by message id, but the choice of partition depends on the partition count. A retry
+after the topic has grown would reach other partitions and be appended twice. While partitions still remember ids from
+before the change, the records are therefore first offered to their former partitions with an impossible expected
+offset. This probe appends nothing: a partition that knows the records returns their receipt, and any other rejects the
+offset. If a partition knows them, the whole request is partitioned as it was before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from copy import deepcopy
+
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.partition.message_ids import DEFAULT_WINDOW
+from raftmq.errors import InvalidArgument, UnexpectedOffset
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fields import OFFSET_MAX
+from raftmq.node.broker.dispatch.methods import FanOut, Responders, SubRequest
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.produce import PRODUCE, TIMEOUT_MAX_MS, ProduceMethod
+from raftmq.node.interfaces import Clock
+from raftmq.v1 import broker_pb2
+
+
+class ProduceOnce:
+    def __init__(self, producing: ProduceMethod, view: MetadataView, dispatcher: CallDispatcher, clock: Clock) -> None:
+        self._producing = producing
+        self._view = view
+        self._dispatcher = dispatcher
+        self._clock = clock
+
+    def target(self, request: broker_pb2.ProduceRequest) -> Responders:
+        """Route like ``ProduceMethod.target``, but return None (handle here) if former partitions must be probed."""
+        is_open = request.message_id and not request.HasField("partition") and not request.no_forward
+        if is_open and former_counts(self._view.topic(request.topic), self._clock.wall_ms()):
+            return None
+        return self._producing.target(request)
+
+    async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
+        """Append as the leader, or choose the partitions if ``target`` left them open."""
+        if request.HasField("partition"):
+            return await self._producing.produce(request, context)
+        topic, dispatcher = self._view.topic(request.topic), self._dispatcher
+        parts = await self._parts(request, topic, context)
+        if len(parts) == 1:
+            answer: broker_pb2.ProduceResponse = await dispatcher.call(PRODUCE, parts[0].request, context)
+            return answer
+        plan = FanOut(parts, self._producing.merge, TIMEOUT_MAX_MS)
+        merged: broker_pb2.ProduceResponse = await dispatcher.fan_out(PRODUCE, plan, context)
+        return merged
+
+    async def _parts(
+        self, request: broker_pb2.ProduceRequest, topic: TopicRecord, context: CallContext
+    ) -> list[SubRequest]:
+        """Split `request` as it was split before, or over all partitions if it is new.
+
+        The original split is the one for which partitions know the most records, since any other can at best share some
+        parts with it. If another shares all known parts, the remaining records are stored nowhere, and either split is
+        safe.
+        """
+        present = self._producing.parts(request, topic, len(topic.partitions))
+        ways = [self._producing.parts(request, topic, count) for count in former_counts(topic, self._clock.wall_ms())]
+        ways = [way for way in ways if _places(way) != _places(present)]
+        known = [await self._known(way, context) for way in ways]
+        if not any(known) or max(known) <= await self._known(present, context):
+            return present
+        return ways[known.index(max(known))]
+
+    async def _known(self, parts: Sequence[SubRequest], context: CallContext) -> int:
+        """Return how many records the partitions that would get them already know by their message id."""
+
+        async def ask(part: SubRequest) -> int:
+            offered = deepcopy(part.request)
+            offered.expected_offset = OFFSET_MAX
+            try:
+                await self._dispatcher.call(PRODUCE, offered, context)
+            except (UnexpectedOffset, InvalidArgument):  # InvalidArgument: other records have this id
+                return 0
+            return len(part.about)
+
+        return sum(await asyncio.gather(*map(ask, parts)))
+
+
+def _places(parts: Sequence[SubRequest]) -> list[tuple[int, Sequence[int]]]:
+    return [(part.request.partition, part.about) for part in parts]
+
+
+def former_counts(topic: TopicRecord, now_ms: int) -> list[int]:
+    """Return the topic's earlier partition counts, latest first, that are still within the message id window."""
+    if not topic.partitions[-1].added_ms:
+        return []
+    since = now_ms - (topic.settings.message_id_window_ms or DEFAULT_WINDOW.age_ms)
+    return [
+        partition.partition
+        for before, partition in reversed(list(zip(topic.partitions, topic.partitions[1:], strict=False)))
+        if partition.added_ms > max(before.added_ms, since)
+    ]

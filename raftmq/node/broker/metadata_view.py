@@ -1,0 +1,306 @@
+"""This node's view of the cluster metadata, as API messages: topics, partitions, nodes and response headers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, NoReturn, Protocol
+
+from raftmq.common.ids import GroupId, NodeId, Offset, PartitionId, Term
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata.features import raised_to
+from raftmq.core.metadata.image import NodeRecord, PartitionRecord, TopicRecord
+from raftmq.core.metadata.shared_queues import limiting_groups
+from raftmq.core.partition.message_ids import DEFAULT_WINDOW
+from raftmq.core.records.batch import HASH_SLOTS, partition_for_key
+from raftmq.core.records.state import TopicKind
+from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, Unimplemented, UnknownPartition, UnknownTopic
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Responders
+from raftmq.node.broker.routing import Routing
+from raftmq.node.controller.controller import Controller
+from raftmq.node.controller.decisions import Decide
+from raftmq.node.replica.leader.append import Ack, AppendRequest, TopicLimits
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.queues.queue_leaders import LocalQueues
+from raftmq.settings import TOPIC_SETTINGS
+from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
+
+REPLAY_WAIT_MS = 1_000
+REPLAY_PAUSE_MS = 50
+PARTITIONS_MAX = 10_000
+"""Maximum number of partitions that one request names, counting duplicates."""
+NAME_SHOWN = 100
+"""Maximum number of characters of a requested name that an error message quotes."""
+
+
+class TransactionParts(Protocol):
+    """The interface through which leaders call transaction coordinators; see ``TransactionClient``."""
+
+    async def enlist(
+        self,
+        transaction: types_pb2.Transaction,
+        partitions: Sequence[TopicPartition],
+        groups: Sequence[str],
+        timeout_ms: int,
+    ) -> None: ...
+    async def append(
+        self,
+        group: GroupId,
+        key: TopicPartition,
+        append: AppendRequest,
+        transaction: types_pb2.Transaction,
+        timeout_ms: int,
+    ) -> Ack: ...
+
+
+class _NoTransactions:
+    """Rejects transactional writes, for a view that was built without access to the transaction coordinators."""
+
+    async def enlist(self, *_: object, **__: object) -> NoReturn:
+        raise Unimplemented("transactions are not available here")
+
+    append = enlist
+
+
+NOBODY = NodeId(0), Term(0)
+"""The leader id and epoch reported when no leader is known."""
+
+
+class MetadataView:
+    """The cluster's metadata as this node knows it. It may be behind; see ``Controller``."""
+
+    def __init__(
+        self,
+        local_partitions: LocalPartitions,
+        controller: Controller,
+        queues: LocalQueues,
+        transactions: TransactionParts | None = None,
+    ) -> None:
+        self.local_partitions = local_partitions
+        self.controller = controller
+        self.queues = queues
+        self.transactions: TransactionParts = transactions or _NoTransactions()
+        self.temporary_queues: Callable[[], Iterable[tuple[str, queue_pb2.TemporaryQueue]]] = tuple
+        """Returns this node's in-memory queues, each with the topic whose ACLs apply. The AMQP listener sets it."""
+        self.routing = Routing()
+
+    # -- finding ---------------------------------------------------------------------------------------------------
+
+    def topic(self, name: str, field: str = "topic", topic_id: int = 0) -> TopicRecord:
+        """Return the user topic `name`. A nonzero `topic_id` must match too, which detects a recreated topic.
+
+        Raises InvalidArgument for an empty name or an internal topic, UnknownTopic, or NotReady if this node's metadata
+        is not current.
+        """
+        if not self.controller.image.has_heard_of(topic_id):
+            raise NotReady(f"this node has yet to hear of topic {topic_id}", field=f"{field}_id")
+        topic = self.any_topic(name, field)
+        if topic_id not in (0, topic.topic_id):
+            raise UnknownTopic(f"topic {name} is another one now than {topic_id}", field=f"{field}_id")
+        if topic.kind is not TopicKind.RECORDS:
+            raise InvalidArgument(f"in topic {name} raftmq keeps its own state", field=field)
+        return topic
+
+    def any_topic(self, name: str, field: str = "topic") -> TopicRecord:
+        """Return a topic like ``topic``, but also accept internal topics."""
+        if not name:
+            raise InvalidArgument("names no topic", field=field)
+        topic = self.controller.image.topics.get(name)
+        if topic is None:
+            if not self.controller.is_current():
+                raise NotReady("this node has yet to learn from the controller which topics there are")
+            raise UnknownTopic(f"there is no topic {name[:NAME_SHOWN]!r}", field=field)
+        return topic
+
+    @staticmethod
+    def partition(topic: TopicRecord, number: int, field: str = "partition") -> PartitionRecord:
+        """Return a partition of `topic`, or raise UnknownPartition."""
+        if number >= len(topic.partitions):
+            raise UnknownPartition(
+                f"topic {topic.name} has partitions 0 to {len(topic.partitions) - 1}, not {number}", field=field
+            )
+        return topic.partitions[number]
+
+    def partitions(
+        self, topic: TopicRecord, numbers: Sequence[int], field: str = "partitions"
+    ) -> list[PartitionRecord]:
+        """Return the partitions that a request names in `field`, each once, ascending; all of `topic` where it names
+        none. Raises InvalidArgument, UnknownPartition.
+        """
+        if len(numbers) > PARTITIONS_MAX:
+            raise InvalidArgument(f"{len(numbers)} of them, at most {PARTITIONS_MAX}", field=field)
+        for position, number in enumerate(numbers):
+            self.partition(topic, number, f"{field}[{position}]")
+        return [topic.partitions[number] for number in sorted(set(numbers))] or list(topic.partitions)
+
+    def by_leader(self, partitions: Sequence[PartitionRecord]) -> list[list[PartitionRecord]]:
+        """Group `partitions` by leader. Each partition without a known leader forms a group of its own."""
+        found: dict[tuple[NodeId | None, int], list[PartitionRecord]] = {}
+        for partition in partitions:
+            leader = self.local_partitions.leader_of(partition.group)
+            key = (None, partition.partition) if leader is None else (leader[0], 0)
+            found.setdefault(key, []).append(partition)
+        return list(found.values())
+
+    def append_limits(self, topic: TopicRecord) -> TopicLimits:
+        """Return the limits that `topic` and its back-pressure queue groups impose on each append."""
+        groups = self.controller.image.queue_groups_of(topic.topic_id)
+        return TopicLimits(
+            topic.settings.min_in_sync_replicas,
+            topic.settings.max_batch_bytes,
+            topic.settings.depth,
+            limiting_groups(groups) if groups else (),
+        )
+
+    def expect_version(self, needed: int) -> None:
+        """Raise ClusterTooOld unless the cluster version is at least `needed`, which also rules out a rollback."""
+        if (version := self.controller.image.cluster_version) < needed:
+            raise ClusterTooOld(
+                f"this needs cluster version {needed}, the cluster is at {version}: see 'raftmq cluster upgrade'",
+                metadata={"needed_version": str(needed), "cluster_version": str(version)},
+            )
+
+    async def until_replayed(self, context: CallContext) -> None:
+        """Return once this node knows at least what was committed when it started. Raises NotReady where that takes
+        longer than a second, or than the call has: other nodes can tell."""
+        waited_ms = 0
+        while not self.controller.was_current():
+            if waited_ms >= min(REPLAY_WAIT_MS, context.remaining_ms - REPLAY_PAUSE_MS):
+                raise NotReady("this node has yet to learn from the controller which topics there are")
+            await asyncio.sleep(REPLAY_PAUSE_MS / 1000)
+            waited_ms += REPLAY_PAUSE_MS
+
+    def understood(self, entry: MethodHandler, version: int, needs: Callable[[Any], object]) -> MethodHandler:
+        """Wrap the controller method `entry` with a version check.
+
+        While a node older than `version` leads the controller, requests for which `needs` is true fail with
+        ClusterTooOld. That node would otherwise ignore the new fields and report success.
+        """
+        find = entry.target
+        assert find is not None
+
+        def target(request: Any) -> Responders:
+            image, leader = self.controller.image, self.controller.controller()
+            node = None if leader is None or image.cluster_version >= version else image.nodes.get(leader[0])
+            if node is not None and node.max_cluster_version < version and needs(request):
+                raised_to(version, image, ())
+            return find(request)
+
+        return replace(entry, target=target)
+
+    async def decide(self, decide: Decide, context: CallContext) -> None:
+        """Have the controller decide, as its leader. Raises as ``Controller.decide``."""
+        await self.controller.decide(decide, context.within(DECISION_LIMIT_MS))
+
+    # -- telling ---------------------------------------------------------------------------------------------------
+
+    def header(self, group: GroupId | None = None, epoch: Term | None = None) -> types_pb2.ResponseHeader:
+        """Return the response header for `group`, if any. `epoch` overrides the known leader epoch."""
+        leader, known_epoch = (None if group is None else self.local_partitions.leader_of(group)) or NOBODY
+        image = self.controller.image
+        found = None if group is None else image.groups.get(group)
+        return types_pb2.ResponseHeader(
+            cluster_id=self.controller.cluster_id,
+            node_id=self.controller.node_id,
+            leader_epoch=known_epoch if epoch is None else epoch,
+            leader_node_id=leader,
+            topic_partitions=0 if found is None else len(image.topics[found[0]].partitions),
+        )
+
+    def controller_header(self) -> types_pb2.ResponseHeader:
+        """Build the header of a response about the cluster as a whole."""
+        leader, epoch = self.controller.controller() or NOBODY
+        return types_pb2.ResponseHeader(
+            cluster_id=self.controller.cluster_id,
+            node_id=self.controller.node_id,
+            leader_epoch=epoch,
+            leader_node_id=leader,
+        )
+
+    def high_watermark(self, group_id: GroupId) -> Offset:
+        """Return the first offset that consumers cannot see yet, or 0 if this node holds no replica of the group."""
+        replica = self.local_partitions.replicas.group(group_id)
+        return Offset(0) if replica is None else replica.machine.next_offset
+
+    def topic_info(self, topic: TopicRecord) -> broker_pb2.TopicInfo:
+        """Describe `topic` with the leaders that this node knows."""
+        info = broker_pb2.TopicInfo(
+            name=topic.name,
+            topic_id=topic.topic_id,
+            partitions=[self._partition_info(partition) for partition in topic.partitions],
+            replication_factor=topic.replicas,
+            hash_slots=HASH_SLOTS,
+            version=topic.version,
+            internal=topic.kind is not TopicKind.RECORDS,
+        )
+        TOPIC_SETTINGS.write(TOPIC_SETTINGS.complete(topic.settings), info)
+        if not topic.settings.message_id_window_ms:  # created before topics had it
+            info.message_id_window.FromMilliseconds(DEFAULT_WINDOW.age_ms)
+        info.message_id_window_count = info.message_id_window_count or DEFAULT_WINDOW.count
+        return info
+
+    def topics(self, include_internal: bool = False) -> list[broker_pb2.TopicInfo]:
+        topics = (topic for _, topic in sorted(self.controller.image.topics.items()))
+        return [self.topic_info(topic) for topic in topics if include_internal or topic.kind is TopicKind.RECORDS]
+
+    def nodes(self) -> list[broker_pb2.NodeInfo]:
+        return [node_info(node) for _, node in sorted(self.controller.image.nodes.items())]
+
+    def _partition_info(self, partition: PartitionRecord) -> broker_pb2.PartitionInfo:
+        leader, epoch = self.local_partitions.leader_of(partition.group) or NOBODY
+        return broker_pb2.PartitionInfo(
+            partition=partition.partition,
+            group_id=partition.group,
+            leader_node_id=leader,
+            leader_epoch=epoch,
+            replicas=[replica.node for replica in partition.replicas],
+            in_sync=self.local_partitions.in_sync(partition.group),
+        )
+
+
+def node_info(node: NodeRecord) -> broker_pb2.NodeInfo:
+    return broker_pb2.NodeInfo(
+        node_id=node.id.node, host=node.host, port=node.client_port, rack=node.rack, fenced=node.fenced
+    )
+
+
+def positions_by_partition(records: Sequence[types_pb2.Record], partitions: int) -> dict[PartitionId, list[int]]:
+    """Group the positions of `records` by partition, in partition order.
+
+    Records without a key go along with the first that has one; where none has, the result is empty.
+    """
+    found: dict[PartitionId, list[int]] = {}
+    first: PartitionId | None = None
+    keyless: list[int] = []
+    for position, record in enumerate(records):
+        if not record.HasField("key"):
+            keyless.append(position)
+            continue
+        partition = partition_for_key(record.key, partitions)
+        first = partition if first is None else first
+        found.setdefault(partition, []).append(position)
+    if first is not None and keyless:
+        found[first] = sorted(found[first] + keyless)
+    return dict(sorted(found.items()))
+
+
+class RoundRobin:
+    """Round-robin partition selection with one counter per topic.
+
+    With a shared counter, each topic of an exchange would get the same partition every time.
+    """
+
+    def __init__(self, local_partitions: LocalPartitions) -> None:
+        self._local_partitions = local_partitions
+        self._taken = Counter[str]()
+
+    def next(self, topic: TopicRecord) -> PartitionId:
+        """Return the next partition, round-robin, that this node knows to have a leader."""
+        turn, count = self._taken[topic.name], len(topic.partitions)
+        self._taken[topic.name] += 1
+        order = [topic.partitions[(turn + step) % count] for step in range(count)]
+        led = (partition for partition in order if self._local_partitions.leader_of(partition.group) is not None)
+        return next(led, order[0]).partition

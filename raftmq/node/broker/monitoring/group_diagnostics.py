@@ -1,0 +1,201 @@
+"""Diagnostics for consumer groups and queue groups. These are pure functions of their leaders' responses."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from shlex import quote
+
+from raftmq.common.health.health import Level, count, duration
+from raftmq.node.broker.monitoring.diagnostics import Explanation
+from raftmq.node.broker.monitoring.hanging_transactions import Position
+from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
+
+BEHIND_MS = 10_000
+"""A group counts as up to date while its oldest unread record is younger than this."""
+PARTITIONS_SHOWN = 5
+SOURCES_SHOWN = 3
+HELD_LONG_MS = 60_000
+"""A message that is unacknowledged for this long is mentioned. That is no fault, because some work takes longer."""
+
+
+# -- consumer groups ---------------------------------------------------------------------------------------------------
+
+
+def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) -> Explanation:
+    name, members = group.group, group.members
+    behind = sorted(
+        (part for part in group.partitions if part.lag), key=lambda part: part.lag_time.ToMilliseconds(), reverse=True
+    )
+    lag = sum(part.lag for part in behind)
+    oldest_ms = behind[0].lag_time.ToMilliseconds() if behind else 0
+    total_lag = f"{count(lag, 'record')} of lag" + (f", the oldest {duration(oldest_ms)} old" if lag else "")
+    evidence = [f"{count(len(members), 'member')}; {total_lag}"]
+    evidence += [_partition_line(part, now_ms) for part in behind[:PARTITIONS_SHOWN]]
+    if not members:
+        if not lag:
+            return Explanation(Level.HEALTHY, "the group has no members and no lag", evidence)
+        steps = [
+            ("start the application that consumes in this group, or delete the group if it is obsolete", ""),
+            ("show its next record without committing it", _next_record(behind[0])),
+        ]
+        return Explanation(Level.DEGRADED, "the group has no members, and records are waiting", evidence, steps)
+    silent = [
+        member
+        for member in members
+        if 2 * member.last_heard.ToMilliseconds() > member.session_timeout.ToMilliseconds() > 0
+    ]
+    if silent:
+        member = silent[0]
+        name, heard = member.client_id or member.member_id, duration(member.last_heard.ToMilliseconds())
+        cause = f"member {name} has sent no heartbeat for {heard}, so its partitions are idle"
+        left_ms = member.session_timeout.ToMilliseconds() - member.last_heard.ToMilliseconds()
+        steps = [(f"its partitions will be reassigned in {duration(max(0, left_ms))} unless it returns", "")]
+        return Explanation(Level.DEGRADED, cause, evidence, steps)
+    if any(member.revoking for member in members):
+        cause = "the group is rebalancing: a partition moves once its previous owner has released it"
+        late = "a member that does not release its partitions is removed after its rebalance timeout"
+        return Explanation(Level.DEGRADED, cause, evidence, [(late, f"raftmq group describe {quote(name)}")])
+    if not behind or oldest_ms < BEHIND_MS:
+        return Explanation(Level.HEALTHY, "the group is up to date", evidence)
+    return _slow_group(group, behind[0], now_ms, evidence)
+
+
+def standing(group: groups_pb2.DescribeConsumerGroupResponse) -> list[Position]:
+    """Return the group's positions in the partitions where it lags most."""
+    behind = sorted(
+        (part for part in group.partitions if part.lag), key=lambda part: part.lag_time.ToMilliseconds(), reverse=True
+    )
+    return [Position(part.topic, part.partition, part.committed_offset) for part in behind[:PARTITIONS_SHOWN]]
+
+
+def is_stuck(lag_ms: int, silence_ms: int | None) -> bool:
+    """Return whether a partition's consumer is stuck.
+
+    `lag_ms` is the age of the oldest unread record, and `silence_ms` the time since the last commit, or None if there
+    was none.
+    """
+    return lag_ms >= BEHIND_MS and (silence_ms is None or silence_ms > max(BEHIND_MS, lag_ms // 2))
+
+
+def _slow_group(
+    group: groups_pb2.DescribeConsumerGroupResponse, worst: groups_pb2.GroupPartition, now_ms: int, evidence: list[str]
+) -> Explanation:
+    """Diagnose a group that has members but is lagging."""
+    where = f"{worst.topic}/{worst.partition}"
+    reader = next((member for member in group.members if member.member_id == worst.member_id), None)
+    who = "an unknown member" if reader is None else f"member {reader.client_id or reader.member_id}"
+    # Without a commit here, the latest one elsewhere counts: a Kafka consumer may not have reached this partition yet.
+    compared = [worst] if worst.HasField("committed_at") else group.partitions
+    commits = [part.committed_at.ToMilliseconds() for part in compared if part.HasField("committed_at")]
+    silence_ms = now_ms - max(commits) if commits else None
+    if is_stuck(worst.lag_time.ToMilliseconds(), silence_ms):
+        since = "yet" if silence_ms is None else f"for {duration(silence_ms)}"
+        cause = f"{who} reads {where}, and has committed nothing {since}: it is stuck, or commits rarely"
+        look = "check the application's log, because it may be failing on the next record"
+        return Explanation(Level.DEGRADED, cause, evidence, [(look, _next_record(worst))])
+    cause = f"the group consumes more slowly than records arrive, and {where} lags most"
+    if len(group.members) < len(group.partitions):
+        more = f"add consumers: up to {len(group.partitions)} can share its partitions"
+        return Explanation(Level.DEGRADED, cause, evidence, [(more, "")])
+    steps = [("every partition already has its own member: speed up the application, or add partitions", "")]
+    return Explanation(Level.DEGRADED, cause, evidence, steps)
+
+
+def _next_record(part: groups_pb2.GroupPartition) -> str:
+    """Return a command that prints the group's next record. It joins no group, so it commits nothing."""
+    start = part.high_watermark - part.lag if part.HasField("high_watermark") else part.committed_offset
+    return f"raftmq consume {part.topic} -p {part.partition} --from {start} --max 1"
+
+
+def _partition_line(part: groups_pb2.GroupPartition, now_ms: int) -> str:
+    committed = "nothing committed"
+    if part.HasField("committed_at"):
+        committed = f"committed {duration(max(0, now_ms - part.committed_at.ToMilliseconds()))} ago"
+    return (
+        f"{part.topic}/{part.partition}: {count(part.lag, 'record')} behind, "
+        f"the oldest {duration(part.lag_time.ToMilliseconds())} old; {committed}"
+    )
+
+
+# -- queue groups ------------------------------------------------------------------------------------------------------
+
+
+def unseen(group: queue_pb2.DescribeGroupResponse) -> list[Position]:
+    """Return the partitions with messages that the group has not reached yet."""
+    found = [Position(group.group.topic, part.partition) for part in group.partitions if part.unseen]
+    return found[:PARTITIONS_SHOWN]
+
+
+def name_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:
+    """Name the first queues that send their dead letters to a queue."""
+    names = [source.declared_name or f"{source.group} ({source.topic})" for source in sources[:SOURCES_SHOWN]]
+    return ", ".join(names) + " and others" * (len(sources) > len(names))
+
+
+def explain_queue(
+    group: queue_pb2.DescribeGroupResponse, sources: Sequence[monitoring_pb2.DeadLetterSource] = (), held_ms: int = 0
+) -> Explanation:
+    """Diagnose a queue group.
+
+    `sources` are the groups that send their dead letters to its topic, and `held_ms` is the age of its oldest
+    unacknowledged message.
+    """
+    topic, name, settings = group.group.topic, group.group.group, group.group.settings
+
+    def total(column: str) -> int:
+        return sum(getattr(part, column) for part in group.partitions)
+
+    ready, leased, parked = total("ready") + total("unseen"), total("leased"), total("parked")
+    waiting, delayed = total("waiting"), total("delayed")
+    evidence = [
+        f"{ready:,} ready, {leased:,} unacknowledged, {delayed:,} delayed, {waiting:,} blocked by their key",
+        count(parked, "dead letter"),
+    ]
+    dead_letters = [
+        ("show the dead letters and why they failed", f"raftmq queue peek {topic} {name}"),
+        ("once the cause is fixed, preview a redrive", f"raftmq queue redrive {topic} {name} --dry-run"),
+    ] * (parked > 0)
+    if settings.paused:
+        steps = [("resume delivery", f"raftmq queue resume {topic} {name}"), *dead_letters]
+        return Explanation(Level.DEGRADED, "the queue is paused, so no messages are delivered", evidence, steps)
+    broken = [part.partition for part in group.partitions if part.breaker_open_until.seconds or part.breaker_trying]
+    if broken:
+        after = f"{settings.breaker_failures} consecutive failures"
+        cause = f"the circuit breaker has opened in partition {broken[0]}, after {after}"
+        steps = [
+            ("show the failing messages", f"raftmq queue peek {topic} {name} --state delayed"),
+            ("once the cause is fixed, close the circuit breaker", f"raftmq queue resume {topic} {name}"),
+        ]
+        return Explanation(Level.DEGRADED, cause, evidence, steps)
+    show_ready = ("show the messages without consuming them", f"raftmq queue peek {topic} {name} --state ready")
+    show_consumers = ("list the queue's consumers", f"raftmq connection list --topic {topic} --group {name}")
+    if ready and not leased:
+        cause = "messages are ready, but no consumer is receiving them"
+        steps = [("start the application that consumes this queue", ""), show_ready]
+        if sources:  # This is a dead-letter queue, or a work queue into which a retry queue expires.
+            cause += f"; the queue receives the dead letters of {name_sources(sources)}"
+        if any(source.removes for source in sources):
+            move = "if they are failed messages and the cause is fixed, preview moving them back"
+            steps.append((move, f"raftmq queue move-back {topic} {name} --dry-run"))
+        return Explanation(Level.DEGRADED, cause, evidence, steps + dead_letters)
+    if parked and settings.dead_letter_exchange and settings.dead_letter_remove:
+        cause = f"exchange {settings.dead_letter_exchange} has not yet accepted {count(parked, 'dead letter')}"
+        steps = [("check that the exchange exists, and routes to a queue that is not full", "raftmq exchange list")]
+        return Explanation(Level.DEGRADED, cause, evidence, steps + dead_letters)
+    if parked:
+        cause = f"the queue has {count(parked, 'dead letter')}"
+        return Explanation(Level.DEGRADED, cause, evidence, dead_letters)
+    if waiting > ready + leased:
+        cause = "most messages are blocked by an unacknowledged earlier message with the same key"
+        steps = [
+            ("show which consumers hold those messages", f"raftmq queue peek {topic} {name} --state leased"),
+            show_consumers,
+        ]
+        return Explanation(Level.DEGRADED, cause, evidence, steps)
+    if held_ms >= HELD_LONG_MS:
+        cause = f"a consumer has held a message for {duration(held_ms)} without acknowledging it, and may be hung"
+        return Explanation(Level.HEALTHY, cause, evidence, [show_consumers])
+    if ready > 10 * max(1, leased):
+        cause = "consumers are active, but the backlog is large: there may be too few of them"
+        return Explanation(Level.HEALTHY, cause, evidence, [("add consumers if the backlog grows", ""), show_consumers])
+    return Explanation(Level.HEALTHY, "the queue is healthy", evidence)

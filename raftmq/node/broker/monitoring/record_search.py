@@ -1,0 +1,253 @@
+"""SearchRecords, ScanPartition and FindKey: records by key, text, time or offset, with bounds on records and time.
+
+    SearchRecords ──ListOffsets──> a range of each partition ──ScanPartition, at its leader──> a page, and the rest
+
+Everything is read as the caller, so the caller's ACLs apply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+
+from raftmq.common.auth.rules import Resource
+from raftmq.common.ids import Offset
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.records.batch import partition_for_key
+from raftmq.core.records.state import TopicKind
+from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError, Unimplemented
+from raftmq.node.broker.broker_service import LIST_OFFSETS
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers, answered, fan_out, partial
+from raftmq.node.broker.dispatch.fields import OFFSET_MAX, expect_at_most, timestamp_ms
+from raftmq.node.broker.dispatch.methods import MethodHandler, Target
+from raftmq.node.broker.fetch import FETCH, unpack
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, NEWEST, NEWEST_MAX, Scan, page
+from raftmq.node.broker.security.authorizer import full_name
+from raftmq.v1 import broker_pb2, monitoring_pb2
+
+SEARCH_MS = 8_000
+BOUNDS_MS = 3_000
+"""A partition without a leader does not keep the others from being searched."""
+PART_BYTES = 256 * 1024
+"""Size of one read, which bounds how much is decoded without yielding to the event loop."""
+TOPICS_AT_ONCE = 4
+KEY_PREVIEW_BYTES = 200
+SCAN, SEARCH = full_name("Monitoring.ScanPartition"), full_name("Monitoring.SearchRecords")
+
+Search = monitoring_pb2.SearchRecordsRequest
+Range = monitoring_pb2.OffsetRange
+Scanned = monitoring_pb2.ScanPartitionResponse
+
+
+class SearchMethods:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
+        self._view = view
+        self._dispatcher = dispatcher
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Monitoring.SearchRecords": MethodHandler(self.search, reads=True),
+            "Monitoring.ScanPartition": MethodHandler(self.scan, reads=True, target=self._scan_target),
+            "Monitoring.FindKey": MethodHandler(self.find_key, reads=True),
+        }
+
+    # -- a topic -----------------------------------------------------------------------------------------------------
+
+    async def search(self, request: Search, context: CallContext) -> monitoring_pb2.SearchRecordsResponse:
+        _check(request)
+        context = replace(context, forwarded=False)
+        numbers = [part.partition for part in request.ranges] or request.partitions
+        bounds = await self._bounds(broker_pb2.ListOffsetsRequest(topic=request.topic, partitions=numbers), context)
+        topic = self._view.topic(request.topic)
+        ranges = await self._ranges(request, bounds, context)
+        later: list[Range] = []
+        scans: list[Scanned] = []
+        if request.HasField("key") and not request.ranges:
+            home = partition_for_key(request.key, len(topic.partitions))
+            scans = await self._scans(request, [part for part in ranges if part.partition == home], context)
+            later = [part for part in ranges if part.partition != home]
+            if not any(scan.records for scan in scans):  # producers choose partitions, and topics grow
+                scans, later = scans + await self._scans(request, later, context), []
+        else:
+            scans = await self._scans(request, ranges, context)
+        heard = {scan.rest.partition for scan in scans} | {part.partition for part in later}
+        response = page(scans, request.limit or LIMIT, oldest_first=request.oldest_first)
+        has_more = _has_more(request, response, {part.partition: part for part in ranges})
+        response.header.CopyFrom(self._view.controller_header())
+        response.rest.extend(part for part in later if part.first < part.end)
+        response.silent_partitions.extend(sorted(set(numbers or range(len(topic.partitions))) - heard))
+        response.coming.extend(Range(partition=number, first=_end(part)) for number, part in bounds.items())
+        response.is_partial = (
+            has_more or bool(response.silent_partitions) or any(part.first < part.end for part in later)
+        )
+        return response
+
+    async def _bounds(
+        self, request: broker_pb2.ListOffsetsRequest, context: CallContext
+    ) -> dict[int, broker_pb2.PartitionOffsets]:
+        request.as_far_as_known = True
+        answer = await self._dispatcher.call(LIST_OFFSETS, request, context.narrowed(BOUNDS_MS))
+        return {part.partition: part for part in answer.partitions}
+
+    async def _ranges(
+        self, request: Search, bounds: dict[int, broker_pb2.PartitionOffsets], context: CallContext
+    ) -> list[Range]:
+        """Return the offset ranges to search, clamped to `bounds`."""
+        ranges = {
+            number: Range(partition=number, first=part.log_start_offset, end=_end(part))
+            for number, part in bounds.items()
+        }
+        for wanted in request.ranges:
+            if (known := ranges.get(wanted.partition)) is not None:
+                known.first = max(known.first, wanted.first)
+                known.end = min(known.end, wanted.end) if wanted.HasField("end") else known.end
+        for field, limit in (("since", "first"), ("until", "end")):
+            if request.HasField(field) and not request.ranges:  # type: ignore[arg-type]
+                asked = broker_pb2.ListOffsetsRequest(
+                    topic=request.topic, partitions=ranges, appended_at=getattr(request, field)
+                )
+                then = await self._bounds(asked, context)
+                ranges = {number: known for number, known in ranges.items() if number in then}
+                for number, known in ranges.items():
+                    setattr(known, limit, min(known.end, then[number].offset_appended_at))
+        return list(ranges.values())
+
+    async def _scans(self, request: Search, ranges: Sequence[Range], context: CallContext) -> list[Scanned]:
+        """Scan the ranges, omitting partitions whose leaders do not respond. Raises if none responds."""
+        each = Search(
+            topic=request.topic,
+            text=request.text,
+            newest=request.newest,
+            limit=request.limit,
+            key=request.key if request.HasField("key") else None,
+            oldest_first=request.oldest_first,
+            preview_bytes=request.preview_bytes,
+        )
+
+        async def ask(part: Range) -> Scanned:
+            if part.first >= part.end:
+                return Scanned(rest=part)
+            asked = monitoring_pb2.ScanPartitionRequest(search=each)
+            asked.search.ranges.append(part)
+            try:
+                answer: Scanned = await self._dispatcher.call(SCAN, asked, context)
+            except Unimplemented:  # its leader runs an earlier release
+                return await self._scan_from_afar(asked.search, context)
+            return answer
+
+        def heard(answers: Answers[Range, Scanned]) -> list[Scanned]:
+            return answered(partial(answers))
+
+        return await fan_out(ranges, ask, heard)
+
+    # -- a partition -------------------------------------------------------------------------------------------------
+
+    def _scan_target(self, request: monitoring_pb2.ScanPartitionRequest) -> Target:
+        search = request.search
+        topic = self._view.topic(search.topic, "search.topic")
+        _check(search, "search.")
+        if len(search.ranges) != 1 or not search.ranges[0].HasField("end"):
+            raise InvalidArgument("one range is required, with an end", field="search.ranges")
+        return Target(self._view.partition(topic, search.ranges[0].partition, "search.ranges").group, SEARCH_MS)
+
+    async def scan(self, request: monitoring_pb2.ScanPartitionRequest, context: CallContext) -> Scanned:
+        """Scan a partition that this node leads."""
+        search = request.search
+        group = self._view.partition(self._view.topic(search.topic), search.ranges[0].partition).group
+
+        async def read(offset: int) -> broker_pb2.FetchResponse:
+            fetched = await self._view.local_partitions.fetch(group, Offset(offset), PART_BYTES, 1, 0, is_traffic=False)
+            answer = broker_pb2.FetchResponse(next_offset=fetched.next_offset)
+            await unpack(answer, fetched.batches, offset, PART_BYTES)
+            return answer
+
+        response = await Scan(search, read, _deadline(context)).run()
+        response.header.CopyFrom(self._view.header(group))
+        return response
+
+    async def _scan_from_afar(self, search: Search, context: CallContext) -> Scanned:
+        async def read(offset: int) -> broker_pb2.FetchResponse:
+            request = broker_pb2.FetchRequest(
+                topic=search.topic,
+                partition=search.ranges[0].partition,
+                offset=offset,
+                max_bytes=PART_BYTES,
+                plain_records=True,
+            )
+            answer: broker_pb2.FetchResponse = await self._dispatcher.call(FETCH, request, context)
+            return answer
+
+        return await Scan(search, read, _deadline(context.narrowed(SEARCH_MS))).run()
+
+    # -- all topics --------------------------------------------------------------------------------------------------
+
+    async def find_key(
+        self, request: monitoring_pb2.FindKeyRequest, context: CallContext
+    ) -> monitoring_pb2.FindKeyResponse:
+        if not request.key:
+            raise InvalidArgument("is required", field="key")
+        context, sees = replace(context.narrowed(SEARCH_MS), forwarded=False), self._dispatcher.sees(context.caller)
+        waiting = [
+            topic
+            for name, topic in sorted(self._view.controller.image.topics.items(), reverse=True)
+            if topic.kind is TopicKind.RECORDS and sees(Resource.TOPIC, name)
+        ]
+        response = monitoring_pb2.FindKeyResponse(header=self._view.controller_header())
+        deadline = _deadline(context)
+
+        async def work() -> None:
+            while waiting and asyncio.get_running_loop().time() < deadline:
+                await self._find_in(waiting.pop(), request.key, response, context)
+
+        await asyncio.gather(*(work() for _ in range(TOPICS_AT_ONCE)))
+        response.topics_left_out += len(waiting)
+        response.found.sort(key=lambda found: found.topic)
+        return response
+
+    async def _find_in(
+        self, topic: TopicRecord, key: bytes, response: monitoring_pb2.FindKeyResponse, context: CallContext
+    ) -> None:
+        home = partition_for_key(key, len(topic.partitions))
+        search = Search(topic=topic.name, partitions=[home], key=key, limit=1, preview_bytes=KEY_PREVIEW_BYTES)
+        try:
+            answer = await self._dispatcher.call(SEARCH, search, context)
+        except PermissionDenied:
+            return
+        except RaftmqError:
+            response.topics_left_out += 1
+            return
+        response.topics_searched += 1
+        response.found.extend(monitoring_pb2.FoundKey(topic=topic.name, newest=found) for found in answer.records)
+
+
+def _check(request: Search, prefix: str = "") -> None:
+    expect_at_most(NEWEST_MAX, request.newest, prefix + "newest")
+    expect_at_most(LIMIT_MAX, request.limit, prefix + "limit")
+    timestamp_ms(request, "since", prefix)
+    timestamp_ms(request, "until", prefix)
+    if len({part.partition for part in request.ranges}) < len(request.ranges):
+        raise InvalidArgument("names a partition twice", field=prefix + "ranges")
+    for part in request.ranges:
+        expect_at_most(OFFSET_MAX, max(part.first, part.end), prefix + "ranges")
+
+
+def _end(bounds: broker_pb2.PartitionOffsets) -> int:
+    """Return the offset after the last record that is visible to readers."""
+    return min(bounds.last_stable_offset, bounds.high_watermark)
+
+
+def _has_more(request: Search, response: monitoring_pb2.SearchRecordsResponse, ranges: dict[int, Range]) -> bool:
+    """Return whether unscanned records remain within the request's `newest` limit."""
+    return any(
+        ranges[rest.partition].end - ranges[rest.partition].first - (rest.end - rest.first) < (request.newest or NEWEST)
+        for rest in response.rest
+    )
+
+
+def _deadline(context: CallContext) -> float:
+    """Return when to stop scanning, so that the results still reach the caller in time."""
+    return context.deadline - min(1.0, context.remaining_ms / 4_000)

@@ -1,0 +1,245 @@
+"""Chooses the address at which each peer is dialled, and discovers peers that joined or moved unnoticed.
+
+A node may have several addresses: the address that it registered, the address in this node's file, and the address that
+it reports when it asks other nodes because it hears of no leader. When machines move, some of these addresses are old,
+and which of them depends on whose file was changed first. So a node is dialled at its registered address, and at its
+other addresses when it does not answer there. A wrong address does no harm: a stream begins with a handshake that names
+the node and the cluster. If ``peer_overrides`` of the file has an address for a node, the node is dialled at no other
+address: experiments put a proxy there.
+
+A node dials, and listens to, the nodes in its own metadata. A node that was down while another node joined does not
+know the new node. If the new node leads the controller now, it cannot send the metadata either: its frames are dropped
+as those of an unknown peer. So a node that hears of no controller asks the nodes that it knows which other nodes there
+are, and sends them its own address. From their answers it takes addresses to dial and node numbers to listen to,
+nothing else: which disk has a vote is in the log alone (section 6 of the Raft paper: servers take messages of leaders
+that their own configuration does not name).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import TypeGuard
+
+import structlog
+
+from raftmq.common.ids import NodeId, ReplicaId
+from raftmq.common.timers import next_turn
+from raftmq.config import Address as HostPort
+from raftmq.config import NodeConfig
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.operations import check_address
+from raftmq.errors import InvalidArgument
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.controller.cluster_bootstrap import Identify, ask_all
+
+Address = tuple[str, int]
+"""The host and port of a node's peer listener."""
+
+
+class PeerAddresses:
+    """Keeps the known addresses of all peers. ``dialled`` has the one in use for each other node in the metadata or the
+    configuration file."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.dialled: dict[NodeId, Address] = {}
+        self._config = config
+        self._image = MetadataImage()
+        self._reported: dict[NodeId, Address] = {}
+
+    def follow(self, image: MetadataImage, unreached: Collection[NodeId]) -> None:
+        """Take addresses from changed metadata. A node that is reached keeps its address: the metadata may be older
+        than that address, because a node that has just started reads them from the log. A node that is not reached, and
+        whose addresses have changed, is dialled at its registered address."""
+        # Forget the reported address of a node that is reached at another address: the node is not there, or a copy of
+        # its disk runs there and asks other nodes, too.
+        self._reported = {
+            node: at for node, at in self._reported.items() if node in unreached or at == self.dialled.get(node)
+        }
+        before = {node: (self.places(node), self._disk(node)) for node in self.dialled}
+        self._image = image
+        # Nodes that are being added or removed are dialled until that is finished.
+        nodes = {*self._config.peers, *image.nodes, *image.addresses()} - {self._config.node_id}
+        dialled = {}
+        for node in sorted(nodes):
+            addresses = self.places(node)
+            old_addresses, old_disk = before.get(node, ((), None))
+            is_same = old_disk in (None, self._disk(node))  # the old disk's process may still answer at its old address
+            if node in before and is_same and (node not in unreached or addresses == old_addresses):
+                dialled[node] = self.dialled[node]
+            else:
+                dialled[node] = addresses[0]
+        self.dialled = dialled
+
+    def has_removed(self, node: NodeId) -> bool:
+        return self._image.has_removed(node)
+
+    def _disk(self, node: NodeId) -> ReplicaId | None:
+        known = self._image.nodes.get(node)
+        return None if known is None else known.id
+
+    def places(self, node: NodeId) -> tuple[Address, ...]:
+        """Return all known addresses of a node, each once. The first is the address where the node should be."""
+        override = self._config.entry.peer_overrides.get(node)
+        if override is not None:
+            return ((override.host, override.port),)
+        registered, joining = self._image.nodes.get(node), self._image.addresses().get(node)
+        found = [] if registered is None else [(registered.peer_host, registered.peer_port)]
+        found += [] if joining is None else [joining]
+        if node in self._config.peers:
+            address = self._config.dial(node)
+            found.append((address.host, address.port))
+        if node in self._reported:
+            found.append(self._reported[node])
+        return tuple(dict.fromkeys(found))
+
+    def report(self, node: NodeId, host: str, port: int, unreached: Collection[NodeId]) -> None:
+        """Record an address that was reported for `node`. It is ignored if `node` is unknown or connected, or if the
+        address is invalid."""
+        if node not in self.dialled or node not in unreached:
+            return
+        try:
+            check_address(host, port)
+        except InvalidArgument:
+            return
+        if (host, port) not in self.places(node):
+            self._reported[node] = host, port
+
+    def known(self) -> dict[NodeId, Address]:
+        """Return the addresses of the cluster's nodes for other nodes: those that this node dials, except the addresses
+        in its own ``peer_overrides``."""
+        registered = {node: (info.peer_host, info.peer_port) for node, info in self._image.nodes.items()}
+        mine = {node: at for node, at in self.dialled.items() if node not in self._config.entry.peer_overrides}
+        known = registered | self._image.addresses()
+        return known | {node: at for node, at in mine.items() if node in known}
+
+
+_log = structlog.get_logger(__name__)
+
+Place = tuple[NodeId, tuple[str, int]]
+"""A node, and the host and port of an address where it may be."""
+Answers = Mapping[Place, peer_pb2.IdentifyResponse | None]
+
+INTERVAL_S = 1.0
+LOOKS_BEFORE_ASKING = 2
+"""After this many intervals without a controller leader, this node queries the others. With the timeouts of most
+clusters, an election is over long before."""
+
+REMEDY = (
+    "start the nodes that are down. If one has moved, write its new address into cluster.yml (host and peer_port, or "
+    "peer_overrides) and start this node again. If most disks are lost permanently, 'raftmq cluster recover' shows "
+    "how to continue without them"
+)
+
+
+class PeerDiscovery:
+    """Finds peers that have joined or moved, by querying the known nodes.
+
+    ``addresses`` has the nodes that others have reported and that are missing from this node's metadata.
+    """
+
+    def __init__(
+        self,
+        cluster_id: str,
+        request: peer_pb2.IdentifyRequest,
+        identify: Identify,
+        peers: PeerAddresses,
+        unreached: Callable[[], Collection[NodeId]],
+        has_controller: Callable[[], bool],
+        heard: Callable[[], None],
+    ) -> None:
+        """Set up discovery. `unreached` returns the nodes to which no stream is open, and `heard` is called when an
+        address has changed.
+        """
+        self.addresses: dict[NodeId, tuple[str, int]] = {}
+        self.members: frozenset[NodeId] = frozenset()
+        """The cluster's members as other nodes report them, while there is no controller leader. Reports of nodes that
+        this node considers removed are ignored."""
+        self.missing = ""
+        """While there is no controller leader, this says which nodes do not respond, at which addresses, and what the
+        operator can do."""
+        self._cluster_id = cluster_id
+        self._request = request
+        self._identify = identify
+        self._peers = peers
+        self._unreached = unreached
+        self._has_controller = has_controller
+        self._heard = heard
+
+    async def run(self) -> None:
+        """Check once a second that there is a controller leader and that all nodes are connected, until cancelled."""
+        alone = 0
+        while True:
+            await next_turn(INTERVAL_S)
+            alone = 0 if self._has_controller() else alone + 1
+            if alone >= LOOKS_BEFORE_ASKING:
+                await self._ask_around()
+            else:
+                self.missing, self.members = "", frozenset()
+                lost = [node for node in sorted(self._unreached()) if len(self._peers.places(node)) > 1]
+                if lost:
+                    self._find(await self._ask(lost))
+
+    async def _ask_around(self) -> None:
+        known = list(self._peers.dialled)
+        answers = await self._ask(known)
+        unreached = self._unreached()
+        reported: dict[NodeId, tuple[str, int]] = {}
+        for (node, _), answer in sorted(answers.items()):
+            if self._is(answer, node) and not self._peers.has_removed(node):
+                for peer in answer.nodes:
+                    reported[NodeId(peer.node)] = peer.peer_host, peer.peer_port
+                    self._peers.report(NodeId(peer.node), peer.peer_host, peer.peer_port, unreached)
+        self.members = frozenset(reported) or self.members
+        # If no node answers, the addresses reported earlier may still be right.
+        unknown = {node: reported[node] for node in sorted(reported.keys() - set(known) - {self._me})} or self.addresses
+        if unknown != self.addresses:
+            _log.info("heard of nodes that joined meanwhile", nodes=sorted(unknown))
+            self.addresses = unknown
+            self._heard()
+        self._find(answers)
+        self._complain(answers)
+
+    async def _ask(self, nodes: Collection[NodeId]) -> Answers:
+        addresses = {(node, at): at for node in nodes for at in self._peers.places(node)}
+        return await ask_all(addresses, self._identify, self._request)
+
+    def _find(self, answers: Answers) -> None:
+        """Dial each node that is not reached at an address where it has answered."""
+        moved = []
+        for node in sorted(self._unreached()):
+            found = [at for (asked, at), answer in answers.items() if asked == node and self._is(answer, node)]
+            if found and self._peers.dialled.get(node) not in found:
+                self._peers.dialled[node] = found[0]
+                moved.append(f"{node} at {HostPort(*found[0])}")
+        if moved:
+            _log.info("found nodes at other addresses than those they had", nodes=moved)
+            self._heard()
+
+    def _complain(self, answers: Answers) -> None:
+        """Log which nodes are missing, whenever that changes."""
+        silent = []
+        for node in sorted(self._unreached()):
+            asked = {at: answer for (asked_node, at), answer in answers.items() if asked_node == node}
+            if asked and not any(self._is(answer, node) for answer in asked.values()):
+                addresses = " or ".join(self._said(at, answer) for at, answer in asked.items())
+                silent.append(f"node {node} does not answer at {addresses}")
+        missing = "" if not silent or self._has_controller() else f"{'; '.join(silent)}: {REMEDY}"
+        if missing and missing != self.missing:
+            _log.warning("this node knows no leader of the cluster", missing=missing)
+        self.missing = missing
+
+    def _is(self, answer: peer_pb2.IdentifyResponse | None, node: NodeId) -> TypeGuard[peer_pb2.IdentifyResponse]:
+        return answer is not None and answer.cluster_id == self._cluster_id and answer.me.node == node
+
+    def _said(self, at: tuple[str, int], answer: peer_pb2.IdentifyResponse | None) -> str:
+        """Return the address, and which other node has answered there, if any."""
+        if answer is None:
+            return str(HostPort(*at))
+        if answer.cluster_id == self._cluster_id:
+            return f"{HostPort(*at)} (node {answer.me.node} does)"
+        whose = "of another cluster" if answer.cluster_id else "with an empty disk"
+        return f"{HostPort(*at)} (node {answer.me.node} does, {whose})"
+
+    @property
+    def _me(self) -> NodeId:
+        return NodeId(getattr(self._request, "from").node)

@@ -1,0 +1,235 @@
+"""Deletes topics that have not been used for as long as their `unused_ms` setting says.
+
+Each node keeps in memory when a topic was last used *through that node*. When a topic may have expired, the controller
+leader queries all nodes, and deletes the topic only if all of them agree. Otherwise it queries them again when the
+topic could next expire. A use writes and sends nothing, and nothing runs at all while no topic has the setting.
+
+Anything that could hide a use counts as one, so that a topic is never deleted too early:
+
+- a node starts, or learns of the setting;
+- a partition of the topic, or the controller, changes its leader or has none;
+- a node does not respond. Once it is fenced, the topic counts as used when that node was last heard.
+
+A reader that arrives between the responses and the deletion is too late, like one that arrives after the deletion. A
+`touch` is not, because the controller leader orders it with its decisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+
+import structlog
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
+from raftmq.core.metadata.events import Event, TopicDeleted
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.immutable_maps import differences
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.errors import InvalidArgument, RaftmqError
+from raftmq.node.controller.controller import Controller
+from raftmq.node.interfaces import Forward
+from raftmq.node.peer_methods import PeerMethods
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.replica import Replica
+
+_log = structlog.get_logger(__name__)
+
+UNUSED_FOR = "raftmq.controller/UnusedFor"
+"""The request is a list of topic ids, and the response has the idle milliseconds of each. All numbers are 8 bytes
+long."""
+LEAST_MS = 500
+"""No topic is deleted sooner, whatever its setting says, because a reader needs a moment between two calls."""
+PAUSE_MS = 100
+"""The minimum time between two checks."""
+WITHIN_MS = 1_000
+"""The timeout for the responses of the nodes, and again for the deletion."""
+AT_ONCE = 200
+"""The maximum number of topics that are queried and deleted together."""
+
+
+def _now_ms() -> int:
+    return int(asyncio.get_running_loop().time() * 1000)
+
+
+class Readers:
+    """Tracks which topics are being read through this node, by topic name."""
+
+    def __init__(self) -> None:
+        self.present = Counter[str]()
+        """The number of calls and streams in flight for each topic."""
+        self.last_ms: dict[str, int] = {}
+        """When each topic that has the setting was used last, by the event loop's clock."""
+
+    def came(self, topic: str) -> None:
+        self.present[topic] += 1
+
+    def went(self, topic: str) -> None:
+        self.present[topic] -= 1
+        if not self.present[topic]:
+            del self.present[topic]
+        self.used(topic)
+
+    def used(self, topic: str) -> None:
+        if topic in self.last_ms:
+            self.last_ms[topic] = _now_ms()
+
+
+class UnusedTopics:
+    """Finds and deletes expired topics on the controller leader, and reports idle times on every node.
+
+    Call ``follow`` for every change of the metadata, and ``progressed`` for every change of a local replica.
+    """
+
+    def __init__(
+        self, controller: Controller, local_partitions: LocalPartitions, forward: Forward, readers: Readers
+    ) -> None:
+        self._controller = controller
+        self._local_partitions = local_partitions
+        self._forward = forward
+        self._readers = readers
+        self._partitions: dict[GroupId, str] = {}
+        """The partitions of the topics that have the setting."""
+        self._leaders: dict[GroupId, tuple[NodeId, Term] | None] = {}
+        """The last seen leaders of these partitions and of the controller."""
+        self._leased: set[GroupId] = set()
+        self._reset_ms = 0
+        """When the controller last changed its leader."""
+        self._not_before_ms: dict[str, int] = {}
+        """The earliest time at which each topic can expire, according to the other nodes."""
+        self._news = asyncio.Event()
+        self.peer_methods = PeerMethods({UNUSED_FOR: self.handle})
+
+    # -- what happens here -------------------------------------------------------------------------------------------
+
+    def follow(self, before: MetadataImage, image: MetadataImage) -> None:
+        changed = differences(before.topics, image.topics)
+        for old, _ in changed:
+            if old is not None and old.settings.unused_ms:
+                del self._readers.last_ms[old.name]
+                self._not_before_ms.pop(old.name, None)
+                for partition in old.partitions:
+                    del self._partitions[partition.group]
+                    self._leaders.pop(partition.group, None)
+                    self._leased.discard(partition.group)
+        for _, new in changed:
+            if new is not None and new.settings.unused_ms:
+                self._readers.last_ms[new.name] = _now_ms()
+                self._partitions.update((partition.group, new.name) for partition in new.partitions)
+                self._leased.update(filter(self._has_leases, (partition.group for partition in new.partitions)))
+                self._news.set()
+
+    def progressed(self, replica: Replica) -> None:
+        """Record that a local replica has applied entries or changed its leader."""
+        if replica.id == CONTROLLER_GROUP:
+            if self._has_new_leader(replica.id):
+                self._reset_ms = _now_ms()
+                self._news.set()
+        elif replica.id in self._partitions:
+            if self._has_new_leader(replica.id) or replica.id in self._leased:
+                self._readers.used(self._partitions[replica.id])
+            (self._leased.add if self._has_leases(replica.id) else self._leased.discard)(replica.id)
+
+    def _has_new_leader(self, group_id: GroupId) -> bool:
+        before, self._leaders[group_id] = self._leaders.get(group_id), self._local_partitions.leader_of(group_id)
+        return before != self._leaders[group_id]
+
+    def _has_leases(self, group_id: GroupId) -> bool:
+        replica = self._local_partitions.replicas.group(group_id)
+        if replica is None or not isinstance(replica.machine, PartitionMachine):
+            return False
+        return any(queue.leases.outstanding for queue in replica.machine.queues.groups.values())
+
+    def _unused_for(self, topic: TopicRecord | None) -> int:
+        """Return for how many milliseconds `topic` has been idle, as far as this node knows."""
+        if topic is None or topic.name not in self._readers.last_ms or topic.name in self._readers.present:
+            return 0
+        groups = [partition.group for partition in topic.partitions]
+        if any(group in self._leased or self._local_partitions.leader_of(group) is None for group in groups):
+            return 0
+        return _now_ms() - max(self._readers.last_ms[topic.name], self._reset_ms)
+
+    async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
+        """Report the idle time of each requested topic. Raises InvalidArgument."""
+        if len(request) % 8:
+            raise InvalidArgument(f"the {UNUSED_FOR} request is malformed")
+        image = self._controller.image
+        return _packed([self._unused_for(image.topic_by_id(topic_id)) for topic_id in _unpacked(request)])
+
+    # -- as the controller's leader ----------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Delete expired topics while this node leads the controller, until cancelled."""
+        while True:
+            self._news.clear()
+            due = self._due() if self._local_partitions.leads(CONTROLLER_GROUP) else []
+            over = [topic for at_ms, topic in due if at_ms <= _now_ms()][:AT_ONCE]
+            if over:
+                try:
+                    await self._delete_unused(over)
+                except RaftmqError as error:
+                    _log.info("unused topics stay for now", reason=error.reason, detail=error.message)
+                    await asyncio.sleep(WITHIN_MS / 1000)
+            else:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(min((at_ms / 1000 for at_ms, _ in due), default=None)):
+                        await self._news.wait()
+            await asyncio.sleep(PAUSE_MS / 1000)
+
+    def _due(self) -> list[tuple[int, TopicRecord]]:
+        """Return each topic that has the setting, with the earliest time at which it can expire."""
+        topics = self._controller.image.topics
+        return [
+            (max(max(last_ms, self._reset_ms) + _span_ms(topic), self._not_before_ms.get(name, 0)), topic)
+            for name, last_ms in self._readers.last_ms.items()
+            if (topic := topics.get(name)) is not None and topic.settings.unused_ms
+        ]
+
+    async def _delete_unused(self, topics: Sequence[TopicRecord]) -> None:
+        """Delete those of `topics` that have expired on all nodes. Raises RaftmqError."""
+        nodes, asked_ms = sorted(self._controller.image.nodes.values(), key=lambda node: node.id), _now_ms()
+        request = _packed([topic.topic_id for topic in topics])
+        there = [node.id.node for node in nodes if not node.fenced]
+        answers = await asyncio.gather(*(self._ask(node, request) for node in there))
+        down_ms = [self._controller.node_silence_ms(node.id.node) for node in nodes if node.fenced]
+        unused: list[TopicRecord] = []
+        for topic, *for_ms in zip(topics, *answers, strict=True):
+            leaders = (self._local_partitions.leader_of(partition.group) for partition in topic.partitions)
+            is_led = all(leader is not None and leader[0] in there for leader in leaders)
+            left_ms = _span_ms(topic) - (min(for_ms + down_ms) if is_led else 0)
+            if left_ms <= 0:
+                unused.append(topic)
+            elif topic.name in self._readers.last_ms:
+                self._not_before_ms[topic.name] = asked_ms + left_ms
+
+        deleted: list[TopicRecord] = []
+
+        def delete(image: MetadataImage) -> list[Event]:
+            unchanged = (topic for topic in unused if image.topics.get(topic.name) is topic)
+            deleted[:] = [topic for topic in unchanged if self._unused_for(topic) >= _span_ms(topic)]
+            return [TopicDeleted(topic.topic_id) for topic in deleted]
+
+        if unused:
+            await self._controller.decide(delete, WITHIN_MS)
+        for topic in deleted:
+            _log.info("deleted a topic that was not used", topic=topic.name, unused_ms=topic.settings.unused_ms)
+
+    async def _ask(self, node: NodeId, request: bytes) -> Sequence[int]:
+        if node == self._controller.node_id:
+            return _unpacked(await self.handle(request, WITHIN_MS))
+        return _unpacked(await self._forward(node, UNUSED_FOR, request, WITHIN_MS))
+
+
+def _span_ms(topic: TopicRecord) -> int:
+    return max(topic.settings.unused_ms, LEAST_MS)
+
+
+def _packed(numbers: Sequence[int]) -> bytes:
+    return struct.pack(f">{len(numbers)}Q", *numbers)
+
+
+def _unpacked(data: bytes) -> Sequence[int]:
+    return struct.unpack(f">{len(data) // 8}Q", data)

@@ -1,0 +1,562 @@
+"""Depth limits: the leader decides whether a batch fits in a partition before appending it. This module is pure.
+
+    log        | trimmed |  read by all groups  |   depth: what counts   | the batch |
+                         ^ log start            ^ low                    ^ end
+
+The depth is the range from *low* to the end of the leader's log, committed or not. Low is the log start, or the
+position of the slowest group (``ConsumedPositions``). So without groups a limit bounds what is kept, like retention but
+enforced at each append. With groups it bounds consumer lag. Transaction markers and aborted records do not count
+(``hidden_offsets``), nor does the compacted part of the log.
+
+A queue group may have its own limit on its backlog (``QueueGroupDepth``). A batch must fit within that limit too.
+
+A limit is strict: a leader knows no later log start than its followers, and appends nothing that would exceed the
+limit. So with policies that reject, the log from its start on is within the limit then in force, on every replica and
+after each entry.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from heapq import merge
+from itertools import chain, islice
+from zlib import crc32
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId, LogIndex, Offset, QueueId, Term, Tick
+from raftmq.core.consumer_groups.consumed_offsets import NOBODY, Consumers
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.queues.commands import Settle
+from raftmq.core.partition.queues.group import QueueGroup
+from raftmq.core.partition.queues.machine import Queues
+from raftmq.core.partition.queues.offset_set import WIDTH, OffsetSet
+from raftmq.core.partition.queues.ops import SWEPT_TO_PARK_MAX
+from raftmq.core.records.batch import BASIC_PRIORITY_MAX, CheckedBatch
+from raftmq.core.records.entry import ROW_BYTES
+from raftmq.errors import MessageTooLarge, OverflowDropped, QueueFull
+from raftmq.node.replica.leader.backlog_size import SPARE, Depth, measured, start_that_fits
+from raftmq.node.replica.leader.value_bytes import AppendedValues, value_bytes_of
+from raftmq.node.replica.log import Extents
+from raftmq.node.replica.replica import Replica
+from raftmq.settings import DepthLimit, Overflow
+
+RETRY_AFTER_MS = 100
+_SHARE_BASE, _SHARE_WHOLE = BASIC_PRIORITY_MAX + 2, 2 * (BASIC_PRIORITY_MAX + 1)
+"""Priority p is accepted up to (p + 11) / 20 of the limit. From 9 on, or in an empty partition, all of it is used."""
+SAMPLED_UP_TO = 2
+"""Samples are taken up to twice the limit."""
+
+
+class Overflows:
+    """Counts the records that were rejected or dropped by depth limits on this node since it started."""
+
+    def __init__(self) -> None:
+        self.refused: Counter[tuple[GroupId, Overflow]] = Counter()
+        """Records rejected with QUEUE_FULL, counted at each attempt."""
+        self.dropped: Counter[tuple[GroupId, Overflow]] = Counter()
+        """Records dropped with OVERFLOW_DROPPED, or removed to make space for new ones."""
+        self._listener: Callable[[GroupId, Overflow, str, int, str], None] = lambda *_: None
+
+    def listen(self, listener: Callable[[GroupId, Overflow, str, int, str], None]) -> None:
+        """Call `listener` on each overflow with the group, the policy, "refused" or "dropped", the number of records,
+        and the name of the full queue group or ""."""
+        self._listener = listener
+
+    def refuse(self, group: GroupId, overflow: Overflow, records: int, queue: str = "") -> None:
+        """Count rejected records. `queue` names the full queue group, or is empty if the partition itself is full."""
+        self.refused[group, overflow] += records
+        self._listener(group, overflow, "refused", records, queue)
+
+    def drop(self, group: GroupId, overflow: Overflow, records: int) -> None:
+        self.dropped[group, overflow] += records
+        self._listener(group, overflow, "dropped", records, "")
+
+    def passed_over(self, group: GroupId, overflow: Overflow, queue: str, records: int) -> None:
+        """Report that a queue group skipped records. The group counts them itself, and the partition still has them."""
+        self._listener(group, overflow, "dropped", records, queue)
+
+    def forget(self, group: GroupId) -> None:
+        """Drop the counters of a deleted group."""
+        for counter in (self.refused, self.dropped):
+            for key in [key for key in counter if key[0] == group]:
+                del counter[key]
+
+
+@frozen
+class DepthContext:
+    """The limits and consumer positions that a batch is checked against."""
+
+    limit: DepthLimit
+    low: Offset | None
+    """The position of the slowest group (``ConsumedPositions.lowest_unconsumed``)."""
+    overflows: Overflows
+    kept_from: Offset | None = None
+    """Records from here on may not be dropped (``ConsumedPositions.kept_from``)."""
+    is_known: bool = True
+    """Whether `low` covers all groups. If not, nothing is dropped, because a retry may find that the batch fits."""
+    groups: Sequence[QueueGroupDepth] = ()
+    """Queue groups with a backlog limit of their own."""
+    settled: int = 0
+    """Messages of the partition that are acknowledged in the same entry as the batch, for whatever group."""
+    behind: Callable[[], str] = str
+    """Returns the name of the group that is furthest behind, or "". It is called only to build an error message."""
+
+
+class DepthLimiter:
+    """Admits batches by depth during one term of leading one partition."""
+
+    def __init__(self, group: GroupId) -> None:
+        self._group = group
+        self._in_flight: deque[tuple[LogIndex, int]] = deque()
+        self._in_flight_bytes = 0
+        self._start = Offset(0)
+        """The latest log start set by a trim of this term, which may not be applied yet."""
+        self._turn = 0
+        self._values = AppendedValues()
+        self._admitted: tuple[Offset, int] | None = None
+        """The offset and the value size of the batch that is being admitted, if a group counts values."""
+
+    def appended(self, index: LogIndex, batch: CheckedBatch) -> None:
+        """Record that `batch` was admitted and appended."""
+        self._in_flight.append((index, _stored(batch)))
+        self._in_flight_bytes += _stored(batch)
+        if self._admitted is not None:
+            self._values.add(self._admitted[0], batch.count, self._admitted[1])
+
+    def admit(
+        self,
+        batch: CheckedBatch,
+        room: DepthContext,
+        extents: Extents,
+        log_start: Offset,
+        end: Offset,
+        applied: LogIndex,
+        wall_ms: int,
+    ) -> Offset | None:
+        """Admit `batch`, and return the offset that the log must first be trimmed to, or None. `end` is the end of the
+        log without the batch.
+
+        Raises QueueFull or OverflowDropped, or MessageTooLarge if the batch would not fit even in an empty partition.
+        """
+        limit = room.limit
+        while self._in_flight and self._in_flight[0][0] <= applied:
+            self._in_flight_bytes -= self._in_flight.popleft()[1]
+        low = min(end, max(log_start, self._start, room.low or Offset(0)))
+        size = _stored(batch)
+        frontiers = [group.state.frontier for group in room.groups if group.values_only]
+        values = value_bytes_of(batch) if frontiers else 0
+        self._values.forget(min(frontiers, default=end))
+        self._admitted = (end, values) if frontiers else None
+        # Let work in progress finish. Otherwise a group that is over its limit (after a redrive or a seek) could stay
+        # there forever, if its workers acknowledge messages only together with a result.
+        for group in room.groups if batch.count > room.settled else ():
+            before = group.depth(extents, end, self._in_flight_bytes, wall_ms)
+            after_batch = before.with_batch(batch.count, size)
+            if group.values_only:
+                noted_from, noted = self._values.since(group.state.frontier, end)
+                after_batch = replace(after_batch, bytes=group.value_bytes(extents, noted_from) + noted + values)
+            if before.records and (excess := after_batch.beyond(group.limit)):
+                room.overflows.refuse(self._group, group.limit.overflow, batch.count, group.name)
+                raise _group_full(group, excess)
+        alone = Depth(batch.count, size, 0).beyond(limit)
+        if alone is not None:
+            raise MessageTooLarge(
+                f"the batch has {alone[1]} {alone[0]}, the topic allows a partition {alone[2]}", field="batch"
+            )
+        depth = measured(extents, low, end, self._in_flight_bytes, wall_ms).with_batch(batch.count, size)
+        if limit.overflow is Overflow.DROP_LOWEST_PRIORITY:
+            self._by_priority(batch, room, depth)
+        elif (full := depth.beyond(limit)) is None:
+            return None
+        elif not room.is_known:
+            raise self._full(batch, room, full)
+        elif limit.overflow is Overflow.DROP_OLDEST:
+            after, in_flight = Offset(end + batch.count), self._in_flight_bytes + size
+            start = min(end, start_that_fits(limit, extents, low, after, in_flight, wall_ms))
+            if room.kept_from is not None and start > max(room.kept_from, log_start):
+                raise self._full(batch, room, full)  # the oldest records may not be dropped
+            room.overflows.drop(self._group, limit.overflow, extents.hidden.visible(low, start))
+            self._start = start
+            return start
+        elif limit.overflow is Overflow.SAMPLE and depth.beyond(limit, SAMPLED_UP_TO) is None:
+            self._sample(batch, room, full)
+        else:
+            raise self._full(batch, room, full)
+        return None
+
+    def _sample(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> None:
+        self._turn += 1
+        if self._turn % room.limit.sample_one_in:
+            raise self._dropped(batch, room, full, f"of {room.limit.sample_one_in} batches one is taken")
+
+    def _by_priority(self, batch: CheckedBatch, room: DepthContext, depth: Depth) -> None:
+        # Without this, a batch larger than its share (with a small limit, even one record) would never be accepted.
+        is_first = depth.records == batch.count
+        share = _SHARE_WHOLE if is_first else min(_SHARE_WHOLE, batch.priority + _SHARE_BASE)
+        full = depth.beyond(room.limit, share, _SHARE_WHOLE)
+        if full is None:
+            return
+        if batch.priority >= BASIC_PRIORITY_MAX or not room.is_known:
+            raise self._full(batch, room, full)
+        raise self._dropped(batch, room, full, f"priority {batch.priority} is too low")
+
+    def _full(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> QueueFull:
+        room.overflows.refuse(self._group, room.limit.overflow, batch.count)
+        measure, depth, limit = full
+        behind = room.behind()
+        return QueueFull(
+            f"with this batch the partition would have {depth} {measure}, its topic allows {limit}"
+            + (f"; {behind} is furthest behind" if behind else ""),
+            retry_after_ms=RETRY_AFTER_MS,
+            metadata=_described(room.limit, full) | ({"behind": behind} if behind else {}),
+        )
+
+    def _dropped(
+        self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int], why: str
+    ) -> OverflowDropped:
+        room.overflows.drop(self._group, room.limit.overflow, batch.count)
+        measure, depth, limit = full
+        return OverflowDropped(
+            f"dropped, as the topic wants it: {why} where a partition has {depth} {measure} of {limit}",
+            metadata=_described(room.limit, full),
+        )
+
+
+def _group_full(group: QueueGroupDepth, full: tuple[str, int, int]) -> QueueFull:
+    measure, depth, limit = full
+    return QueueFull(
+        f"with this batch queue group {group.name} would have {depth} {measure} before it, its settings allow {limit}",
+        retry_after_ms=RETRY_AFTER_MS,
+        metadata=_described(group.limit, full) | {"queue_group": group.name},
+    )
+
+
+def _stored(batch: CheckedBatch) -> int:
+    """Return the size of `batch` in the log."""
+    return batch.size + ROW_BYTES
+
+
+def _described(of: DepthLimit, full: tuple[str, int, int]) -> dict[str, str]:
+    measure, depth, limit = full
+    return {"measure": measure, "depth": str(depth), "limit": str(limit), "overflow": of.overflow.name}
+
+
+DROPPED_AT_ONCE = 20_000
+"""Maximum number of tracked records that a group drops in one entry. Every replica visits each of them on apply."""
+CHOSEN_AMONG = 100_000
+"""Records of low priority, or outside the sample, are chosen among this number of the oldest unleased records."""
+
+
+@frozen
+class QueueGroupDepth:
+    """The backlog of a queue group that has its own depth limit, and the records that it drops. This class is pure.
+
+    The backlog consists of the records that are ready, waiting behind their key, leased to workers, or not yet tracked
+    by the group. Delayed records wait for a time and parked records wait for an operator, not for a worker. They may be
+    far behind and say nothing about the group's progress, so they do not count.
+
+    A group drops only records that are not leased. They stay in the log for all other groups.
+    """
+
+    queue: QueueId
+    name: str
+    limit: DepthLimit
+    state: QueueGroup
+    acked: int = 0
+    """Number of records that are acknowledged in the same entry as the incoming batch."""
+    counts_leased: bool = True
+    """Whether leased records count towards the depth."""
+    values_only: bool = False
+    """Whether the depth in bytes is the size of the values, and not the size in the log."""
+
+    @property
+    def at_once(self) -> int:
+        """Maximum number of tracked records that the group drops in one entry."""
+        return min(DROPPED_AT_ONCE, SWEPT_TO_PARK_MAX) if self.state.settings.parks_overflowed else DROPPED_AT_ONCE
+
+    @property
+    def chooses(self) -> bool:
+        """Whether the group must track records before it can choose which of them to drop."""
+        return self.limit.overflow in (Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
+
+    @property
+    def known(self) -> int:
+        """Number of records in the backlog that the group already tracks."""
+        leased = self.state.leases.outstanding - self.acked if self.counts_leased else 0
+        return self.state.ready + len(self.state.waiting) + leased
+
+    def depth(self, extents: Extents, end: Offset, in_flight: int, wall_ms: int) -> Depth:
+        """Return the group's depth, like ``measured``. Its bytes are estimated from its share of the records."""
+        state = self.state
+        records = max(0, self.known + extents.hidden.visible(state.frontier, end))
+        if not records:
+            return Depth(0, 0, 0)
+        if self.counts_leased:
+            low = position(state, state.parked.offsets, state.delayed)
+        else:
+            low = Offset(next(state.idle(0, state.frontier, delayed=False), state.frontier))
+        there = measured(extents, low, end, in_flight, wall_ms)
+        if self.values_only:
+            return Depth(records, self.value_bytes(extents, end), there.age_ms)
+        return Depth(records, there.bytes * min(records, there.records) // max(1, there.records), there.age_ms)
+
+    def value_bytes(self, extents: Extents, end: int) -> int:
+        """Return the size of the backlog's values before `end`. Unseen records are assumed to be like the others."""
+        state = self.state
+        size = state.value_bytes(state.frontier, leased=self.counts_leased)
+        return size + size * extents.hidden.visible(state.frontier, end) // max(1, self.known)
+
+    def fitting(self, extents: Extents, end: Offset) -> int | None:
+        """Return how many records fit within the count and size limits, with no headroom, or None if all of them do."""
+        records = self.known + extents.hidden.visible(self.state.frontier, end)
+        most = min(records, self.limit.max_records or records)
+        if self.limit.max_bytes and (size := self.depth(extents, end, 0, 0).bytes):
+            most = min(most, records * self.limit.max_bytes // size)
+        return most if most < records else None
+
+    def drop_below(self, extents: Extents, end: Offset, wall_ms: int) -> Offset | None:
+        """Return the offset below which all unleased records should be dropped, or None if none should be."""
+        limit, depth = _of_the_oldest(self.limit), self.depth(extents, end, 0, wall_ms)
+        if depth.beyond(limit) is None:
+            return None
+        by_age = replace(limit, max_records=0, max_bytes=0)
+        too_old = start_that_fits(by_age, extents, Offset(0), end, 0, wall_ms)
+        excess = depth.records - _fitting(limit, depth)
+        if self.state.ready + len(self.state.waiting) <= self.at_once:
+            below = min(end, max(self._idle(excess), too_old))
+        else:
+            below = min(self._idle(self.at_once), max(self._idle(min(excess, self.at_once)), too_old))
+        return Offset(below) if below > self._idle(0) else None
+
+    def least(self, extents: Extents, end: Offset, wall_ms: int) -> list[int]:
+        """Return the tracked records to drop for their low priority or for being outside the sample: as many as exceed
+        the limit, or all of that kind."""
+        depth = self.depth(extents, end, 0, wall_ms)
+        count = min(self.known - _fitting(self.limit, depth), self.at_once)
+        if depth.beyond(self.limit) is None or count <= 0:
+            return []
+        state = self.state
+        idle = islice(merge(state.dispatch.ready, state.waiting), CHOSEN_AMONG)
+        if self.limit.overflow is Overflow.SAMPLE:
+            return list(islice((at for at in idle if not _is_sampled(at, self.limit.sample_one_in)), count))
+        by_priority = defaultdict[int, list[int]](list)
+        for offset in idle:
+            by_priority[state.records.priorities[offset]].append(offset)
+            if len(by_priority[0]) == count:
+                break
+        return sorted(islice(chain.from_iterable(map(by_priority.__getitem__, sorted(by_priority))), count))
+
+    def _idle(self, number: int) -> int:
+        """Return the offset of the unleased record at zero-based position `number`."""
+        state = self.state
+        unseen = number - state.ready - len(state.waiting)
+        if unseen >= 0:
+            return state.frontier + unseen
+        return next(islice(merge(state.dispatch.ready, state.waiting), number, None))
+
+
+def rooms(
+    queues: Queues, groups: Sequence[QueueGroupRecord], settles: Sequence[Settle] = (), *, drops: bool = False
+) -> list[QueueGroupDepth]:
+    """Return the limited queue groups that apply backpressure or, with `drops`, those that drop records.
+
+    A new group is left out until the leader has registered it in the partition. For a limit that is enforced exactly,
+    only the age is handled here, and ``queues.sweeper`` handles the rest.
+    """
+    found: list[QueueGroupDepth] = []
+    for group in groups:
+        queue, limit = QueueId(group.id), group.settings.depth
+        state = queues.groups.get(queue)
+        if group.settings.drops_exactly:
+            limit = replace(limit, max_records=0, max_bytes=0)
+        if limit and state is not None and limit.holds_back is not drops:
+            acked = sum(len(settle.offsets) for settle in settles if settle.group == queue)
+            leased, values_only = group.settings.depth_counts_leased, bool(group.settings.max_value_bytes)
+            found.append(QueueGroupDepth(queue, group.name, limit, state, acked, leased, values_only))
+    return found
+
+
+def _of_the_oldest(limit: DepthLimit) -> DepthLimit:
+    """Return the limit beyond which the oldest records are dropped under any policy. Nothing else reduces the age, and
+    even a sample may be too large."""
+    match limit.overflow:
+        case Overflow.SAMPLE:
+            most = SAMPLED_UP_TO * limit.max_records, SAMPLED_UP_TO * limit.max_bytes
+            return replace(limit, max_records=most[0], max_bytes=most[1])
+        case Overflow.DROP_LOWEST_PRIORITY:
+            return replace(limit, max_records=0, max_bytes=0)
+        case _:
+            return limit
+
+
+def _fitting(limit: DepthLimit, depth: Depth) -> int:
+    """Return how many records of `depth` fit within the count and size of `limit`, with some headroom."""
+    most = depth.records
+    if limit.max_records:
+        most = min(most, limit.max_records - limit.max_records // SPARE)
+    if limit.max_bytes and depth.bytes:
+        most = min(most, depth.records * (limit.max_bytes - limit.max_bytes // SPARE) // depth.bytes)
+    return most
+
+
+def _is_sampled(offset: int, one_in: int) -> bool:
+    """Return whether `offset` is in the sample. The choice is stable, so a sample is not sampled again. It uses a hash,
+    because every n-th record might come from the same source."""
+    return crc32(offset.to_bytes(8)) % one_in == 0
+
+
+FRESH_MS = 10_000
+"""How long the consumers' positions, once received, may decide which records are removed."""
+
+
+Starts = Mapping[GroupId, tuple[Term, Offset]]
+"""The start offsets for new groups, each with the term that announced it. It does not bind the next leader."""
+
+
+class ConsumedPositions:
+    """Tracks the positions of a partition's readers, which determine its depth and what a trim must keep.
+
+    Queue groups keep their positions in the partition itself. Consumer groups keep theirs with their coordinators,
+    often on other nodes, and this node receives them periodically. They are slightly stale, which is safe for known
+    groups because positions only grow. To be safe for new groups too, records are removed in three steps:
+
+    1. Announce: new groups, which all request a start offset, are directed past the records.
+    2. Poll: the coordinators list their groups once more, so every group that started within the records is listed.
+    3. Remove the records.
+
+    A group commits its start offset before it receives any record. Otherwise a member that takes over a partition might
+    be directed past what its predecessor had begun to read.
+    """
+
+    def __init__(
+        self, find: Callable[[GroupId], Replica | None], removes_acked: Callable[[GroupId], bool] = lambda _: True
+    ) -> None:
+        """Start without positions.
+
+        `removes_acked` returns whether a partition's topic lets queue groups remove acknowledged records.
+        """
+        self._find = find
+        self._removes_acked = removes_acked
+        self._consumers: Mapping[GroupId, Consumers] = {}
+        self._as_of: Tick | None = None
+        """When the positions were polled. It is None if none were ever received, because nothing sends them and there
+        are no consumer groups."""
+        self._starts: Starts = {}
+        self._agreed: Starts = {}
+
+    def announce(self, groups: Iterable[GroupId], now: Tick) -> Starts:
+        """Direct new groups past the records that all known groups have finished, and return the start offsets."""
+        starts: dict[GroupId, tuple[Term, Offset]] = {}
+        for group in groups:
+            found, done_below = self._find(group), self.done_below(group, now)
+            # A candidate's announcement would count for the term that it may win, but new groups only query leaders.
+            if found is not None and found.is_leader and done_below is not None:
+                start = found.node.term, done_below
+                starts[group] = max(self._starts.get(group, start), start)
+        self._starts = starts
+        return starts
+
+    def update(self, consumers: Mapping[GroupId, Consumers], as_of: Tick, starts: Starts) -> None:
+        """Store the consumer groups of each partition as of `as_of`. Partitions that are missing are unknown. `starts`
+        are the offsets that were announced when the coordinators were polled."""
+        self._consumers, self._as_of, self._agreed = consumers, as_of, starts
+
+    def is_known(self, group: GroupId, now: Tick) -> bool:
+        """Whether ``lowest_unconsumed`` covers all readers: their positions were received, and not too long ago."""
+        return self._of(group) is not None and not self._is_stale(now)
+
+    def lowest_unconsumed(self, group: GroupId) -> Offset | None:
+        """Return the first record that some group with a position in the partition has not finished.
+
+        The result is None if there is no such group, and beyond the end of the log if all former groups now read other
+        topics. Parked records wait for an operator and do not count, or one bad record would block the partition.
+        """
+        queues = self.queues(group)
+        positions = (
+            [] if queues is None else [position(group, group.parked.offsets) for group in queues.groups.values()]
+        )
+        consumers = self._of(group)
+        if consumers is not None and consumers.behind is not None:
+            positions.append(consumers.behind)
+        return min(positions, default=None)
+
+    def furthest_behind(self, group: GroupId) -> str | QueueId | None:
+        """Return the name of the consumer group or the id of the queue group at ``lowest_unconsumed``, if any."""
+        queues, consumers = self.queues(group), self._of(group)
+        of_queues = (
+            []
+            if queues is None
+            else sorted((position(group, group.parked.offsets), queue) for queue, group in queues.groups.items())
+        )
+        lowest = None if consumers is None else consumers.behind
+        if of_queues and (lowest is None or of_queues[0][0] < lowest):
+            return of_queues[0][1]
+        return None if consumers is None or lowest is None else consumers.lowest_group
+
+    def kept_from(self, group: GroupId, now: Tick) -> Offset | None:
+        """Return the offset from which records must stay, because a queue group retains what it, or any group, has not
+        finished. Return None if no group requires that, and 0 if all groups count and their positions are unknown."""
+        queues = self.queues(group)
+        needed = None if queues is None else queues.needed_from()
+        return None if queues is None or needed is None else self._agreeable(group, queues, needed, now)
+
+    def done_below(self, group: GroupId, now: Tick) -> Offset | None:
+        """Return the offset below which records may be removed at once, because a queue group removes acknowledged
+        records and no other group has yet to receive them. Return None if no group requests that or the topic does not
+        allow it. The result never exceeds ``kept_from``."""
+        queues = self.queues(group)
+        if queues is None or queues.needed_from() is None or not self._removes_acked(group):
+            return None
+        return self._agreeable(group, queues, queues.done_below(), now)
+
+    def _agreeable(self, group: GroupId, queues: Queues, needed: Offset, now: Tick) -> Offset:
+        """Lower `needed` to the position of the slowest consumer group, if consumer groups count."""
+        if not queues.keeps_for_all():
+            return needed
+        consumers = self._of(group)
+        if consumers is None or consumers.is_awaited or self._is_stale(now):
+            return Offset(0)
+        return needed if consumers.lowest is None else min(needed, consumers.lowest)
+
+    def agreed(self, group: GroupId, term: Term, done_below: Offset) -> Offset:
+        """Return the offset, at most `done_below`, below which the leader of `term` may remove records now."""
+        queues = self.queues(group)
+        if self._as_of is None or queues is None or not queues.keeps_for_all():
+            return done_below
+        return min(done_below, _said(self._agreed, group, term))
+
+    def start(self, group: GroupId, term: Term) -> Offset:
+        """Return the start offset that the leader of `term` announced for new groups, or 0."""
+        return _said(self._starts, group, term)
+
+    def _of(self, group: GroupId) -> Consumers | None:
+        return NOBODY if self._as_of is None else self._consumers.get(group)
+
+    def _is_stale(self, now: Tick) -> bool:
+        return self._as_of is not None and now - self._as_of > FRESH_MS
+
+    def queues(self, group: GroupId) -> Queues | None:
+        """Return the queue groups of a partition, or None if it is not on this node or is an internal group."""
+        found = self._find(group)
+        machine = None if found is None else found.machine
+        return machine.queues if isinstance(machine, PartitionMachine) else None
+
+
+def _said(starts: Starts, group: GroupId, term: Term) -> Offset:
+    """Return the start offset that the leader of `term` announced, or 0."""
+    since, start = starts.get(group, (term, Offset(0)))
+    return start if since == term else Offset(0)
+
+
+def position(group: QueueGroup, *aside: OffsetSet) -> Offset:
+    """Return the first record that the group has not finished, ignoring the offsets in `aside`."""
+    for page in group.open.pages():  # by page, because this runs for every batch and many may be parked
+        left = group.open.page(page)
+        for offsets in aside:
+            left &= ~offsets.page(page)
+        if left:
+            return Offset(page * WIDTH + (left & -left).bit_length() - 1)
+    return Offset(group.frontier)

@@ -1,0 +1,331 @@
+"""Resolves queue names, and owns the transient queues of this node.
+
+A name is looked up among the topics, then in this node's memory, and then on other nodes. The directory says which node
+has a queue, and a server-generated name also contains its node.
+
+A topic cannot be created with the name of a transient queue, because the controller's leader looks the name up here
+first. Only if both are created at the same moment, or their nodes cannot reach each other, does the topic win.
+
+To claim a name, a node announces it to the others and then checks for a competing claim. Of two concurrent claims, at
+least one node sees the other's: each node records a claim before it responds, and checks only after all responses. A
+node that sees a competing claim withdraws. Nodes that cannot reach each other may both keep the name. When they
+reconnect, the older queue is deleted, because its clients have most likely moved to the newer one.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
+from weakref import WeakValueDictionary
+
+import structlog
+
+from raftmq.common.ids import NodeId
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.records.state import TopicKind
+from raftmq.errors import NotFound, PreconditionFailed, Unavailable
+from raftmq.protocols.amqp.context import AmqpContext
+from raftmq.protocols.amqp.declarations import Declaration
+from raftmq.protocols.amqp.durable_queues import Topic
+from raftmq.protocols.amqp.leased_queue import LeasedQueue
+from raftmq.protocols.amqp.queue import ELSEWHERE, Queue
+from raftmq.protocols.amqp.transient.directory import Directory, Home, exchange_in
+from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
+from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
+from raftmq.protocols.amqp.transient.remote_client import RemoteNode, RemoteQueue
+from raftmq.v1 import queue_pb2
+
+_log = structlog.get_logger(__name__)
+
+GENERATED, REPLIES = "amq.gen-", "amq.rabbitmq.reply-to"
+_GENERATED_NAME = re.compile(r"(?:amq\.gen-|amq\.rabbitmq\.reply-to\.)([0-9]{1,10})-[0-9a-f]{32}")
+_HIDDEN = 26
+"""The number of trailing characters of a generated name that listings hide."""
+QUEUES_MAX = 100_000
+"""The maximum number of transient queues per node."""
+FACTS_MAX = 300_000
+"""The limit for a node's queues, bindings and consumed queues together, so that they fit into one gossip message."""
+CATCH_UP_MS = 1_000
+
+
+def is_generated(name: str) -> bool:
+    """Return whether the server generated this name. Such names cannot be guessed."""
+    return _GENERATED_NAME.fullmatch(name) is not None
+
+
+def redacted(name: str) -> str:
+    """Return a queue's name for listings. A generated name is shortened, because knowing it grants access."""
+    return f"{name[:-_HIDDEN]}..." if is_generated(name) else name
+
+
+class Queues:
+    """The queues that this node knows, keyed by ``own_name``."""
+
+    route_dead_letter: DeadLetterHandler
+    unbound: Callable[[Iterable[str]], Awaitable[None]]
+    """This is called with exchanges that have lost a binding. `VirtualHost` sets both callbacks."""
+
+    def __init__(self, context: AmqpContext, directory: Directory, gossip: DirectoryGossip) -> None:
+        self._context = context
+        self._directory = directory
+        self._gossip = gossip
+        self.in_memory: dict[str, MemoryQueue] = {}
+        self._image = MetadataImage()
+        self._topics: dict[str, Topic] = {}
+        self._nodes: dict[NodeId, RemoteNode] = {}
+        self._leased: WeakValueDictionary[str, LeasedQueue] = WeakValueDictionary()
+        """An entry lives as long as a consumer, a message or a task refers to it."""
+        directory.on_others, gossip.on_all = self._changed_elsewhere, self._end_older_twins
+
+    # -- finding -----------------------------------------------------------------------------------------------------
+
+    def target(self, key: str) -> Topic | MemoryQueue | RemoteQueue | None:
+        record = self._context.cluster.image.topics.get(key)
+        if record is not None and record.kind is TopicKind.RECORDS:
+            topic = self._topics.get(key)
+            if topic is None or topic.identity != record.topic_id:
+                topic = self._topics[key] = Topic(
+                    self._context, record, partial(self._has_consumers, key), partial(self._may_have_credit, key)
+                )
+            return topic
+        if (queue := self.in_memory.get(key)) is not None:
+            return queue
+        home = self._home(key)
+        if home is None:
+            return None
+        if home.node not in self._nodes:
+            self._nodes[home.node] = RemoteNode(self._context, home.node, self._gossip.probe)
+        return RemoteQueue(key, home, self._nodes[home.node])
+
+    def _home(self, key: str) -> Home | None:
+        """Locate a queue on another node. A reply queue may be needed before its node has announced it."""
+        if (home := self._directory.home(key)) is not None:
+            return home
+        generated = _GENERATED_NAME.fullmatch(key)
+        if generated is None or not self._directory.knows(node := NodeId(int(generated[1]))):
+            return None
+        return Home(node, 0, Declaration(key, durable=False, exclusive=True))
+
+    def known(self, key: str) -> Queue | None:
+        """Return the queue according to this node's current knowledge."""
+        source = self.target(key)
+        if source is None or isinstance(source, MemoryQueue):
+            return source
+        queue = self._leased.get(key)
+        if queue is None or queue.is_gone or queue.source.identity != source.identity:
+            self._end_if_replaced(key)
+            queue = self._leased[key] = LeasedQueue(self._context, key, source.declared, self.consumers_changed, source)
+            queue.owner = ELSEWHERE if source.declared.exclusive else None
+        return queue
+
+    async def find(self, key: str, *, is_expected: bool = True) -> Queue | None:
+        """Return the queue as ``known`` does, but confirm that a remote transient queue exists.
+
+        With `is_expected`, first catch up with the controller if the name is unknown, because a topic may just have
+        been created.
+        """
+        if is_expected and self.target(key) is None:
+            await self._context.cluster.catch_up(CATCH_UP_MS)
+        while True:  # a claim that is withdrawn may be followed by another
+            source = self.target(key)
+            if isinstance(source, MemoryQueue) and not source.claimed.is_set():
+                await source.claimed.wait()
+            elif not isinstance(source, RemoteQueue) or await self._is_at_home(key, source):
+                return self.known(key)
+            elif self._home(key) == source.home:
+                return None
+
+    async def _is_at_home(self, key: str, queue: RemoteQueue) -> bool:
+        try:
+            await queue.count(is_use=False)
+        except NotFound:
+            return False
+        except Unavailable:
+            if self._home(key) == queue.home:
+                raise
+        return self._home(key) == queue.home
+
+    def consumers(self, key: str) -> int:
+        """Return the number of consumers on all nodes."""
+        queue = self._leased.get(key) or self.in_memory.get(key)
+        return (0 if queue is None else queue.own_consumers()) + self._directory.consumers(key)
+
+    def _has_consumers(self, key: str) -> bool:
+        return self.consumers(key) > 0
+
+    def _may_have_credit(self, key: str) -> bool:
+        """Return whether a consumer on this node has credit, or there is one on another node."""
+        queue = self._leased.get(key)
+        return (queue is not None and queue.consumers.credit(1) > 0) or self._directory.consumers(key) > 0
+
+    def is_in_exclusive_use(self, queue: Queue) -> bool:
+        first = next(iter(queue.consumers), None)
+        return (first is not None and first.is_exclusive) or self._directory.has_exclusive_consumer(queue.key)
+
+    # -- this node's transient queues --------------------------------------------------------------------------------
+
+    def listed(self) -> Iterator[tuple[str, queue_pb2.TemporaryQueue]]:
+        for key, queue in self.in_memory.items():
+            declared, (ready, ready_bytes) = queue.declared, queue.depth
+            yield (
+                key,
+                queue_pb2.TemporaryQueue(
+                    name=redacted(declared.name),
+                    node_id=self._directory.me,
+                    exclusive=declared.exclusive,
+                    auto_delete=declared.auto_delete,
+                    consumers=self.consumers(key),
+                    ready=ready,
+                    ready_bytes=ready_bytes,
+                ),
+            )
+
+    def generate_name(self, prefix: str) -> str:
+        return f"{prefix}{self._directory.me}-{secrets.token_hex(16)}"
+
+    def add(self, key: str, declared: Declaration, owner: object | None) -> MemoryQueue:
+        """Create a transient queue that no other node knows yet. Raise PreconditionFailed at the node's limit."""
+        self._require_capacity(len(self.in_memory) < QUEUES_MAX)
+        queue = self.in_memory[key] = MemoryQueue(self._context, key, declared, self, self.route_dead_letter)
+        queue.owner = owner
+        if key.startswith(REPLIES):
+            self._directory.routes_version += 1
+            queue.claimed.set()
+        else:
+            self._directory.set_queue(key, Home(self._directory.me, queue.born, declared))
+        return queue
+
+    async def claim(self, queue: MemoryQueue) -> bool:
+        """Claim the name of a new queue in the cluster. If that fails, remove the queue and return False."""
+        try:
+            if not (queue.declared.exclusive and is_generated(queue.key)):
+                await self._gossip.sync()
+            if self._directory.home(queue.key) is None and not queue.is_gone:
+                queue.claimed.set()
+                return True
+        finally:
+            if not queue.claimed.is_set():
+                self._remove(queue)
+        await self._gossip.sync()
+        return False
+
+    async def bind(self, queue: MemoryQueue, text: str, *, is_bound: bool) -> None:
+        """Add or remove a binding, given as ``directory.binding_text``.
+
+        Raise PreconditionFailed at the node's limit.
+        """
+        if queue.is_gone or (text in queue.bindings) == is_bound:
+            await self._gossip.sync()
+            return
+        if is_bound:
+            self._require_capacity(True)
+            queue.bindings[text] = None
+        else:
+            del queue.bindings[text]
+        self._directory.set_binding(queue.key, text, is_bound=is_bound)
+        await (self._gossip.sync() if is_bound else self._announce_unbound([text]))
+
+    def _require_capacity(self, has_capacity: bool) -> None:
+        if not has_capacity or len(self._directory.own) >= FACTS_MAX:
+            raise PreconditionFailed(
+                f"a node has at most {QUEUES_MAX} transient queues, and {FACTS_MAX} with their bindings"
+            )
+
+    async def delete(self, *queues: MemoryQueue) -> None:
+        """Delete queues, and wait until all nodes know."""
+        await self._announce_unbound([text for queue in queues for text in self._remove(queue)])
+
+    def delete_now(self, queue: MemoryQueue) -> None:
+        if bindings := self._remove(queue):
+            self._context.spawn(self._announce_unbound(bindings))
+
+    async def _announce_unbound(self, bindings: Iterable[str]) -> None:
+        await self._gossip.sync()
+        await self.unbound(set(map(exchange_in, bindings)))
+
+    def _remove(self, queue: MemoryQueue) -> Iterable[str]:
+        """Remove a queue, and return its bindings."""
+        if queue.is_gone:
+            return ()
+        del self.in_memory[queue.key]
+        queue.end()
+        self._directory.routes_version += 1
+        self._directory.set_queue(queue.key, None)
+        self._directory.set_consumers(queue.key, 0, is_exclusive=False)
+        for text in queue.bindings:
+            self._directory.set_binding(queue.key, text, is_bound=False)
+        return queue.bindings
+
+    # -- events ------------------------------------------------------------------------------------------------------
+
+    def consumers_changed(self, queue: Queue) -> None:
+        is_here = isinstance(queue, MemoryQueue)
+        if not queue.declared.exclusive and not (is_here and queue.is_gone):
+            first = next(iter(queue.consumers), None)
+            is_exclusive = first is not None and first.is_exclusive
+            self._directory.set_consumers(queue.key, queue.own_consumers(), is_exclusive=is_exclusive)
+        if isinstance(queue, MemoryQueue):
+            self._check_consumers(queue)
+
+    def _check_consumers(self, queue: MemoryQueue) -> None:
+        if queue.is_gone:
+            return
+        if queue.own_consumers() or self._directory.consumers(queue.key):
+            queue.had_consumers = True
+        elif queue.had_consumers and queue.declared.auto_delete:
+            self.delete_now(queue)
+        elif queue.had_consumers:
+            queue.touch()
+
+    def unused(self, queue: MemoryQueue) -> None:
+        if not self._has_consumers(queue.key):
+            self.delete_now(queue)
+
+    def _changed_elsewhere(self, key: str) -> None:
+        if (queue := self.in_memory.get(key)) is not None:
+            self._check_consumers(queue)
+        self._end_if_replaced(key)
+
+    def _end_if_replaced(self, key: str) -> None:
+        if (queue := self._leased.get(key)) is not None and not queue.is_gone:
+            source = self.target(key)
+            if source is None or isinstance(source, MemoryQueue) or source.identity != queue.source.identity:
+                queue.end()
+
+    def _end_older_twins(self) -> None:
+        for queue in list(self.in_memory.values()):
+            home = self._directory.home(queue.key)
+            if (
+                home is not None
+                and queue.claimed.is_set()
+                and (home.born, home.node) > (queue.born, self._directory.me)
+            ):
+                self._give_way(queue, f"a newer one at node {home.node}")
+
+    def _give_way(self, queue: MemoryQueue, to: str) -> None:
+        _log.warning("amqp queue gives way to another of its name", queue=queue.key, to=to)
+        self.delete_now(queue)
+
+    def follow_metadata(self) -> None:
+        """Drop the queues and bindings that a change of topics or exchanges has made obsolete."""
+        before, image = self._image, self._context.cluster.image
+        self._image = image
+        if image.topics is before.topics and image.exchanges is before.exchanges:
+            return
+        for key, topic in list(self._topics.items()):
+            if (record := image.topics.get(key)) is None or record.topic_id != topic.identity:
+                del self._topics[key]
+                self._end_if_replaced(key)
+            elif record.settings.amqp_settings != topic.label:  # the queue was deleted or declared, and its topic stays
+                del self._topics[key]
+                if (leased := self._leased.get(key)) is not None and not leased.is_gone:
+                    leased.end()
+        for key in [key for key in self.in_memory if key in image.topics]:
+            self._give_way(self.in_memory[key], "a topic")
+        if gone := {name for name in self._directory.bound_exchanges() if name not in image.exchanges}:
+            for queue in self.in_memory.values():
+                for text in [text for text in queue.bindings if exchange_in(text) in gone]:
+                    del queue.bindings[text]
+                    self._directory.set_binding(queue.key, text, is_bound=False)

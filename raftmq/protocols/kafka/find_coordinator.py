@@ -1,0 +1,119 @@
+"""FindCoordinator, which locates the coordinator of a consumer group or a transactional id.
+
+As for gRPC clients, the name is hashed to a partition of an internal topic, whose leader is the coordinator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+from raftmq.common.auth.rules import is_group_name
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId, NodeId
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
+from raftmq.core.records.batch import partition_for_key
+from raftmq.errors import RaftmqError
+from raftmq.node.broker import rpc
+from raftmq.node.broker.groups import GROUP_NAMES
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.rpc import Rpc
+from raftmq.node.net.fairness import in_turn
+from raftmq.protocols.kafka.errors import ErrorCode, coordinator_code, transaction_code
+from raftmq.protocols.kafka.session import Address, Response, Session
+from raftmq.v1 import groups_pb2, transactions_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka import requests
+
+
+CREATE_WITHIN_MS = 10_000
+GROUP, TRANSACTION = 0, 1
+"""The key types of FindCoordinator."""
+KEYS_FROM = 4
+"""The first version in which a request has several keys."""
+
+
+def coordinated_at(image: MetadataImage, topic: str, name: str) -> GroupId | None:
+    """Return the Raft group of the partition of the internal `topic` that holds `name`, or None if there is no topic
+    yet."""
+    found = image.topics.get(topic)
+    return None if found is None else found.partitions[partition_for_key(name.encode(), len(found.partitions))].group
+
+
+@frozen
+class _Kind:
+    """The handling of one key type."""
+
+    topic: str
+    ensure_topic: Callable[[int], Awaitable[None]]
+    method: Rpc[Any, Any]
+    """A client must be allowed to call this method for a name in order to learn its coordinator."""
+    request: Callable[[str], Any]
+    """Builds the request of `method` for a name."""
+    code_of: Callable[[RaftmqError], ErrorCode]
+    bad_name: ErrorCode
+
+
+class FindCoordinatorHandler:
+    """Handles FindCoordinator. `address_of` returns a node's Kafka address, if it has one."""
+
+    def __init__(self, view: MetadataView, address_of: Callable[[NodeId], Address | None]) -> None:
+        self._view = view
+        self._address_of = address_of
+        self._kinds = {
+            GROUP: _Kind(
+                GROUPS_TOPIC,
+                view.controller.ensure_groups_topic,
+                rpc.HEARTBEAT,
+                lambda name: groups_pb2.HeartbeatRequest(group=name),
+                coordinator_code,
+                ErrorCode.INVALID_GROUP_ID,
+            ),
+            TRANSACTION: _Kind(
+                TRANSACTIONS_TOPIC,
+                view.controller.ensure_transactions_topic,
+                rpc.BEGIN_TRANSACTION,
+                lambda name: transactions_pb2.BeginTransactionRequest(id=name),
+                transaction_code,
+                ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,  # clients keep retrying other codes
+            ),
+        }
+
+    async def find_coordinator(self, request: requests.FindCoordinator, version: int, session: Session) -> Response:
+        """Return the coordinators.
+
+        All nodes must give the same response, because a client resets its state when it changes.
+        """
+        if version < KEYS_FROM:
+            return await self._find(request.key_type, request.key, session)
+        return {
+            "coordinators": [
+                {"key": key, **await self._find(request.key_type, key, session)}
+                async for key in in_turn(request.coordinator_keys)
+            ]
+        }
+
+    async def _find(self, number: int, name: str, session: Session) -> Response:
+        kind = self._kinds.get(number)
+        if kind is None:
+            return _none(ErrorCode.INVALID_REQUEST, f"coordinators of kind {number} are not known here")
+        if not is_group_name(name):
+            return _none(kind.bad_name, f"a name {GROUP_NAMES}")
+        try:
+            session.authorize(kind.method, kind.request(name))
+            if kind.topic not in self._view.controller.image.topics:
+                await kind.ensure_topic(CREATE_WITHIN_MS)
+        except RaftmqError as error:
+            return _none(kind.code_of(error), error.message)
+        at = coordinated_at(self._view.controller.image, kind.topic, name)
+        leader = None if at is None else self._view.local_partitions.leader_of(at)
+        address = None if leader is None else self._address_of(leader[0])
+        if leader is None or address is None:
+            return _none(ErrorCode.COORDINATOR_NOT_AVAILABLE, "the coordinator is being elected")
+        return {"node_id": leader[0], "host": address[0], "port": address[1]}
+
+
+def _none(code: ErrorCode, message: str) -> Response:
+    return {"error_code": code, "error_message": message, "node_id": -1, "port": -1}

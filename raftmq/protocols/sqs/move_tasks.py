@@ -1,0 +1,357 @@
+"""Message move tasks, which redrive the messages of a dead-letter queue.
+
+A task is stored in the label of its source queue, so every node can report it and it survives any of them. The leader
+of the source's first partition runs it::
+
+    lease ──> append copies, each with an id derived from its source offset ──> acknowledge
+
+If a node dies before it acknowledges, its leases expire. The next leader copies those messages again with the same ids,
+and the destination drops them within its deduplication window. Nothing is acknowledged before it is copied, so nothing
+is lost, even while two nodes both believe that they lead.
+
+A task runs with the permissions of the user who started it. Anyone who may alter the topic could write another user's
+name into the label. A task therefore carries a seal: an HMAC, with the cluster's secret, of all that determines what it
+may do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hmac
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+
+import structlog
+
+from raftmq.common.auth.callers import Caller
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.immutable_maps import differences
+from raftmq.core.metadata.shared_queues import other_groups
+from raftmq.core.records.header_seals import Seals
+from raftmq.errors import PermissionDenied, RaftmqError
+from raftmq.node.broker import rpc
+from raftmq.protocols import privileged_calls
+from raftmq.protocols.context import CALL_MS
+from raftmq.protocols.sqs import fields, records
+from raftmq.protocols.sqs.attributes import GROUP, Queue, name_in_arn, queue_in
+from raftmq.protocols.sqs.context import SqsContext
+from raftmq.protocols.sqs.errors import SHOWN, SqsError, invalid, to_sqs_error
+from raftmq.protocols.sqs.fields import Json
+from raftmq.protocols.sqs.label import RATE_MAX, Label, Move
+from raftmq.protocols.sqs.queues import counts_of, sources_of, visible
+from raftmq.protocols.sqs.sending import by_partition
+from raftmq.protocols.sqs.session import Session, only_group
+from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2
+
+_log = structlog.get_logger(__name__)
+
+TASKS_KEPT = 10
+AT_ONCE = 100
+BYTES_AT_ONCE = 512 * 1024
+LEASE_S = 10
+PAUSE_S = 1.0
+
+
+# -- the operations ----------------------------------------------------------------------------------------------------
+
+
+async def start_message_move_task(session: Session, params: Json) -> Json:
+    source, destination = await _named(session, params, "SourceArn"), ""
+    per_s = fields.number(params, "MaxNumberOfMessagesPerSecond", 1, RATE_MAX, 0)
+    session.authorize(rpc.RECEIVE, queue_pb2.ReceiveRequest(topic=source.name, group=GROUP))
+    if not sources_of(session, source):
+        raise SqsError("InvalidParameterValue", "Source queue must be configured as a Dead Letter Queue.")
+    if fields.text(params, "DestinationArn"):
+        target = await _named(session, params, "DestinationArn")
+        if target.name == source.name or target.is_fifo != source.is_fifo:
+            raise invalid("DestinationArn", params["DestinationArn"], "It must be another queue of the source's type.")
+        destination = target.name
+        session.authorize(rpc.PRODUCE, broker_pb2.ProduceRequest(topic=destination))
+    counts = await counts_of(session, source)
+    ends = await session.call(
+        rpc.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=source.name), group=only_group(source), retry=True
+    )
+    move = Move(
+        id=records.new_id(),
+        status="RUNNING",
+        started_ms=session.context.view.local_partitions.wall_ms(),
+        until=tuple(one.high_watermark for one in sorted(ends.partitions, key=lambda one: one.partition)),
+        destination=destination,
+        per_s=per_s,
+        to_move=visible(counts),
+        acked_before=_acked(counts),
+    )
+    if session.calls.authorizer is not None:
+        await session.context.cluster.ensure_secret(CALL_MS)
+        move = move.model_copy(update={"user": session.caller.name})
+        move = move.model_copy(update={"seal": _seal(session.context.cluster.image, source, move)})
+
+    def started(label: Label) -> Label:
+        if any(known.id == move.id for known in label.moves):
+            return label
+        if label.running is not None:
+            raise SqsError("InvalidParameterValue", "There is already a task running for this source queue.")
+        return label.model_copy(update={"moves": (move, *label.moves[: TASKS_KEPT - 1])})
+
+    await session.relabel(source, started)
+    return {"TaskHandle": _handle(session, source, move)}
+
+
+async def list_message_move_tasks(session: Session, params: Json) -> Json:
+    source, results = await _named(session, params, "SourceArn"), []
+    for move in source.label.moves[: fields.number(params, "MaxResults", 1, TASKS_KEPT, 1)]:
+        is_running = move.status == "RUNNING"
+        optional = {
+            "TaskHandle": is_running and _handle(session, source, move),
+            "DestinationArn": move.destination and session.arn(move.destination),
+            "MaxNumberOfMessagesPerSecond": move.per_s,
+            "FailureReason": move.failure,
+        }
+        results.append(
+            {
+                "Status": move.status,
+                "SourceArn": session.arn(source.name),
+                "StartedTimestamp": move.started_ms,
+                "ApproximateNumberOfMessagesToMove": move.to_move,
+                "ApproximateNumberOfMessagesMoved": await _moved(session, source, move) if is_running else move.moved,
+                **{name: value for name, value in optional.items() if value},
+            }
+        )
+    return {"Results": results}
+
+
+async def cancel_message_move_task(session: Session, params: Json) -> Json:
+    handle = fields.required(params, "TaskHandle")
+    try:
+        named = fields.json_object(base64.b64decode(handle, validate=True)) or {}
+    except ValueError:
+        named = {}
+    if not name_in_arn(named.get("sourceArn")):
+        raise invalid("TaskHandle", handle, "It is no handle of a task.")
+    source = await _named(session, named, "sourceArn")
+    session.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=source.name))
+    if (move := source.label.running) is None or move.id != named.get("taskId"):
+        raise SqsError("ResourceNotFoundException", "Task does not exist, or is not running.", 404)
+    return {"ApproximateNumberOfMessagesMoved": await _end(session, source, move, "CANCELLED")}
+
+
+async def _named(session: Session, params: Json, parameter: str) -> Queue:
+    arn = fields.required(params, parameter)
+    if not (name := name_in_arn(arn)):
+        raise invalid(parameter, arn, "It is no ARN of a queue.")
+    try:
+        return await session.queue_named(name, fresh=True)
+    except (SqsError, RaftmqError) as error:
+        if to_sqs_error(error).name != "QueueDoesNotExist":
+            raise
+    problem = f"The resource that you specified for the {parameter} parameter doesn't exist."
+    raise SqsError("ResourceNotFoundException", problem, 404)
+
+
+def _handle(session: Session, source: Queue, move: Move) -> str:
+    return base64.b64encode(json.dumps({"taskId": move.id, "sourceArn": session.arn(source.name)}).encode()).decode()
+
+
+def _seal(image: MetadataImage, source: Queue, move: Move) -> str:
+    sealed = ["sqs move task", source.topic.topic_id, move.id, move.user, move.destination, move.until]
+    return hmac.digest(image.users.secret, json.dumps(sealed).encode(), "sha256").hex()
+
+
+def _acked(counts: Sequence[queue_pb2.QueueCounts]) -> int:
+    return sum(one.acked for one in counts)
+
+
+async def _moved(session: Session, source: Queue, move: Move) -> int:
+    """Derive the task's progress from the group's acknowledgement count, which needs no metadata change.
+
+    It includes messages that other clients delete.
+    """
+    return max(0, _acked(await counts_of(session, source)) - move.acked_before)
+
+
+async def _end(session: Session, source: Queue, move: Move, status: str, failure: str = "") -> int:
+    """End the task unless it has already ended, and return the number of messages moved."""
+    moved = await _moved(session, source, move)
+    last = move.model_copy(update={"status": status, "moved": moved, "failure": failure, "seal": ""})
+
+    def ended(label: Label) -> Label:
+        return label.model_copy(update={"moves": (last, *label.moves[1:])}) if label.running == move else label
+
+    await session.relabel(source, ended)
+    return moved
+
+
+# -- running tasks -----------------------------------------------------------------------------------------------------
+
+
+class Mover:
+    """Runs the move tasks of the queues that this node leads."""
+
+    def __init__(self, context: SqsContext) -> None:
+        self._context = context
+        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
+
+    async def run(self) -> None:
+        """Follow the cluster's metadata and leaders until cancelled."""
+        cluster, image, sources = self._context.cluster, MetadataImage(), set[str]()
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                for old, new in differences(image.topics, cluster.image.topics):
+                    if old is not None:
+                        sources.discard(old.name)
+                    if new is not None and "RUNNING" in new.settings.sqs_settings:
+                        sources.add(new.name)
+                image = cluster.image
+                self._context.leaders.look()
+                for name in sorted(sources):
+                    if (found := self._due(name)) is not None and (key := (name, found[1].id)) not in self._tasks:
+                        self._tasks[key] = tasks.create_task(self._carry_out(*key), name="sqs-move")
+                with suppress(TimeoutError):  # a leader is known a moment before it leads
+                    async with asyncio.timeout(PAUSE_S if sources else None):
+                        await cluster.change()
+
+    def _due(self, name: str) -> tuple[Queue, Move] | None:
+        source = queue_in(self._context.cluster.image, name)
+        if source is None or source.label.running is None:
+            return None
+        return (
+            (source, source.label.running)
+            if self._context.view.local_partitions.leads(source.topic.partitions[0].group)
+            else None
+        )
+
+    async def _carry_out(self, name: str, task: str) -> None:
+        """Run a task until it ends or this node loses the leadership."""
+        run = _Run(self._context)
+        try:
+            while (found := self._due(name)) is not None and found[1].id == task:
+                try:
+                    await run.step(*found)
+                except (RaftmqError, SqsError):
+                    await asyncio.sleep(PAUSE_S)
+        except Exception as error:  # noqa: BLE001  one task must not end the node
+            _log.error("the sqs port failed with a bug", exc_info=error)
+        else:
+            del self._tasks[name, task]
+
+
+class _Run:
+    """One node's work on one move task."""
+
+    def __init__(self, context: SqsContext) -> None:
+        self._context = context
+        self._as_node = Session(context).elevated(privileged_calls.SQS_MOVE_STATUS)
+        self._busy_at = asyncio.get_running_loop().time()
+
+    async def step(self, source: Queue, move: Move) -> None:
+        """Move some messages, or end the task. Only transient errors are raised."""
+        try:
+            if await self._move_some(self._as_owner(source, move), source, move):
+                return
+        except (RaftmqError, SqsError) as error:
+            sqs_error = to_sqs_error(error)
+            if not sqs_error.is_senders_fault or (isinstance(error, RaftmqError) and error.retriable):
+                self._busy_at = asyncio.get_running_loop().time()
+                raise
+            _log.warning("sqs move task failed", queue=source.name, reason=sqs_error.text)
+            await _end(self._as_node, source, move, "FAILED", f"{sqs_error.code}: {sqs_error.text}"[:SHOWN])
+        else:
+            # A dead node's leases expire within this time. Messages that others hold for longer stay theirs.
+            has_waited = asyncio.get_running_loop().time() - self._busy_at > LEASE_S + 2 * PAUSE_S
+            counts = await counts_of(self._as_node, source)
+            if has_waited or all(one.lowest_unfinished >= _until(move, one.partition) for one in counts):
+                await _end(self._as_node, source, move, "COMPLETED")
+        await asyncio.sleep(PAUSE_S)
+
+    def _as_owner(self, source: Queue, move: Move) -> Session:
+        """Return a session of the user who started the task."""
+        if self._context.calls.authorizer is None:
+            return Session(self._context).elevated(privileged_calls.SQS_MOVE_WITHOUT_ACLS)
+        image = self._context.cluster.image
+        if not image.users.secret or not hmac.compare_digest(move.seal.encode(), _seal(image, source, move).encode()):
+            raise PermissionDenied("no user has started this task")
+        return Session(self._context, Caller.user(move.user))
+
+    async def _move_some(self, session: Session, source: Queue, move: Move) -> bool:
+        """Move one batch, and return whether it had any messages."""
+        loop, count = asyncio.get_running_loop(), min(AT_ONCE, move.per_s or AT_ONCE)
+        began = loop.time()
+        request = queue_pb2.ReceiveRequest(
+            topic=source.name,
+            group=GROUP,
+            max_messages=count,
+            max_bytes=BYTES_AT_ONCE,
+            worker="sqs move task",
+            key_run_max=count,
+            only_existing_group=True,
+        )
+        request.lease.FromSeconds(LEASE_S)
+        leased = (await session.call(rpc.RECEIVE, request, group=only_group(source), retry=True)).messages
+        due = [message for message in leased if message.offset < _until(move, message.partition)]
+        left = {message.token for message in leased}
+        try:
+            for destination, messages in _by_destination(move, due, session.seals).items():
+                await self._copy(session, source, move, destination, messages)
+                acks = queue_pb2.AckRequest(topic=source.name, group=GROUP, tokens=[one.token for one in messages])
+                await session.call(rpc.ACK, acks, group=only_group(source), retry=True)
+                left.difference_update(acks.tokens)
+                self._context.messages["moved"] += len(messages)
+        except (RaftmqError, SqsError):
+            await self._release(source, left)
+            raise
+        await self._release(source, left)
+        if due:
+            await asyncio.sleep(began + len(due) / move.per_s - loop.time() if move.per_s else 0)
+            self._busy_at = loop.time()
+        return bool(due)
+
+    async def _release(self, source: Queue, tokens: set[bytes]) -> None:
+        if tokens:
+            request = queue_pb2.ReleaseRequest(topic=source.name, group=GROUP, tokens=sorted(tokens), undelivered=True)
+            await self._as_node.call(rpc.RELEASE, request, group=only_group(source), retry=True)
+
+    async def _copy(
+        self, session: Session, source: Queue, move: Move, name: str, messages: Sequence[queue_pb2.QueueMessage]
+    ) -> None:
+        if not name:
+            raise SqsError("CouldNotDetermineMessageSource", "A message is no dead letter: name a DestinationArn.")
+        destination = await session.queue_named(name)
+        if not move.destination and other_groups(self._context.cluster.image, destination.topic, GROUP):
+            raise SqsError(
+                "UnsupportedOperation",
+                f"Other consumers of {name} would get these messages twice. Name it as DestinationArn to accept that.",
+            )
+        origin = records.origin_of(self._context.cluster.cluster_id, source.topic.topic_id)
+        copies, ids = [], []
+        for message in messages:
+            record, place = message.record, (message.partition, message.offset)
+            system = records.system_headers(record, session.seals, message.append_time_ms)
+            copies.append(
+                records.moved(record, system, records.message_id(record, system, origin, *place), session.seals)
+            )
+            ids.append(f"move {records.id_at(origin, *place)}")  # no deduplication id has a space
+        for partition, positions in by_partition(destination, copies, ids).items():
+            request = broker_pb2.ProduceRequest(
+                topic=name,
+                partition=partition,
+                records=[copies[at] for at in positions],
+                record_ids=[ids[at] for at in positions],
+            )
+            await session.call(rpc.PRODUCE, request, group=destination.topic.partitions[partition].group, retry=True)
+
+
+def _until(move: Move, partition: int) -> int:
+    return move.until[partition] if partition < len(move.until) else 0
+
+
+def _by_destination(
+    move: Move, messages: Sequence[queue_pb2.QueueMessage], seals: Seals
+) -> dict[str, list[queue_pb2.QueueMessage]]:
+    """Group messages by destination. The key is empty for those without a verified source queue."""
+    found: dict[str, list[queue_pb2.QueueMessage]] = {}
+    for message in messages:
+        source = records.system_headers(message.record, seals, message.append_time_ms).get(records.SOURCE)
+        found.setdefault(move.destination or records.text_of(source) or "", []).append(message)
+    return found

@@ -1,0 +1,183 @@
+"""The HTTP endpoints /metrics, /healthz and /readyz. Other routes, such as the console's, can be added."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from aiohttp import web
+from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, GCCollector, ProcessCollector, generate_latest
+from prometheus_client.metrics_core import Metric as Family
+from prometheus_client.registry import Collector, CollectorRegistry
+
+from raftmq.common.auth.callers import ANONYMOUS, CallerKind
+from raftmq.common.auth.rules import Operation, Resource
+from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
+from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
+from raftmq.node.net.listener import MakeContext
+from raftmq.node.net.profile import DEFAULT_PROFILE, ListenerProfile
+from raftmq.server.observe import health, metrics
+from raftmq.server.observe.authentication import by_connection, caller_of, shows_own_certificate
+from raftmq.server.observe.health import HealthReport
+from raftmq.server.observe.http import BODY_BYTES_MAX, HttpServer
+from raftmq.server.observe.metric_collector import collect
+from raftmq.server.observe.metrics import Readings
+from raftmq.server.observe.node_parts import NodeParts
+
+NO_STORE = {"Cache-Control": "no-store"}
+ASK_TO_SIGN_IN = 'Basic realm="raftmq", charset="UTF-8"'
+CONSOLE_IS_OFF = """\
+The console is turned off on this port. By default, only nodes that listen on loopback serve it.
+To turn it on, set 'console: true' in cluster.yml, or RAFTMQ_CFG_CONSOLE=true, and restart the node.
+This port also serves /healthz, /readyz and /metrics.
+"""
+AddRoutes = Callable[[web.UrlDispatcher], None]
+
+
+class Pages:
+    """Serves the metrics and health endpoints of one node."""
+
+    def __init__(
+        self, observed: NodeParts, further: AddRoutes | None = None, profile: ListenerProfile = DEFAULT_PROFILE
+    ) -> None:
+        """Create the pages. `further` adds the routes of other pages."""
+        self._observed = observed
+        self._own = CollectorRegistry(auto_describe=False)
+        ProcessCollector(registry=self._own)
+        GCCollector(registry=self._own)
+        # One thread: scrapes that come faster than they are answered wait for each other, and not for the node's work.
+        self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
+        self._further = further
+        self._profile = profile
+
+    def server(self, tls: MakeContext | None) -> HttpServer:
+        return HttpServer(self._application(), tls, self._profile)
+
+    def _application(self) -> web.Application:
+        application = web.Application(client_max_size=BODY_BYTES_MAX)
+        routes = application.router
+        routes.add_get("/metrics", self._admitted(self._metrics))
+        routes.add_get("/healthz", self._healthz)
+        routes.add_get("/readyz", self._readyz)
+        if self._further is None:
+            routes.add_get("/", _console_is_off)
+        else:
+            self._further(routes)
+        return application
+
+    def close(self) -> None:
+        self._renderer.shutdown(wait=False, cancel_futures=True)
+
+    def _admitted(
+        self, page: Callable[[web.Request], Awaitable[web.Response]]
+    ) -> Callable[[web.Request], Awaitable[web.Response]]:
+        """Wrap `page` so that only authorized clients get it."""
+
+        async def respond(request: web.Request) -> web.Response:
+            error = await self._rejection(request)
+            if error is None:
+                if (caller := by_connection(request)).kind is CallerKind.USER and self._observed.node_core is not None:
+                    # While ACLs are not enforced, this records whom they would deny.
+                    self._observed.node_core.dispatcher.dry_run_acl(DESCRIBE_CLUSTER, caller)
+                return await page(request)
+            text = f"{error.message}\n"
+            if isinstance(error, Unauthenticated):
+                return web.Response(status=401, text=text, headers={"WWW-Authenticate": ASK_TO_SIGN_IN})
+            return web.Response(status=403, text=text)
+
+        return respond
+
+    async def _rejection(self, request: web.Request) -> RaftmqError | None:
+        """Return the error for a client that may not see all pages, or None if it may.
+
+        With ACLs enabled, a client needs ``cluster describe``. An administrator's certificate or the node's own is
+        enough, even while the node starts.
+        """
+        permissions, caller = self._observed.config.cluster.permissions, by_connection(request)
+        if permissions is None:
+            if caller is not ANONYMOUS or not request.secure:
+                return None
+            return PermissionDenied("this page is for those who show a certificate that the cluster accepts")
+        if caller.name in permissions.administrators or shows_own_certificate(request, self._observed):
+            return None
+        node_core = self._observed.node_core
+        try:
+            caller = await caller_of(request, self._observed)
+            assert node_core is not None
+            assert node_core.dispatcher.authorizer is not None, "there are permissions"
+            rights = node_core.dispatcher.authorizer.permissions.rights(caller, Resource.CLUSTER, "")
+        except RaftmqError as error:
+            return error
+        if rights & Operation.DESCRIBE.value:
+            return None
+        if caller.kind is not CallerKind.USER:
+            return Unauthenticated(
+                "this page is for users who may describe the cluster: show a certificate, a password or a token"
+            )
+        return PermissionDenied(f"{caller} may not describe the cluster")
+
+    async def _healthz(self, _request: web.Request) -> web.Response:
+        return _response(health.live(self._observed.state()))
+
+    async def _readyz(self, request: web.Request) -> web.Response:
+        """Report readiness. Unauthorized clients do not get the reasons, which name partitions and nodes."""
+        report = health.ready(self._observed.state())
+        if await self._rejection(request) is None:
+            return _response(report)
+        text = "ok\n" if report.is_well else "not ok: the reasons are for those who may see /metrics\n"
+        return web.Response(status=200 if report.is_well else 503, text=text, headers=NO_STORE)
+
+    async def _metrics(self, _request: web.Request) -> web.Response:
+        readings = collect(self._observed)
+        body = await asyncio.get_running_loop().run_in_executor(self._renderer, self._render, readings)
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4, **NO_STORE})
+
+    def _render(self, readings: Readings) -> bytes:
+        _disk(readings, self._observed.config.data_directory)
+        return generate_latest(_Scrape(readings, self._own))
+
+
+class _Scrape(CollectorRegistry):
+    """One scrape: the node's readings, and what Prometheus's library reports of any process."""
+
+    def __init__(self, readings: Readings, own: Collector) -> None:
+        super().__init__()
+        self._readings = readings
+        self._process = own
+
+    def collect(self) -> Iterator[Family]:
+        yield from self._readings.families()
+        yield from self._process.collect()
+
+
+async def _console_is_off(_request: web.Request) -> web.Response:
+    return web.Response(status=404, text=CONSOLE_IS_OFF, headers=NO_STORE)
+
+
+def _response(report: HealthReport) -> web.Response:
+    return web.Response(status=200 if report.is_well else 503, text=str(report), headers=NO_STORE)
+
+
+def _disk(readings: Readings, directory: Path) -> None:
+    """Read the sizes from the file system. That may take long, and must not run on the event loop."""
+    try:
+        system = os.statvfs(directory)
+    except FileNotFoundError:
+        return  # the node has not created the directory yet
+    readings.put(metrics.STORAGE_FREE, system.f_bavail * system.f_frsize)
+    readings.put(metrics.STORAGE_CAPACITY, system.f_blocks * system.f_frsize)
+    readings.put(metrics.STORAGE_SIZE, _size(directory))
+
+
+def _size(directory: Path) -> int:
+    """Return the bytes of all files below a directory. Files may come and go meanwhile."""
+    total = 0
+    for path in directory.rglob("*"):
+        try:
+            total += path.lstat().st_size
+        except FileNotFoundError:
+            continue
+    return total

@@ -1,0 +1,93 @@
+"""Gives metrics, health checks and the console access to the parts of a node, as these come up."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from raftmq.common.ids import CONTROLLER_GROUP
+from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.config import NodeConfig
+from raftmq.node.assembly import NodeCore
+from raftmq.node.controller.cluster_bootstrap import Formation
+from raftmq.node.interfaces import DiskLevel, StoreIdentity
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.replica.driver import Driver
+from raftmq.node.replica.resource_limits import SpaceWatch
+from raftmq.node.transport.server import PeerServer
+from raftmq.node.transport.transport import GrpcTransport
+from raftmq.server.observe.health import NodeState, ready
+from raftmq.server.observe.monotonic_counters import MonotonicCounters
+
+if TYPE_CHECKING:
+    from raftmq.protocols.amqp.front_end import AmqpFrontEnd
+    from raftmq.protocols.sqs.front_end import SqsFrontEnd
+
+
+@dataclass(slots=True)
+class NodeParts:
+    """The parts of a node, filled in during startup. A part is None until it exists. Use this on the event loop
+    only."""
+
+    config: NodeConfig
+    counts: CallCounts
+    lines_dropped: Callable[[], int] = lambda: 0
+    """Log lines lost so far."""
+    security: Security = PLAIN_TEXT
+    identity: StoreIdentity | None = None
+    formation: Formation | None = None
+    waiting: str = ""
+    node_core: NodeCore | None = None
+    driver: Driver | None = None
+    space: SpaceWatch | None = None
+    transport: GrpcTransport | None = None
+    peers: PeerServer | None = None
+    amqp: AmqpFrontEnd | None = None
+    sqs: SqsFrontEnd | None = None
+    is_serving: bool = False
+    is_stopping: bool = False
+    failure: str = ""
+    counters: MonotonicCounters = field(default_factory=MonotonicCounters)
+
+    @property
+    def busy_s(self) -> float:
+        """How long the present write or sync has taken so far; 0 if there is none."""
+        since = None if self.driver is None else self.driver.stats.busy_since
+        return 0.0 if since is None else time.monotonic() - since
+
+    def state(self) -> NodeState:
+        controller = None if self.node_core is None else self.node_core.controller.controller()
+        return NodeState(
+            disk_open=self.identity is not None,
+            formed=self.formation is not None,
+            waiting=self.waiting,
+            replicas_open=self.node_core is not None,
+            controller=None if controller is None else controller[0],
+            missing="" if self.node_core is None else self.node_core.missing,
+            serving=self.is_serving,
+            removed=self.node_core is not None and self.node_core.is_removed,
+            trouble="" if self.node_core is None else self.node_core.trouble,
+            halted=() if self.node_core is None else tuple(_halted(self.node_core)),
+            stopping=self.is_stopping,
+            failure=self.failure,
+            busy_s=self.busy_s,
+            stalled="" if self.driver is None else self.driver.stats.stalled,
+            disk=DiskLevel.AMPLE if self.space is None else self.space.level,
+        )
+
+    def unready(self) -> list[str]:
+        """Return what keeps this node from serving clients well, as /readyz shows it; empty if nothing does."""
+        return [f"{name}: {details}" for name, well, details in ready(self.state()).findings if not well]
+
+
+def _halted(node_core: NodeCore) -> Iterator[tuple[str, str]]:
+    """Yield the names of halted replicas, and why they are halted."""
+    topics = node_core.controller.image.groups
+    is_given_up = bool(node_core.recovery.trouble)  # then all are halted, and no restart helps
+    for number, group in sorted(node_core.replicas.groups.items()):
+        if group.halted is not None and not is_given_up:
+            topic, partition = topics.get(number, ("", 0))
+            unnamed = "the cluster's metadata" if number == CONTROLLER_GROUP else f"group {number}"
+            yield f"{topic}/{partition}" if topic else unnamed, group.halted

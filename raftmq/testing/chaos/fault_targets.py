@@ -1,0 +1,119 @@
+"""The resources that faults act on: processes, proxies and preloaded libraries, and the current leaders."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from raftmq.client import Client
+from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.application.runner import Application
+from raftmq.testing.chaos.node_faults import Frames
+from raftmq.testing.chaos.observer import Observer
+from raftmq.testing.chaos.plans import Role, Targeted
+from raftmq.testing.chaos.proxies import Proxies
+from raftmq.testing.chaos.roles import CONTROLLER, Leadership, RoleProof, Roles
+from raftmq.testing.chaos.shim import Shim
+from raftmq.testing.chaos.topology import Topology
+from raftmq.testing.chaos.workers import WorkerProcesses
+from raftmq.testing.history.launcher import Processes
+
+TOPIC = "records"
+"""The topic that the workloads use."""
+ROLE_SECONDS = 15.0
+"""How long a fault waits for a node to have the role that it targets."""
+
+
+class NotAsPlanned(Exception):
+    """A fault could not be injected. The run continues but cannot pass."""
+
+
+@dataclass(frozen=True)
+class Capabilities:
+    """What this machine cannot do, which is known before any node starts.
+
+    Each field says why a tool is unavailable, and is empty if the tool is available.
+    """
+
+    why_no_proxies: str = ""
+    why_no_shims: str = ""
+    why_no_disks: str = ""
+    """Why the data directories of nodes cannot be put on small file systems of their own."""
+
+
+@dataclass
+class RunContext:
+    """The cluster and tools of one run.
+
+    ``proxies`` is None without Toxiproxy, and ``shims`` and ``frames`` are empty unless a fault needs them.
+    """
+
+    folder: Path
+    topology: Topology
+    processes: Processes
+    observer: Observer
+    roles: Roles
+    admin: Client
+    """A client that bypasses the proxies."""
+    proxies: Proxies | None
+    shims: Mapping[NodeId, Shim]
+    frames: Mapping[NodeId, Frames]
+    means: Capabilities
+    rng: random.Random
+    python: str
+    worker_processes: WorkerProcesses
+    topic: str = TOPIC
+    """The topic to which the targets ``leader`` and ``follower`` refer by default."""
+    coordinator: str = ""
+    """The internal partition whose leader is the target ``coordinator``."""
+    application: Application | None = None
+    given_up: set[NodeId] = field(default_factory=set)
+    """Nodes that refuse to start because a fault damaged them. They are not expected to recover."""
+
+    @property
+    def nodes(self) -> tuple[NodeId, ...]:
+        return self.topology.nodes
+
+    def data_directory(self, node: int) -> Path:
+        return self.topology.config.node(node).data_directory
+
+    def partition_for(self, plan: Targeted) -> str:
+        """Return the partition to which the role in a fault's target refers."""
+        if plan.role == "controller":
+            return CONTROLLER
+        if plan.role == "coordinator":
+            return self.coordinator
+        return f"{plan.topic or self.topic}/{plan.partition}"
+
+    async def wait_for_role(self, plan: Targeted) -> None:
+        """Wait until a node has the role that a fault targets, for at most ROLE_SECONDS."""
+        deadline = asyncio.get_running_loop().time() + ROLE_SECONDS
+        while plan.role and not _candidates(plan.role, self.roles.now(self.partition_for(plan))):
+            if asyncio.get_running_loop().time() > deadline:
+                return
+            await asyncio.sleep(0.05)
+
+    def choose(self, plan: Targeted) -> tuple[tuple[NodeId, ...], RoleProof | None]:
+        """Resolve a fault's target to nodes and, for a role, its proof. Raises NotAsPlanned if no node has the role."""
+        if isinstance(plan.target, int):
+            return (NodeId(plan.target),), None
+        if plan.role is None:
+            return self.nodes if plan.target == "all" else (self.rng.choice(self.nodes),), None
+        seen = self.roles.now(self.partition_for(plan))
+        candidates = _candidates(plan.role, seen)
+        if not candidates:
+            raise NotAsPlanned(f"no node had the role '{plan.role}' for {seen.partition} within {ROLE_SECONDS:g} s")
+        nodes = [self.rng.choice(candidates)] if plan.role == "follower" else candidates
+        if plan.role == "majority":
+            others = [node for node in self.nodes if node != seen.leader]
+            nodes = sorted([*nodes, *self.rng.sample(others, len(self.nodes) // 2)])
+        return tuple(nodes), RoleProof(role=plan.role, nodes=list(nodes), seen=seen)
+
+
+def _candidates(role: Role, seen: Leadership) -> list[NodeId]:
+    if role == "follower":
+        return seen.followers
+    return [] if seen.leader is None else [seen.leader]

@@ -1,0 +1,124 @@
+"""Faults that kill a process at an exact point of the write path.
+
+The proof is that the layer which killed the process counted the writes up to that point, and that the process is gone.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+
+from raftmq.common.ids import NodeId
+from raftmq.testing.chaos import shim
+from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, Shimmed, until
+from raftmq.testing.chaos.node_faults import Count, Order, Write
+from raftmq.testing.chaos.plans import Die
+
+WRITES_SECONDS = 30.0
+"""The time to wait for the write, which may first need an election, a snapshot or a move."""
+
+
+class _Death(Fault[Die]):
+    @property
+    def title(self) -> str:
+        where = {
+            "before-write": "before a write",
+            "before-sync": "before a sync",
+            "after-sync": "after a sync",
+            "in-write": "half way through a write",
+        }[self.plan.where]
+        return f"kill {self.where} {where}"
+
+    def _choose(self) -> NodeId:
+        (node,) = self.choose()
+        if self.arena.processes.pid(node) is None:
+            raise NotAsPlanned(f"node {node} does not run")
+        if self._is_armed(node):
+            raise NotAsPlanned(f"node {node} is to die somewhere else already")
+        self.targets = (node,)
+        return node
+
+    async def heal(self) -> None:
+        for node in self.targets:
+            self._disarm(node)
+        await self.start_ended()
+
+    @abstractmethod
+    def _is_armed(self, node: NodeId) -> bool:
+        """Return whether another fault has armed a crash on the node that conflicts with this one."""
+
+    @abstractmethod
+    def _disarm(self, node: NodeId) -> None:
+        """Cancel the pending crash of the node."""
+
+
+class DieFault(_Death, Shimmed[Die]):
+    """Kills a node at a write or sync of any kind."""
+
+    @property
+    def _cell(self) -> int:
+        return {"before-sync": shim.DIE_BEFORE_SYNC, "after-sync": shim.DIE_AFTER_SYNC, "in-write": shim.DIE_IN_WRITE}[
+            self.plan.where
+        ]
+
+    async def inject(self) -> None:
+        node = self._choose()
+        cells = self.arena.shims[node]
+        before = cells[shim.DIED]
+        cells[self._cell] = self.plan.count
+        is_gone = await self.has_ended(node)
+        self.confirm_role_at_stop()
+        self.proof.evidence |= {"reached": cells[shim.DIED] - before, "process_gone": is_gone}
+        self.proof.fired = is_gone and cells[shim.DIED] > before
+
+    def _is_armed(self, node: NodeId) -> bool:
+        return self.arena.shims[node][self._cell] != 0
+
+    def _disarm(self, node: NodeId) -> None:
+        self.arena.shims[node][self._cell] = 0
+
+
+class DieAtWriteFault(_Death, Layered[Die]):
+    """Kills a node at a given kind of write. The fault stays armed if the node restarts meanwhile.
+
+    The role of the target is the one that it has when the fault is armed, because some writes happen only after the
+    role is lost: a leader truncates its log when it has been replaced.
+    """
+
+    means = "storage layer in the nodes"
+
+    @property
+    def title(self) -> str:
+        return f"{super().title} ({self.plan.write})"
+
+    @property
+    def _cell(self) -> Order:
+        return Order[f"DIE_{_constant(self.plan.where)}"]
+
+    async def inject(self) -> None:
+        assert self.plan.write is not None
+        node = self._choose()
+        cells = self.arena.frames[node]
+        before = cells[Count.DIED]
+        cells[self._cell] = self.plan.count
+        cells[Order.WRITE] = Write[_constant(self.plan.write)]
+        if not await until(lambda: cells[Count.DIED] != before, WRITES_SECONDS):
+            raise NotAsPlanned(f"node {node} came to no {self.plan.write} in {WRITES_SECONDS:.0f} s")
+        is_gone = await self.has_ended(node)
+        self.proof.evidence |= {
+            "reached": cells[Count.DIED] - before,
+            "group": cells[Count.DIED_GROUP],
+            "process_gone": is_gone,
+            "status": self.arena.processes.exit_status(node),
+        }
+        self.proof.fired = is_gone
+
+    def _is_armed(self, node: NodeId) -> bool:
+        return self.arena.frames[node][Order.WRITE] != 0
+
+    def _disarm(self, node: NodeId) -> None:
+        cells = self.arena.frames[node]
+        cells[Order.WRITE] = cells[self._cell] = 0
+
+
+def _constant(name: str) -> str:
+    return name.upper().replace("-", "_")

@@ -1,0 +1,232 @@
+"""Faults of the preloaded library: failing or slow syncs, writes and reads, and wrong clocks.
+
+Its counters are the proof.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from contextlib import suppress
+from typing import ClassVar, TypeVar
+
+from raftmq.common.ids import NodeId
+from raftmq.errors import RaftmqError
+from raftmq.testing.chaos import shim
+from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
+from raftmq.testing.chaos.faults.base import NotAsPlanned, PlanT, Shimmed, until
+from raftmq.testing.chaos.plans import ClockJump, ClockRate, DiskFull, ReadError, SlowRead, SlowSync, SyncError
+
+
+class SyncErrorFault(Shimmed[SyncError]):
+    """Makes a node's syncs fail, and restarts the node when healed.
+
+    The proof is that a sync failed. It is a violation if the node keeps running after that.
+    """
+
+    words = "fsync EIO on {where}"
+
+    async def inject(self) -> None:
+        (node,) = self.choose()
+        cells = self.arena.shims[node]
+        if self.arena.processes.pid(node) is None:
+            raise NotAsPlanned(f"node {node} does not run")
+        self.targets = (node,)
+        before = cells[shim.FAILED]
+        cells[shim.FAIL_SYNCS] = self.plan.count
+        stopped = await self.has_ended(node)
+        failed = cells[shim.FAILED] - before
+        self.proof.evidence |= {"syncs_failed": failed, "node_stopped": stopped}
+        self.proof.fired = failed > 0
+        if failed and not stopped:
+            self.proof.violation = f"node {node} had a failed sync, and went on"
+
+    async def heal(self) -> None:
+        for node in self.targets:
+            self.arena.shims[node][shim.FAIL_SYNCS] = 0
+        await self.start_ended()
+
+
+AdjustmentT = TypeVar("AdjustmentT", bound=SlowSync | ClockJump | ClockRate)
+
+
+class _Adjustment(Shimmed[AdjustmentT]):
+    """Sets a parameter of the preloaded library during the fault. The proof is that every affected node used it."""
+
+    cell: ClassVar[int]
+    counter: ClassVar[int]
+    """The cell that says how often the value was used."""
+    evidence: ClassVar[str]
+
+    @property
+    @abstractmethod
+    def value(self) -> int: ...
+
+    async def inject(self) -> None:
+        self.targets = self.choose()
+        self._before = {node: self.arena.shims[node][self.counter] for node in self.targets}
+        for node in self.targets:
+            self.arena.shims[node][self.cell] = self.value
+
+    async def heal(self) -> None:
+        used = {}
+        for node in self.targets:
+            self.arena.shims[node][self.cell] = 0
+            used[str(node)] = self.arena.shims[node][self.counter] - self._before[node]
+        self.proof.evidence[self.evidence] = used
+        self.proof.fired = bool(used) and min(used.values()) > 0
+
+
+class SlowSyncFault(_Adjustment[SlowSync]):
+    words = "fsync takes {plan.delay_ms} ms on {where}"
+    cell, counter, evidence = shim.SLOW_SYNC_US, shim.SLOWED, "syncs_slowed"
+
+    @property
+    def value(self) -> int:
+        return self.plan.delay_ms * 1000
+
+
+class ClockJumpFault(_Adjustment[ClockJump]):
+    words = "clock {plan.offset_s:+} s on {where}"
+    cell, counter, evidence = shim.CLOCK_NS, shim.CHANGED, "readings_changed"
+
+    @property
+    def value(self) -> int:
+        return self.plan.offset_s * 1_000_000_000
+
+
+class ClockRateFault(_Adjustment[ClockRate]):
+    words = "clocks at {plan.rate:g} times their rate on {where}"
+    cell, counter, evidence = shim.CLOCK_RATE_PPM, shim.RATED, "readings_at_this_rate"
+
+    @property
+    def value(self) -> int:
+        return round((self.plan.rate - 1) * 1_000_000)
+
+
+class NoSpaceFault(Shimmed[DiskFull]):
+    """Imitates a full disk without root by failing database writes with ENOSPC. The proof is the number of failures."""
+
+    words = "disk full on node {plan.target}"
+
+    @classmethod
+    def available(cls, plan: DiskFull, means: Capabilities) -> str:
+        return means.why_no_disks if plan.leave_bytes else super().available(plan, means)
+
+    async def inject(self) -> None:
+        (node,) = self.targets = self.choose()
+        cells = self.arena.shims[node]
+        before = cells[shim.REFUSED]
+        cells[shim.NO_SPACE] = 1
+        stopped = await self.has_ended(node)
+        self.proof.evidence |= {"writes_refused": cells[shim.REFUSED] - before, "node_stopped": stopped}
+        self.proof.fired = cells[shim.REFUSED] > before
+
+    async def heal(self) -> None:
+        for node in self.targets:
+            self.arena.shims[node][shim.NO_SPACE] = 0
+        await self.start_ended()
+
+
+# -- reads -------------------------------------------------------------------------------------------------------------
+
+# Restart the node so that it has to read from disk, because recent writes are still in memory.
+
+
+READY_SECONDS = 60.0
+STARTS_SECONDS = 15.0
+LEADS_SECONDS = 20.0
+READ_TIMEOUT_MS = 5_000
+
+
+class _ReadFault(Shimmed[PlanT]):
+    async def _restart_process(self, node: NodeId) -> None:
+        """Restart the node with empty caches, and make it the leader of as many partitions as possible."""
+        processes = self.arena.processes
+        await self.kill_targets()
+        await processes.start(node)
+        await processes.wait_ready([node], timeout=READY_SECONDS)
+        self.proof.evidence["partitions_led"] = await _lead(self.arena, node)
+
+    async def heal(self) -> None:
+        for node in self.targets:
+            cells = self.arena.shims[node]
+            cells[shim.FAIL_READS] = cells[shim.SLOW_READ_US] = 0
+        await self.start_ended()
+
+
+class ReadErrorFault(_ReadFault[ReadError]):
+    words = "read EIO on {where}"
+
+    async def inject(self) -> None:
+        (node,) = self.targets = self.choose()
+        cells, processes = self.arena.shims[node], self.arena.processes
+        before = cells[shim.READS_FAILED]
+        if self.plan.when == "start":
+            await self.kill_targets()
+            cells[shim.FAIL_READS] = self.plan.count
+            await processes.start(node)
+            # Wait until the node has hit its errors and still responds, or has exited.
+            await until(
+                lambda: (
+                    processes.pid(node) is None
+                    or (cells[shim.READS_FAILED] >= before + self.plan.count and self.arena.observer.answering[node])
+                ),
+                STARTS_SECONDS,
+            )
+        else:
+            await self._restart_process(node)
+            cells[shim.FAIL_READS] = self.plan.count
+            self.proof.evidence["readers_were_told"] = await _read_all(self.arena)
+        failed = cells[shim.READS_FAILED] - before
+        self.proof.evidence |= {"reads_failed": failed, "node_runs": processes.pid(node) is not None}
+        self.proof.fired = failed > 0
+
+
+class SlowReadFault(_ReadFault[SlowRead]):
+    words = "reads take {plan.delay_ms} ms on {where}"
+
+    async def inject(self) -> None:
+        (node,) = self.targets = self.choose()
+        cells = self.arena.shims[node]
+        await self._restart_process(node)
+        before = cells[shim.READS_SLOWED]
+        cells[shim.SLOW_READ_US] = self.plan.delay_ms * 1000
+        self.proof.evidence["readers_were_told"] = await _read_all(self.arena)
+        self.proof.evidence["reads_slowed"] = cells[shim.READS_SLOWED] - before
+        self.proof.fired = cells[shim.READS_SLOWED] > before
+
+
+async def _lead(arena: RunContext, node: NodeId) -> int:
+    """Transfer the workload's partitions to a node, and return how many it leads, which is at least one."""
+    deadline = asyncio.get_running_loop().time() + LEADS_SECONDS
+    partitions = [partition.partition for partition in (await arena.admin.admin.describe_topic(TOPIC)).partitions]
+    while True:
+        led = [partition for partition in partitions if arena.observer.leader(TOPIC, partition) == node]
+        late = asyncio.get_running_loop().time() > deadline
+        if led and (late or len(led) == len(partitions)):
+            return len(led)
+        if late:
+            raise NotAsPlanned(f"node {node} leads nothing, {LEADS_SECONDS:.0f} s after its start")
+        for partition in partitions:
+            with suppress(RaftmqError):  # not in sync yet, or the leader already
+                await arena.admin.cluster.transfer_leader(TOPIC, partition, node, timeout_ms=2_000)
+        await asyncio.sleep(0.5)
+
+
+async def _read_all(arena: RunContext) -> str:
+    """Read the whole workload topic once. Returns the number of records as text, or the error that ended the read."""
+    try:
+        bounds = await arena.admin.list_offsets(TOPIC, timeout_ms=READ_TIMEOUT_MS)
+        async with arena.admin.consumer(
+            TOPIC,
+            start="earliest",
+            until={b.partition: b.high_watermark for b in bounds},
+            unavailable_timeout_ms=READ_TIMEOUT_MS,
+        ) as consumer:
+            records = 0
+            async for batch in consumer.batches():
+                records += len(batch.records)
+    except RaftmqError as error:
+        return f"{error.reason}: {error.message}"
+    return f"{records} records"

@@ -1,0 +1,319 @@
+"""Injects faults inside a node. ``python -m raftmq.testing.chaos.faulty_node -m raftmq serve ...`` does what
+``python -m raftmq serve ...`` does, with one layer around incoming peer traffic and one around writes. The experiment
+controls the layers through the file that ``node_faults.py`` describes.
+
+The write layer kills the process at a chosen kind of write, at one of three points:
+
+    before-write        before-sync      after-sync
+         |  one batch of writes  |  sync  |  ... peers and clients are answered
+
+A batch holds the pending writes of all partitions of the node, so a crash affects more than one partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import runpy
+import signal
+import sys
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from raftmq.common.ids import BootCount, GroupId, NodeId
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.interfaces import (
+    Channel,
+    Frame,
+    PeerInfo,
+    PutReplica,
+    PutState,
+    Receiver,
+    ReplicaRow,
+    StateKind,
+    Store,
+    TruncateFrom,
+    WriteOp,
+)
+from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.transport.server import ForwardHandler, IdentifyHandler, PeerServer
+from raftmq.testing.chaos.node_faults import VARIABLE, Count, Order, SharedCounters, Write, is_marked
+
+RequestT = TypeVar("RequestT")
+AnswerT = TypeVar("AnswerT")
+REMEMBERED = 2_000
+"""The number of frames kept for replay, which is about ten seconds of a busy node's traffic."""
+LATE_S = (0.002, 0.08)
+"""The range of the delay of a reordered or duplicated frame."""
+LOOK_S = 0.02
+"""The interval at which held frames are checked."""
+
+
+class FaultyReceiver:
+    """Wraps a node's frame receiver, and duplicates, delays, replays or drops frames as the experiment commands."""
+
+    def __init__(self, receiver: Receiver, cells: SharedCounters, rng: random.Random) -> None:
+        self._receiver = receiver
+        self._cells = cells
+        self._rng = rng
+        self._held: deque[tuple[PeerInfo, Frame]] = deque()
+        self._past: deque[tuple[PeerInfo, Frame]] = deque(maxlen=REMEMBERED)
+        self._boots: dict[NodeId, BootCount] = {}
+
+    def on_peer_up(self, node: NodeId, channel: Channel) -> None:
+        self._receiver.on_peer_up(node, channel)
+
+    def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
+        self._receiver.on_peer_lost(node, boot)
+
+    def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
+        cells = self._cells
+        self._count(Count.ARRIVED)
+        self._boots[peer.node] = peer.boot
+        if is_marked(cells, Order.DROP_FROM, peer.node):
+            self._count(Count.DROPPED)
+        elif is_marked(cells, Order.HOLD_FROM, peer.node) or any(held.node == peer.node for held, _ in self._held):
+            self._hold(peer, frame)
+        elif is_marked(cells, Order.DELAY_FROM, peer.node):
+            self._count(Count.DELAYED)
+            self._later(cells[Order.DELAY_MS] / 1000, peer, frame)
+        elif self._drawn(Order.REORDER):
+            self._count(Count.REORDERED)
+            messages = list(frame.messages)
+            self._rng.shuffle(messages)
+            self._later(self._rng.uniform(*LATE_S), peer, replace(frame, messages=tuple(messages)))
+        else:
+            self._receiver.on_frame(peer, frame)
+            self._again(peer, frame)
+
+    def _again(self, peer: PeerInfo, frame: Frame) -> None:
+        """Duplicate a frame that was delivered normally, and sometimes replay an old one."""
+        if self._drawn(Order.DUPLICATE):
+            self._count(Count.DUPLICATED)
+            self._later(self._rng.choice((0.0, self._rng.uniform(*LATE_S))), peer, frame)
+        if self._past and self._drawn(Order.REPLAY):
+            old_peer, old = self._past[self._rng.randrange(len(self._past))]
+            # Another boot's stream would have been refused.
+            if self._boots[old_peer.node] == old_peer.boot:
+                self._count(Count.REPLAYED)
+                self._later(0.0, old_peer, old)
+        self._past.append((peer, frame))
+
+    def _drawn(self, order: Order) -> bool:
+        share = self._cells[order]
+        return share > 0 and self._rng.randrange(1000) < share
+
+    def _later(self, seconds: float, peer: PeerInfo, frame: Frame) -> None:
+        asyncio.get_running_loop().call_later(seconds, self._receiver.on_frame, peer, frame)
+
+    def _hold(self, peer: PeerInfo, frame: Frame) -> None:
+        self._count(Count.HELD)
+        self._held.append((peer, frame))
+        if len(self._held) == 1:
+            asyncio.get_running_loop().call_later(LOOK_S, self._release)
+
+    def _release(self) -> None:
+        """Deliver, in order, the frames that no longer have to be held."""
+        waiting, self._held = self._held, deque()
+        for peer, frame in waiting:
+            if is_marked(self._cells, Order.HOLD_FROM, peer.node):
+                self._held.append((peer, frame))
+            else:
+                self._receiver.on_frame(peer, frame)
+        if self._held:
+            asyncio.get_running_loop().call_later(LOOK_S, self._release)
+
+    def answers(
+        self, answer: Callable[[RequestT], Awaitable[AnswerT]], caller: Callable[[RequestT], int]
+    ) -> Callable[[RequestT], Awaitable[AnswerT]]:
+        """Wrap the handler of a peer call, so that the call is delayed or hangs while the link to its caller is slow or
+        cut.
+        """
+
+        async def disturbed(request: RequestT) -> AnswerT:
+            node = caller(request)
+            await self._heard(node)
+            response = await answer(request)
+            await self._may_answer(node)
+            return response
+
+        return disturbed
+
+    async def parts(
+        self, node: int, parts: AsyncGenerator[peer_pb2.SnapshotPart, None]
+    ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
+        """Wrap the parts of a snapshot that `node` fetches, so that cutting the link stops the transfer midway."""
+        await self._heard(node)
+        async with aclosing(parts):
+            async for part in parts:
+                await self._may_answer(node)
+                yield part
+
+    async def _heard(self, node: int) -> None:
+        """Wait until a call from `node` may be delivered, which may be never."""
+        cells = self._cells
+        if is_marked(cells, Order.DROP_FROM, node) or is_marked(cells, Order.HOLD_FROM, node):
+            await self._for_ever()
+        if is_marked(cells, Order.DELAY_FROM, node):
+            await asyncio.sleep(2 * cells[Order.DELAY_MS] / 1000)
+
+    async def _may_answer(self, node: int) -> None:
+        """Wait until a response may be sent to `node`, which may be never."""
+        if is_marked(self._cells, Order.MUTE_TO, node):
+            await self._for_ever()
+
+    async def _for_ever(self) -> None:
+        """Block until the caller gives up and cancels the call."""
+        self._count(Count.CALLS)
+        await asyncio.Event().wait()
+
+    def _count(self, count: Count) -> None:
+        self._cells[count] += 1
+
+
+def install(cells: SharedCounters, rng: random.Random) -> None:
+    """Put the layer around the receiver of every peer listener that is made from now on."""
+    original: Callable[..., None] = PeerServer.__init__
+    fetch = PeerServer._fetch_snapshot
+    layers: WeakKeyDictionary[PeerServer, FaultyReceiver] = WeakKeyDictionary()
+
+    def around(
+        server: PeerServer,
+        address: str,
+        identity: PeerInfo,
+        cluster_id: str,
+        receiver: Receiver,
+        forward_handler: ForwardHandler,
+        identify_handler: IdentifyHandler,
+        *rest: Any,
+        **options: Any,
+    ) -> None:
+        layer = layers[server] = FaultyReceiver(receiver, cells, rng)
+        forward = layer.answers(forward_handler, lambda request: request.from_node)
+        identify = layer.answers(identify_handler, lambda request: getattr(request, "from").node)  # a keyword in Python
+        original(server, address, identity, cluster_id, layer, forward, identify, *rest, **options)
+
+    async def around_fetch(
+        server: PeerServer, request: peer_pb2.FetchSnapshotRequest, call: Any
+    ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
+        # The snapshot handler does not know which node is fetching, so the call itself is wrapped.
+        async with aclosing(layers[server].parts(request.from_node, fetch(server, request, call))) as parts:
+            async for part in parts:
+                yield part
+
+    PeerServer.__init__ = around  # type: ignore[method-assign, assignment]
+    PeerServer._fetch_snapshot = around_fetch  # type: ignore[method-assign, assignment]
+
+
+# -- writes ------------------------------------------------------------------------------------------------------------
+
+
+def group_of(write: Write, ops: Iterable[WriteOp], before: Iterable[ReplicaRow]) -> GroupId | None:
+    """Return the first group for which `ops` contain such a write, or None. `before` holds the previous replica
+    rows."""
+    rows = {row.group: row for row in before}
+    groups = {row.generation: row.group for row in rows.values()}
+    for op in ops:
+        match op:
+            case PutReplica(row):
+                if row.group in rows and _brings(write, rows[row.group], row):
+                    return row.group
+                rows[row.group] = row
+            # Derived state of any other generation is that of a snapshot, which is not in use yet.
+            case PutState(generation, StateKind.APPLIED) if write is Write.APPLIED_STATE and generation in groups:
+                return groups[generation]
+            case TruncateFrom(generation) if write is Write.LOG_TRUNCATION:
+                return groups[generation]
+    return None
+
+
+def _brings(write: Write, old: ReplicaRow, new: ReplicaRow) -> bool:
+    if old.generation != new.generation:
+        return write is Write.SNAPSHOT_INSTALL and new.generation == old.installing
+    match write:
+        case Write.HARD_STATE:
+            return new.hard_state != old.hard_state
+        case Write.MEMBERSHIP_CHANGE:
+            return not set(new.memberships) <= set(old.memberships)
+        case _:
+            return False
+
+
+def die() -> None:
+    """Kill this process immediately, without flushing, closing or logging anything."""
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+class CrashInjector:
+    """Wraps the writes and syncs of one store on its storage thread, and kills the process at the chosen point."""
+
+    def __init__(self, cells: SharedCounters, die: Callable[[], None] = die) -> None:
+        self._cells = cells
+        self._die = die
+        self._unsynced: GroupId | None = None
+        """The group whose write was chosen, if the process is to die after the next sync."""
+
+    def write(self, store: Store, ops: Sequence[WriteOp], write: Callable[[], None]) -> None:
+        wanted = self._cells[Order.WRITE]
+        group = group_of(Write(wanted), ops, store.replicas()) if wanted else None
+        if group is None:
+            write()
+            return
+        if self._is_due(Order.DIE_BEFORE_WRITE):
+            self._end(group)
+        write()
+        if self._is_due(Order.DIE_BEFORE_SYNC):
+            self._end(group)
+        if self._is_due(Order.DIE_AFTER_SYNC):
+            self._unsynced = group
+
+    def sync(self, sync: Callable[[], None]) -> None:
+        sync()
+        if self._unsynced is not None:
+            self._end(self._unsynced)
+
+    def _is_due(self, order: Order) -> bool:
+        """Count a write towards `order`, and return whether the crash is due."""
+        left = self._cells[order]
+        if left > 0:
+            self._cells[order] = left - 1
+        return left == 1
+
+    def _end(self, group: GroupId) -> None:
+        self._cells[Count.DIED_GROUP] = group
+        self._cells[Count.DIED] += 1
+        self._die()
+
+
+def install_writes(cells: SharedCounters) -> None:
+    """Put the layer around the store that this process opens."""
+    layer, write, sync = CrashInjector(cells), RocksStore.write, RocksStore.sync
+
+    def around_write(store: RocksStore, ops: Sequence[WriteOp]) -> None:
+        layer.write(store, ops, lambda: write(store, ops))
+
+    def around_sync(store: RocksStore) -> None:
+        layer.sync(lambda: sync(store))
+
+    RocksStore.write = around_write  # type: ignore[method-assign, assignment]
+    RocksStore.sync = around_sync  # type: ignore[method-assign, assignment]
+
+
+def main() -> None:
+    cells = SharedCounters(Path(os.environ[VARIABLE]), create=False)
+    install(cells, random.Random())
+    install_writes(cells)
+    _, option, module, *arguments = sys.argv
+    assert option == "-m", "started by raftmq.testing.chaos.node_faults only"
+    sys.argv = [module, *arguments]
+    runpy.run_module(module, run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    main()

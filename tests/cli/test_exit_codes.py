@@ -1,0 +1,86 @@
+"""Every error of the tree has words and an exit code."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.cli import exit_codes
+from raftmq.cli.exit_codes import CommandError, ExitCode
+from raftmq.config import ConfigError
+from raftmq.errors import (
+    AlreadyExists,
+    DataLoss,
+    DeadlineExceeded,
+    InternalError,
+    InvalidArgument,
+    LeadershipLost,
+    NoLeader,
+    NotEnoughReplicas,
+    Outcome,
+    Overloaded,
+    QueueFull,
+    RaftmqError,
+    StorageFull,
+    UnknownTopic,
+)
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (NoLeader("x"), ExitCode.UNAVAILABLE),
+        (NotEnoughReplicas("x"), ExitCode.UNAVAILABLE),
+        (DeadlineExceeded("x"), ExitCode.UNAVAILABLE),
+        (Overloaded("x"), ExitCode.UNAVAILABLE),
+        (StorageFull("x"), ExitCode.UNAVAILABLE),
+        (QueueFull("x"), ExitCode.UNAVAILABLE),
+        (UnknownTopic("x"), ExitCode.REFUSED),
+        (AlreadyExists("x"), ExitCode.REFUSED),
+        (InvalidArgument("x"), ExitCode.REFUSED),
+        (DataLoss("x"), ExitCode.FAILED),
+        (InternalError("x"), ExitCode.FAILED),
+        (ConfigError("cluster.yml", ["x"]), ExitCode.USAGE),
+        (CommandError("x", code=ExitCode.USAGE), ExitCode.USAGE),
+        (ValueError("x"), ExitCode.FAILED),
+    ],
+)
+def test_an_error_has_its_exit_code(error: Exception, code: ExitCode) -> None:
+    assert exit_codes.explain(error).code is code
+
+
+def test_a_wrong_argument_is_named_once() -> None:
+    nameless = InvalidArgument("is neither this nor that", field="settings.fair_by")
+    named = InvalidArgument("attempts_max is 0", field="settings.attempts_max")
+    assert exit_codes.explain(nameless).message == "INVALID_ARGUMENT: settings.fair_by: is neither this nor that"
+    assert exit_codes.explain(named).message == "INVALID_ARGUMENT: attempts_max is 0"
+
+
+def test_the_outcome_is_told_unless_nothing_happened() -> None:
+    assert exit_codes.explain(NoLeader("none")).message == "NO_LEADER: none"
+    assert (
+        exit_codes.explain(LeadershipLost("gone")).message == "LEADERSHIP_LOST: gone (the request may have succeeded)"
+    )
+    applied = DeadlineExceeded("late", outcome=Outcome.APPLIED)
+    assert exit_codes.explain(applied).message == "DEADLINE_EXCEEDED: late (it has happened)"
+
+
+def test_when_the_time_is_over_the_hint_fits_what_was_waited_out() -> None:
+    late = DeadlineExceeded("late", metadata={"last_reason": QueueFull.reason})
+    assert (
+        exit_codes.explain(late).hint
+        == exit_codes.explain(QueueFull("x")).hint
+        != exit_codes.explain(DeadlineExceeded("x")).hint
+    )
+
+
+def test_what_nobody_foresaw_is_called_a_bug() -> None:
+    told = exit_codes.explain(ZeroDivisionError("division by zero"))
+    assert told.message == "ZeroDivisionError: division by zero"
+    assert "RAFTMQ_DEBUG=1" in told.hint
+
+
+@pytest.mark.parametrize("cls", [cls for _, cls in sorted(RaftmqError.by_reason.items())])
+def test_every_error_of_the_tree_is_explained(cls: type[RaftmqError]) -> None:
+    told = exit_codes.explain(cls("x"))
+    assert told.message.startswith(f"{cls.reason}: x")
+    assert told.code in (ExitCode.FAILED, ExitCode.UNAVAILABLE, ExitCode.REFUSED)

@@ -1,0 +1,144 @@
+"""Access keys: their secrets, the file of seeds, and who is known by them."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from raftmq.common.auth.access_keys import READ_EVERY_S, Seeds, UnknownKey, new_key_id, new_seed, secret_of, seeds_in
+from raftmq.common.auth.authentication import Authenticator
+from raftmq.common.auth.scram import make_verifiers
+from raftmq.core.metadata import events, features
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.users import (
+    KEYS_OF_USER_MAX,
+    AccessKeyMade,
+    UserEvent,
+    delete_user,
+    make_key,
+    set_user,
+    withdraw_key,
+)
+from raftmq.errors import InvalidArgument, NotFound, Overloaded, PreconditionFailed, Unauthenticated, Unavailable
+
+HERE, THERE = "10.0.0.1", "10.0.0.2"
+
+
+class Keyed:
+    """A node with a file of seeds, and the metadata that it knows."""
+
+    def __init__(self, directory: Path) -> None:
+        self.file = directory / "access.seed"
+        self.now = 0.0
+        self.write(new_seed())
+        self.image = MetadataImage()
+        self.log: list[UserEvent] = []
+        self.failures: list[tuple[str, str]] = []
+        self.node = Authenticator(lambda: self.image.users, "cluster", seeds=Seeds(self.file, lambda: self.now))
+        self.node.note_failure = lambda *failure: self.failures.append(failure)
+
+    def write(self, text: bytes) -> None:
+        self.file.write_bytes(text)
+        self.file.chmod(0o600)
+        self.now += READ_EVERY_S
+
+    def apply(self, *happened: UserEvent) -> None:
+        self.log += happened
+        for event in happened:
+            self.image = self.image.replay(event)
+
+    async def add(self, user: str = "billing") -> tuple[str, str]:
+        name, seed = await self.node.seeds.for_new_keys()
+        key = AccessKeyMade(new_key_id(), user, name, 1)
+        self.apply(*make_key(self.image, key))
+        return key.key_id, secret_of(seed, key.key_id, user)
+
+    async def user(self, key_id: str, secret: str, address: str = HERE) -> str:
+        return (await self.node.by_access_key(key_id, address, secret.__eq__)).name
+
+
+@pytest.fixture
+def keyed(tmp_path: Path) -> Keyed:
+    return Keyed(tmp_path)
+
+
+def test_secrets_stay_what_they_are_from_release_to_release() -> None:
+    ((name, seed),) = seeds_in(b"# a remark\r\n" + b"0f" * 32 + b" \r\ntoo short\n").items()
+    assert (name, secret_of(seed, "RMQK1", "billing")) == (
+        "908ed5d837a09d80",
+        "UPYKPIYTKUKBPJRTZB5HE22MESBUE7GHDPBPKNPL",
+    )
+
+
+async def test_each_key_of_a_user_counts_until_it_is_withdrawn(keyed: Keyed) -> None:
+    old, new = await keyed.add(), await keyed.add()
+    assert re.fullmatch(r"[A-Z2-7]{20} [A-Z2-7]{40}", " ".join(old))
+    assert (await keyed.user(*old), await keyed.user(*new)) == ("billing", "billing")
+    with pytest.raises(Unauthenticated, match="signature"):
+        await keyed.user(old[0], new[1])
+    keyed.apply(*withdraw_key(keyed.image, old[0]))
+    with pytest.raises(UnknownKey):
+        await keyed.user(*old)
+    with pytest.raises(NotFound):
+        withdraw_key(keyed.image, old[0])
+    assert await keyed.user(*new) == "billing"
+    assert keyed.failures == [("billing", HERE), ("", HERE)]
+
+
+async def test_keys_outlast_a_password_and_end_with_their_user(keyed: Keyed) -> None:
+    key, other = await keyed.add(), await keyed.add("shop")
+    assert keyed.image.users.names() == ["billing", "shop"]
+    keyed.apply(*set_user(keyed.image, "billing", make_verifiers("password"), b"secret"))
+    assert await keyed.user(*key) == "billing"
+    keyed.apply(*delete_user(keyed.image, "billing"))
+    keyed.apply(*set_user(keyed.image, "billing", make_verifiers("password"), b"secret"))
+    with pytest.raises(UnknownKey):
+        await keyed.user(*key)
+    assert await keyed.user(*other) == "shop"
+    keyed.apply(*delete_user(keyed.image, "shop"))  # who never had a password
+    assert not keyed.image.users.keys
+
+
+async def test_the_metadata_is_of_no_use_without_the_seed(keyed: Keyed) -> None:
+    key = await keyed.add()
+    stored, (seed,) = events.encode(keyed.log), seeds_in(keyed.file.read_bytes()).values()
+    assert not any(secret in stored for secret in (key[1].encode(), seed, seed.hex().encode()))
+    assert features.needed_for(keyed.log[0]) == features.needed_for(*withdraw_key(keyed.image, key[0])) == 12
+    keyed.write(new_seed())
+    with pytest.raises(Unavailable, match="lacks the seed"):
+        await keyed.user(*key)
+
+
+async def test_the_seed_is_replaced_while_keys_of_both_count(keyed: Keyed) -> None:
+    old, first, second = await keyed.add(), keyed.file.read_bytes(), new_seed()
+    keyed.write(second + first)
+    new = await keyed.add()
+    assert (await keyed.user(*old), await keyed.user(*new)) == ("billing", "billing")
+    keyed.write(second)
+    assert await keyed.user(*new) == "billing"
+    with pytest.raises(Unavailable):
+        await keyed.user(*old)
+
+
+async def test_no_key_is_made_without_a_seed_or_beyond_the_limit(keyed: Keyed) -> None:
+    with pytest.raises(InvalidArgument):
+        await keyed.add("*")
+    for _ in range(KEYS_OF_USER_MAX):
+        await keyed.add()
+    with pytest.raises(PreconditionFailed, match="withdraw one"):
+        await keyed.add()
+    keyed.file.unlink()
+    with pytest.raises(PreconditionFailed, match="raftmq certs create"):
+        await keyed.add("shop")
+
+
+async def test_wrong_signatures_are_slowed_down_and_lock_no_other_key_or_address_out(keyed: Keyed) -> None:
+    key, neighbour = await keyed.add(), await keyed.add()
+    for _ in range(10):
+        with pytest.raises(Unauthenticated):
+            await keyed.user(key[0], "a guess")
+    with pytest.raises(Overloaded):
+        await keyed.user(*key)
+    assert (await keyed.user(*neighbour), await keyed.user(*key, THERE)) == ("billing", "billing")

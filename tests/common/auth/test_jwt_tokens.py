@@ -1,0 +1,208 @@
+"""Tokens that are made here, with keys in files and behind an https server of the test's own."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import time
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+
+from raftmq.common.auth.jwt_tokens import RETRY_S, Issuer, TokenVerifier, read_keys
+from raftmq.common.tls.authority import Authority, Use
+from raftmq.errors import Unauthenticated, Unavailable
+
+ISSUER, AUDIENCE = "https://issuer.test/", "raftmq"
+EC = ec.generate_private_key(ec.SECP256R1())
+ED = ed25519.Ed25519PrivateKey.generate()
+
+
+def pem(key: Any) -> bytes:
+    found: bytes = key.public_key().public_bytes(
+        serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    return found
+
+
+def key_set(**keys: Any) -> bytes:
+    make = {
+        ec.EllipticCurvePrivateKey: jwt.algorithms.ECAlgorithm,
+        ed25519.Ed25519PrivateKey: jwt.algorithms.OKPAlgorithm,
+    }
+    of = {name: next(cls for kind, cls in make.items() if isinstance(key, kind)) for name, key in keys.items()}
+    return json.dumps(
+        {"keys": [{**of[name].to_jwk(key.public_key(), as_dict=True), "kid": name} for name, key in keys.items()]}
+    ).encode()
+
+
+def token(key: Any = EC, algorithm: str = "ES256", kid: str | None = None, **changes: Any) -> str:
+    claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "billing", "exp": int(time.time()) + 60} | changes
+    headers = None if kid is None else {"kid": kid}
+    present = {name: value for name, value in claims.items() if value is not None}
+    return jwt.encode(present, key, algorithm=algorithm, headers=headers)
+
+
+@pytest.fixture
+def verifier(tmp_path: Path) -> TokenVerifier:
+    (tmp_path / "keys.pem").write_bytes(pem(EC) + pem(ED))
+    return TokenVerifier([Issuer(ISSUER, AUDIENCE, tmp_path / "keys.pem")])
+
+
+async def test_a_token_names_its_user(verifier: TokenVerifier) -> None:
+    expires = int(time.time()) + 90
+    assert (await verifier.verify(token(exp=expires))).expires_s == expires
+    assert (await verifier.verify(token(ED, "EdDSA", aud=["other", AUDIENCE]))).name == "billing"
+
+
+async def test_an_issuer_whose_clock_is_ahead(verifier: TokenVerifier) -> None:
+    """RFC 7519 lets a token wait for `nbf` alone, and clocks differ."""
+    ahead = int(time.time()) + 30
+    assert (await verifier.verify(token(iat=ahead, nbf=ahead))).name == "billing"
+    assert (await verifier.verify(token(iat=ahead + 3_600))).name == "billing"
+
+
+@pytest.mark.parametrize("named", [None, "EdDSA", "Ed25519"])
+@pytest.mark.parametrize("algorithm", ["EdDSA", "Ed25519"])
+async def test_ed25519_by_its_old_and_its_new_name(algorithm: str, named: str | None, tmp_path: Path) -> None:
+    keys = json.loads(key_set(a=ED))
+    keys["keys"][0].pop("alg", None)
+    if named is not None:
+        keys["keys"][0]["alg"] = named
+    (tmp_path / "keys").write_text(json.dumps(keys))
+    verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, tmp_path / "keys")])
+    head, content, _ = token(ED, "EdDSA", kid="a").split(".")
+    head = _text({**json.loads(_bytes(head)), "alg": algorithm})
+    signature = urlsafe_b64encode(ED.sign(f"{head}.{content}".encode())).decode().rstrip("=")
+    assert (await verifier.verify(f"{head}.{content}.{signature}")).name == "billing"
+
+
+def _bytes(part: str) -> bytes:
+    return urlsafe_b64decode(part + "=" * (-len(part) % 4))
+
+
+def _text(part: object) -> str:
+    return urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=")
+
+
+@pytest.mark.parametrize(
+    "changes, reason",
+    [
+        ({"exp": 1_000_000_000}, "expired"),
+        ({"exp": None}, '"exp"'),
+        ({"sub": None}, '"sub"'),
+        ({"sub": ""}, "not a valid user name"),
+        ({"aud": "other"}, "another audience"),
+        ({"aud": None}, '"aud"'),
+        ({"iss": "https://other.test/"}, "issuer"),
+        ({"iss": None}, "issuer"),
+        ({"nbf": 4_000_000_000}, "not yet valid"),
+        ({"key": ec.generate_private_key(ec.SECP256R1())}, "not signed"),
+        ({"key": pem(EC).hex(), "algorithm": "HS256"}, "not signed"),
+        ({"key": None, "algorithm": "none"}, "not signed"),
+    ],
+)
+async def test_a_token_that_does_not_count(verifier: TokenVerifier, changes: dict[str, Any], reason: str) -> None:
+    with pytest.raises(Unauthenticated, match=reason):
+        await verifier.verify(token(**changes))
+
+
+@pytest.mark.parametrize("text", ["", "x", "a.b.c", "é", "x" * 10_000, ".".join(["W1tb" * 1000] * 3)])
+async def test_what_is_no_token(verifier: TokenVerifier, text: str) -> None:
+    with pytest.raises(Unauthenticated):
+        await verifier.verify(text)
+
+
+def test_keys_that_nobody_should_trust(tmp_path: Path) -> None:
+    weak = rsa.generate_private_key(65537, 1024)
+    private = EC.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    secret = b'{"keys": [{"kty": "oct", "k": "c2VjcmV0"}, 7, {"kty": "EC"}]}'
+    file = tmp_path / "keys"
+    for data in (pem(weak), private, secret, b"[]", b'{"keys": 1}', b"", b"\xff"):
+        file.write_bytes(data)
+        with pytest.raises(ValueError):
+            read_keys(file)
+
+
+async def test_the_last_good_keys_stay_and_new_ones_are_found(tmp_path: Path) -> None:
+    now, file = [0.0], tmp_path / "keys.json"
+    verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, file)], lambda: now[0])
+    with pytest.raises(Unavailable, match=r"keys\.json"):
+        await verifier.verify(token(kid="a"))
+    file.write_bytes(key_set(a=EC))
+    now[0] += RETRY_S
+    assert (await verifier.verify(token(kid="a"))).name == "billing"
+    file.unlink()
+    now[0] += 10_000
+    assert (await verifier.verify(token(kid="a"))).name == "billing"
+    file.write_bytes(key_set(a=EC, b=ED))
+    now[0] += RETRY_S
+    assert (await verifier.verify(token(ED, "EdDSA", kid="b"))).name == "billing"
+    with pytest.raises(Unauthenticated, match="not signed"):  # that key's id with another's signature
+        await verifier.verify(token(EC, kid="b"))
+
+
+class _Pages(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.server.asked.append(self.path)  # type: ignore[attr-defined]
+        if self.path == "/moved":
+            self.send_response(302)
+            self.send_header("Location", "/keys")
+            self.end_headers()
+            return
+        if self.path == "/closed":
+            self.send_error(403)
+            return
+        body = key_set(a=EC)
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture
+def issuer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HTTPServer]:
+    """An issuer on this machine, whose certificate this process trusts."""
+    authority = Authority.create("issuer")
+    pair = authority.issue("localhost", ["localhost"], Use.NODE)
+    (tmp_path / "ca.pem").write_bytes(authority.certificate)
+    (tmp_path / "pair.pem").write_bytes(pair.key + pair.certificate)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+    monkeypatch.setenv("no_proxy", "*")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "pair.pem")
+    server = HTTPServer(("127.0.0.1", 0), _Pages)
+    server.asked = []  # type: ignore[attr-defined]
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    serving = Thread(target=server.serve_forever, args=(0.01,))
+    serving.start()
+    yield server
+    server.shutdown()
+    serving.join()
+    server.server_close()
+
+
+async def test_keys_behind_an_address(issuer: HTTPServer) -> None:
+    address = f"https://localhost:{issuer.server_port}"
+    verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, f"{address}/keys")])
+    assert (await verifier.verify(token(kid="a"))).name == "billing"
+    with pytest.raises(OSError, match="302"):
+        read_keys(f"{address}/moved")
+    with pytest.raises(OSError, match="no credentials"):
+        read_keys(f"{address}/closed")
+    with pytest.raises(ValueError, match="https"):
+        read_keys(f"http://localhost:{issuer.server_port}/keys")
+    assert issuer.asked == ["/keys", "/moved", "/closed"]  # type: ignore[attr-defined]

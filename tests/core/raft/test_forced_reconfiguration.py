@@ -1,0 +1,112 @@
+"""Going on without a majority: nothing that is left and was committed is lost, and one history goes on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+
+from raftmq.common.ids import Term
+from raftmq.core.raft.errors import MembershipRefused
+from raftmq.core.raft.forced_reconfiguration import ERA, era, next_era
+from raftmq.core.raft.types import Role
+
+from .harness import ELECTION, Cluster, members, replica
+
+LOST = (3, 4, 5)
+
+
+def two_of_five() -> Cluster:
+    """1 has all that was committed, and one entry more; 2 lacks the end, and holds what was never committed instead."""
+    cluster = Cluster(5)
+    cluster.elect(2)
+    cluster.exchange()
+    cluster.propose("never committed", 2)
+    cluster.drop()
+    cluster.elect_by(1, *LOST)
+    cluster.exchange(cut=[2])
+    cluster.propose("committed", 1)
+    cluster.exchange(cut=[2])
+    cluster.propose("at 1 alone", 1)
+    cluster.drop()
+    return cluster
+
+
+def stand_back(cluster: Cluster, left: Iterable[int], best: int) -> Term:
+    term = next_era(Term(max(cluster[one].term for one in left)), replica(best))
+    for one in left:
+        cluster[one].stand_back(term, cluster.now)
+    cluster.settle()
+    cluster.drop()
+    return term
+
+
+def test_the_most_complete_replica_leads_and_the_other_one_takes_over_what_it_has() -> None:
+    cluster = two_of_five()
+    held = cluster.log(1)
+    term = stand_back(cluster, (1, 2), best=1)
+    cluster[1].lead_alone(term, frozenset({replica(1), replica(2)}), cluster.now)
+    cluster.settle()
+    assert cluster[1].role is Role.LEADER
+    assert cluster[1].commit_index == len(held) + 2, "its own disk is a majority, and all that it has is committed"
+    assert cluster.log(1)[: len(held)] == held
+    cluster.run(2 * ELECTION, cut=LOST)
+    assert cluster.log(2) == cluster.log(1)
+    assert cluster[2].membership == members(1, learners=[2])
+    assert not cluster[2].suspect
+    cluster[1].change_membership(members(1, 2))
+    cluster.settle()
+    cluster.exchange(cut=LOST)
+    assert cluster[1].commit_index == cluster[1].last_index
+
+
+def test_it_goes_on_after_a_restart_with_the_same_configuration() -> None:
+    cluster = two_of_five()
+    term = stand_back(cluster, (1, 2), best=1)
+    cluster[1].lead_alone(term, frozenset({replica(2)}), cluster.now)
+    cluster.settle()
+    cluster.hosts[1].crash(cluster.now)
+    cluster.run(3 * ELECTION, cut=[2, *LOST])
+    assert cluster[1].role is Role.LEADER
+    assert cluster[1].term == term + 1
+
+
+@pytest.mark.parametrize("has_led", [False, True])
+def test_lost_replicas_that_come_back_get_no_vote_from_those_that_were_left(has_led: bool) -> None:
+    """4 and 5 stay lost, so 3 needs both others; whether they have heard of the new leader or not."""
+    cluster = two_of_five()
+    term = stand_back(cluster, (1, 2), best=1)
+    if has_led:
+        cluster[1].lead_alone(term, frozenset({replica(2)}), cluster.now)
+        cluster.settle()
+        cluster.run(ELECTION, cut=LOST)
+    cluster.run(10 * ELECTION, cut=[4, 5] if not has_led else [1, 4, 5])
+    assert cluster[3].role is not Role.LEADER
+    assert cluster[2].status().vote != replica(3)
+
+
+def test_a_replica_leads_alone_once_and_only_where_it_stood_back() -> None:
+    cluster = two_of_five()
+    with pytest.raises(MembershipRefused):
+        cluster[1].lead_alone(cluster[1].term, frozenset(), cluster.now)
+    term = stand_back(cluster, (1, 2), best=1)
+    with pytest.raises(MembershipRefused):
+        cluster[1].stand_back(term, cluster.now)
+    with pytest.raises(MembershipRefused):
+        cluster[1].lead_alone(Term(term + 1), frozenset(), cluster.now)
+    cluster[1].lead_alone(term, frozenset({replica(2)}), cluster.now)
+    cluster.settle()
+    cluster.exchange(cut=LOST)
+    with pytest.raises(MembershipRefused):
+        cluster[2].lead_alone(term, frozenset(), cluster.now)
+    with pytest.raises(MembershipRefused):
+        cluster[1].lead_alone(term, frozenset(), cluster.now)
+
+
+def test_no_two_nodes_are_given_the_same_term() -> None:
+    newest = Term(7)
+    terms = {next_era(newest, replica(number)) for number in range(1, 100)}
+    assert len(terms) == 99
+    assert {era(term) for term in terms} == {1}
+    assert era(next_era(max(terms), replica(1))) == 2
+    assert min(terms) > newest + ERA // 2

@@ -1,0 +1,73 @@
+"""Records read field by field are those read one by one, whatever a producer has written."""
+
+from itertools import islice
+from typing import Any
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from raftmq.core.records.batch import decode_records, seal_batch
+from raftmq.core.records.column_decoder import decode_columns, first_without_key
+from raftmq.core.records.protobuf_wire import varint
+from raftmq.errors import CorruptBatch
+from raftmq.v1 import types_pb2
+
+BYTES = st.none() | st.binary(max_size=5)
+HEADERS = st.lists(st.builds(types_pb2.Header, name=st.text(max_size=3), value=st.binary(max_size=3)), max_size=2)
+RECORDS = st.builds(
+    types_pb2.Record,
+    key=BYTES,
+    value=BYTES,
+    headers=HEADERS,
+    timestamp_ms=st.sampled_from([0, 0, 1, 2**40]),
+    offset_delta=st.none() | st.integers(0, 9),
+    deliver_at_ms=st.sampled_from([0, 2**40]),
+)
+
+
+def expect_the_same(payloads: list[bytes]) -> None:
+    """`payloads`: a serialised ``Record`` each."""
+    raw = b"".join(b"\x0a" + varint(len(payload)) + payload for payload in payloads)
+    batch = seal_batch(types_pb2.BatchHeader(count=len(payloads)), raw)
+    columns = decode_columns(batch.header, batch.records)
+    expected = [
+        (
+            r.offset_delta if r.HasField("offset_delta") else position,
+            r.key if r.HasField("key") else None,
+            r.value if r.HasField("value") else None,
+            tuple((h.name, h.value) for h in r.headers),
+            r.timestamp_ms or None,
+        )
+        for position, r in enumerate(decode_records(batch.header, batch.records))
+    ]
+    assert list(zip(*columns, strict=False)) == expected
+    assert all(
+        len(list(islice(column, len(expected)))) == len(expected) for column in decode_columns(batch.header, raw)
+    )
+
+
+@given(st.lists(RECORDS, min_size=1, max_size=6))
+def test_fields_belong_to_their_records(records: list[types_pb2.Record]) -> None:
+    expect_the_same([record.SerializeToString() for record in records])
+
+
+@given(st.lists(st.lists(RECORDS, max_size=2), min_size=1, max_size=4))
+@example([[types_pb2.Record(value=b"a"), types_pb2.Record(value=b"b")], []])
+def test_a_field_that_occurs_twice_is_not_taken_for_that_of_another_record(parts: list[list[types_pb2.Record]]) -> None:
+    """Messages joined byte by byte are one message, in which the last value of each field counts."""
+    expect_the_same([b"".join(part.SerializeToString() for part in parts_of_one) for parts_of_one in parts])
+
+
+@given(st.lists(RECORDS, min_size=1, max_size=6), st.sampled_from([0, types_pb2.CODEC_LZ4]))
+def test_the_first_record_without_a_key_is_found(records: list[types_pb2.Record], codec: Any) -> None:
+    raw = types_pb2.RecordSet(records=records).SerializeToString()
+    batch = seal_batch(types_pb2.BatchHeader(count=len(records)), raw, codec)
+    without = [position for position, record in enumerate(records) if not record.HasField("key")]
+    assert first_without_key(batch.header, batch.records) == (without[0] if without else None)
+
+
+def test_a_batch_with_another_number_of_records_is_refused() -> None:
+    raw = types_pb2.RecordSet(records=[types_pb2.Record(value=b"a")]).SerializeToString()
+    with pytest.raises(CorruptBatch):
+        decode_columns(types_pb2.BatchHeader(count=2), raw)

@@ -1,0 +1,132 @@
+"""Who holds what in a restored cluster, and which restores are of one cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+import pytest
+
+from raftmq.common.ids import GroupId, NodeId, ProducerId, ReplicaId, StoreId
+from raftmq.config import ClusterConfig
+from raftmq.core.metadata import events
+from raftmq.core.metadata.events import OperationKind
+from raftmq.core.metadata.exchanges import Binding, BindingAdded, ExchangeDeclared, ExchangeKind
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.queue_groups import QueueGroupSet
+from raftmq.core.metadata.topics import AlterTopic, TopicPolicy, alter_topic
+from raftmq.core.records.state import TopicKind
+from raftmq.node.backup.job import in_stages
+from raftmq.node.backup.restore_plan import RestorePlan, plan
+from raftmq.settings import QueueSettings
+from tests.node.backup.cluster import config, created, disk, registered
+
+
+def image(*happened: events.Event) -> MetadataImage:
+    """Three nodes, and what happened then."""
+    return replay_all(MetadataImage(), (*(registered(number) for number in (1, 2, 3)), *happened))
+
+
+def replay_all(known: MetadataImage, happened: Iterable[events.Event]) -> MetadataImage:
+    for event in happened:
+        known = known.replay(event)
+    return known
+
+
+def planned(known: MetadataImage, cluster: ClusterConfig, restore_id: str = "one") -> RestorePlan:
+    return plan("b" * 32, restore_id, known, (), cluster, 1_800_000_000_000)
+
+
+def nodes_of(plan: RestorePlan, topic: str) -> list[list[int]]:
+    return [[replica.node for replica in partition.replicas] for partition in plan.image.topics[topic].partitions]
+
+
+ORDERS = created(1, "orders", 1, 2, 3)
+
+
+def test_partitions_stay_where_they_were_on_other_disks() -> None:
+    new = planned(image(ORDERS), config(1, 2, 3, 4))
+    assert nodes_of(new, "orders") == [[1, 2, 3]] * 3
+    assert set(new.members(GroupId(1)).voters) == {new.disks[NodeId(n)] for n in (1, 2, 3)}
+    assert not set(new.disks.values()) & {disk(number) for number in (1, 2, 3)}
+    assert sorted(new.image.nodes) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("numbers", "replicas", "least"), [((1,), 1, 1), ((2, 3), 2, 2), ((7, 8, 9, 10), 3, 2)])
+def test_other_nodes_share_what_there_is(numbers: tuple[int, ...], replicas: int, least: int) -> None:
+    new = planned(image(ORDERS), config(*numbers))
+    held = nodes_of(new, "orders")
+    assert all(len(set(nodes)) == replicas and set(nodes) <= set(numbers) for nodes in held)
+    assert new.image.topics["orders"].settings.min_in_sync_replicas == least, "records can be written"
+    assert sorted(new.image.nodes) == sorted(numbers)
+    assert all(replica.node in numbers for replica in new.controller.all)
+    altered = replay_all(new.image, alter_topic(new.image, AlterTopic("orders", partitions=4), TopicPolicy()))
+    assert len(altered.topics["orders"].partitions[3].replicas) == replicas
+
+
+def test_the_nodes_beyond_the_fifth_learn() -> None:
+    new = planned(image(), config(*range(1, 8)))
+    assert [member.node for member in sorted(new.controller.voters)] == [1, 2, 3, 4, 5]
+    assert [member.node for member in sorted(new.controller.learners)] == [6, 7]
+
+
+def test_hosts_agree_and_no_other_restore_is_taken_for_theirs() -> None:
+    known, cluster = image(ORDERS), config(1, 2, 3)
+    mine = planned(known, cluster)
+    assert planned(known, cluster) == mine
+    assert mine.formation.is_named("new")
+    others = [
+        planned(known, cluster, "two"),
+        planned(known, config(1, 2, 3, name="other")),
+        planned(known, config(1, 2, 3, 4)),
+        planned(known, cluster.model_copy(update={"nodes": (*cluster.nodes[:2], _moved(cluster))})),
+        plan("c" * 32, "one", known, (), cluster, 1_800_000_000_000),
+    ]
+    ids = {one.formation.cluster_id for one in (mine, *others)}
+    assert len(ids) == 6
+    assert not set(mine.disks.values()) & {one for other in others for one in other.disks.values()}
+
+
+def _moved(cluster: ClusterConfig) -> object:
+    """A node whose clients find it elsewhere: the metadata names the address."""
+    return cluster.nodes[2].model_copy(update={"client_port": 9999})
+
+
+def test_what_was_under_way_is_over_and_every_node_serves() -> None:
+    target = ReplicaId(NodeId(4), StoreId(104))
+    drain = events.OperationStarted(1, OperationKind.DRAIN_NODE, NodeId(3), disk(3), GroupId(0), NodeId(0), "", 0, 1, 5)
+    new = planned(
+        image(
+            ORDERS, registered(4), drain, events.MoveBegun(1, GroupId(2), disk(3), target), events.NodeFenced(NodeId(2))
+        ),
+        config(1, 2, 3),
+    )
+    assert new.image.running() == []
+    assert all(partition.move is None for partition in new.image.topics["orders"].partitions)
+    assert not any(node.leaving or node.fenced for node in new.image.nodes.values())
+
+
+def test_numbers_are_not_given_twice() -> None:
+    known = image(ORDERS, events.ProducerIdsAllocated(NodeId(1), ProducerId(1), 1000), events.TopicDeleted(1))
+    new = planned(known, config(1)).image
+    assert (new.next_producer_id, new.next_topic_id, new.next_group_id) == (1001, 2, 4)
+
+
+def test_offsets_go_before_records_and_dead_letters_after_what_they_come_from() -> None:
+    groups = replace(created(1, "__groups", 1), kind=TopicKind.CONSUMER_GROUPS)
+    letters = [
+        QueueGroupSet(number, topic, "packers", QueueSettings(dead_letter_topic=target))
+        for number, topic, target in ((1, 3, "z"), (2, 2, "a"))
+    ]
+    known = image(groups, created(2, "z", 2), created(3, "b", 3), created(4, "a", 4), *letters)
+    assert [[one.topic.name for one in stage] for stage in in_stages(known)] == [["__groups"], ["b"], ["z"], ["a"]]
+
+
+def test_dead_letters_come_later_also_by_exchanges_and_circles_end() -> None:
+    settings = QueueSettings(dead_letter_exchange="dead")
+    known = image(
+        created(1, "z", 1), created(2, "a", 2), created(3, "b", 3), QueueGroupSet(1, 1, "packers", settings),
+        ExchangeDeclared("other", ExchangeKind.FANOUT), ExchangeDeclared("dead", ExchangeKind.FANOUT, "other"),
+        BindingAdded("dead", Binding("z")), BindingAdded("other", Binding("a")),
+    )  # fmt: skip
+    assert [[one.topic.name for one in stage] for stage in in_stages(known)] == [[], ["b", "z"], ["a"]]

@@ -1,0 +1,147 @@
+"""What runs out is not broken: writes wait for room, and what else fails for it may be tried again by a new process."""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftmq.node.interfaces import StorageError, StorageExhausted, StorageStalled
+from raftmq.node.storage import resource_exhaustion
+from raftmq.node.storage.options import MIB, Tuning
+from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.tail_marker import Marker, read_marker
+from tests.node.storage.build import NODE, mixed_log, put
+from tests.node.storage.conformance import read_all
+
+SHORT = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+
+
+class FileSystem:
+    """In place of ``os.statvfs``: as real, but for what the test says."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.blocks: int | None = None
+        self.inodes: int | None = None
+        self._real = os.statvfs
+        patch.setattr(os, "statvfs", self._statvfs)
+
+    def _statvfs(self, path: Path) -> os.statvfs_result:
+        found = list(self._real(path))
+        if self.blocks is not None:
+            found[4] = self.blocks
+        if self.inodes is not None:
+            found[5], found[7] = 1_000, self.inodes
+        return os.statvfs_result([*found, 0])
+
+
+@pytest.fixture
+def system(monkeypatch: pytest.MonkeyPatch) -> FileSystem:
+    return FileSystem(monkeypatch)
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[RocksStore]:
+    store = RocksStore(tmp_path / "data", node=NODE)
+    yield store
+    store.close()
+
+
+@pytest.mark.parametrize("number", SHORT, ids=errno.errorcode.get)
+def test_what_ran_out_is_told_from_damage_and_says_what_to_do(number: int) -> None:
+    of_rocksdb = RuntimeError(f"IO error: {os.strerror(number)}: While appending to file: /data/db/000004.log")
+    for error in (of_rocksdb, OSError(number, os.strerror(number))):
+        assert resource_exhaustion.is_shortage(error)
+        told = resource_exhaustion.storage_error("a write failed", error)
+        assert isinstance(told, StorageExhausted)
+        assert " free " in str(told) or " raise " in str(told)
+
+
+def test_a_broken_disk_is_broken() -> None:
+    told = resource_exhaustion.storage_error("a sync failed", OSError(errno.EIO, os.strerror(errno.EIO)))
+    assert isinstance(told, StorageError)
+
+
+@pytest.mark.parametrize("lacks", ["blocks", "inodes"])
+def test_without_room_a_write_is_not_even_tried_and_goes_on_with_it(
+    store: RocksStore, system: FileSystem, lacks: str
+) -> None:
+    log = mixed_log(4)
+    store.write([put(log.entries[:2])])
+    store.sync()
+    setattr(system, lacks, 0)
+    for _ in range(3):
+        with pytest.raises(StorageStalled, match="no room left"):
+            store.write([put(log.entries[2:])])
+    assert read_all(store) == log.entries[:2]
+    with pytest.raises(StorageExhausted):
+        store.reclaim(0)
+    setattr(system, lacks, None)
+    store.write([put(log.entries[2:])])
+    assert read_all(store) == log.entries
+
+
+@pytest.mark.parametrize("lacks", ["blocks", "inodes"])
+def test_a_full_disk_is_not_opened_and_not_touched(tmp_path: Path, system: FileSystem, lacks: str) -> None:
+    path = tmp_path / "data"
+    RocksStore(path, node=NODE).close()
+    before = sorted(path.rglob("*"))
+    setattr(system, lacks, 0)
+    with pytest.raises(StorageExhausted, match="free some room"):
+        RocksStore(path, node=NODE)
+    assert sorted(path.rglob("*")) == before
+    setattr(system, lacks, None)
+    again = RocksStore(path, node=NODE)
+    assert again.identity.boot_count == 2
+    again.close()
+
+
+def test_a_write_that_met_a_full_disk_is_final_and_the_next_process_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "data"
+    store, log = RocksStore(path, node=NODE), mixed_log(4)
+    store.write([put(log.entries[:2])])
+    store.sync()
+
+    def full(marker: Marker, mark: object) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Marker, "note", full)
+        store.write([put(log.entries[2:])])
+        with pytest.raises(StorageExhausted):
+            store.sync()
+    with pytest.raises(StorageExhausted, match="has failed before"):
+        store.write([])
+    store.close()
+    again = RocksStore(path, node=NODE)
+    assert read_all(again)[:2] == log.entries[:2]
+    assert not again.identity.suspect
+    again.close()
+
+
+def test_a_marker_without_a_descriptor_to_read_it_is_not_lost(tmp_path: Path) -> None:
+    """A disk without a marker has to catch up before it votes."""
+    path = tmp_path / "data"
+    RocksStore(path, node=NODE).close()
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    lowest = os.dup(0)
+    os.close(lowest)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (lowest, hard))
+    try:
+        with pytest.raises(OSError, match="Too many open files"):
+            read_marker(path / "marker")
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def test_on_a_small_disk_memory_and_write_ahead_logs_leave_room_for_records() -> None:
+    small = Tuning.of(400 * MIB)
+    most = 2 * small.data_memtables * small.data_memtable + small.wal_total
+    assert most < 100 * MIB
+    assert Tuning.of(4096 * MIB) == Tuning.of(1 << 50) == Tuning()

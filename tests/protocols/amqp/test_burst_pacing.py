@@ -1,0 +1,68 @@
+"""How many messages of a burst are appended to a short queue at a time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+
+from raftmq.protocols.amqp import burst_pacing
+from raftmq.protocols.amqp.burst_pacing import BurstPacer
+
+
+@dataclass
+class ShortQueue:
+    """A queue whose consumers take `speed` messages between two counts."""
+
+    speed: int
+    has_credit: bool = True
+    ready: int = 0
+    counts: int = 0
+
+    def __post_init__(self) -> None:
+        self._pacer = BurstPacer(self._count, lambda: self.has_credit)
+
+    async def _count(self) -> int:
+        self.counts += 1
+        self.ready = max(0, self.ready - self.speed)
+        return self.ready
+
+    async def publish(self, count: int, capacity: int) -> list[int]:
+        """Return the sizes of the batches."""
+        batches = []
+        while count:
+            batches.append(admitted := await self._pacer.admit(count, capacity))
+            self.ready, count = self.ready + admitted, count - admitted
+        return batches
+
+
+async def test_a_burst_is_appended_as_the_consumers_make_room() -> None:
+    assert await ShortQueue(speed=60).publish(250, capacity=100) == [100, 60, 60, 30]
+
+
+async def test_nothing_is_held_back_or_counted_for_consumers_without_credit() -> None:
+    queue = ShortQueue(speed=0, has_credit=False)
+    assert (await queue.publish(250, capacity=100), queue.counts) == ([250], 0)
+
+
+async def test_a_generous_limit_is_counted_only_when_it_could_be_reached() -> None:
+    queue = ShortQueue(speed=1_000)
+    for _ in range(150):
+        await queue.publish(10, capacity=1_000)
+    assert queue.counts == 2
+
+
+async def test_consumers_that_fall_behind_are_not_waited_for_until_they_catch_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(burst_pacing, "ROOM_TIMEOUT_S", 0)
+    queue = ShortQueue(speed=0)
+    assert await queue.publish(25, capacity=10) == [10, 15]
+    queue.speed = 20
+    assert await queue.publish(15, capacity=10) == [15]
+    assert await queue.publish(15, capacity=10) == [10, 5]
+
+
+async def test_slow_consumers_hold_a_burst_back_only_for_a_limited_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(burst_pacing, "HOLD_S", 0)
+    assert await ShortQueue(speed=1).publish(1_000, capacity=1) == [1, 999]

@@ -1,0 +1,287 @@
+"""Members of the protocol in which the coordinator assigns (KIP-848), on a node whose Raft groups are fakes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from raftmq.common.ids import NodeId
+from raftmq.core.metadata.features import TRANSACTIONS
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.kafka.consumer_protocol import LEAVE, PAUSE, SESSION_MS, MemberHandlers
+from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.find_coordinator import FindCoordinatorHandler
+from raftmq.protocols.kafka.group_admin import GroupToolHandlers
+from raftmq.protocols.kafka.group_coordinators import GroupCoordinators, GroupName
+from raftmq.protocols.kafka.groups import GroupHandlers
+from raftmq.protocols.kafka.offsets import OffsetHandlers
+from raftmq.protocols.kafka.session import Session
+from raftmq.v1 import groups_pb2
+from tests.node.broker.cluster import ORDERS, Node, running
+from tests.node.broker.fakes import FakeQueues, FakeTransactions, image_of, topic_record
+from tests.support.broker.group_service import commit, committed, join, lead
+
+GROUP = "g"
+TOPIC_ID = UUID(int=ORDERS.topic_id)
+
+
+class Clients:
+    """What Kafka's clients send to one node, and what they are answered."""
+
+    def __init__(self, node: Node) -> None:
+        view = MetadataView(node.host, node.cluster, FakeQueues())
+        coordinators = GroupCoordinators(view, node.coordinator)
+        self.find = FindCoordinatorHandler(view, lambda number: ("host", number)).find_coordinator
+        classic = GroupHandlers(coordinators)
+        self.classic = classic
+        self.members = MemberHandlers(coordinators)
+        self.offsets = OffsetHandlers(coordinators, classic)
+        self.tools = GroupToolHandlers(coordinators, classic, self.members)
+        self.coordinators = coordinators
+        self.node = node
+        self.session = Session(node.calls, CallCounts(), "10.0.0.1", client_id="client")
+
+    async def beat(self, member: str, epoch: int = 0, owned: list[int] | None = None, **values: Any) -> SimpleNamespace:
+        """A heartbeat, with all of a member's settings at epoch 0."""
+        request: dict[str, Any] = dict.fromkeys(
+            ("instance_id", "rack_id", "subscribed_topic_names", "subscribed_topic_regex", "server_assignor")
+        )
+        request |= {"group_id": GROUP, "member_id": member, "member_epoch": epoch, "rebalance_timeout_ms": -1}
+        if epoch == 0:
+            request |= {"subscribed_topic_names": ["orders"], "rebalance_timeout_ms": 300_000}
+            owned = []
+        topics = None if owned is None else [SimpleNamespace(topic_id=TOPIC_ID, partitions=owned)]
+        answer = await self.members.heartbeat(
+            SimpleNamespace(**request | {"topic_partitions": topics} | values), 1, self.session
+        )
+        assigned = None
+        if "assignment" in answer:
+            assigned = [n for topic in answer["assignment"]["topic_partitions"] for n in topic["partitions"]]
+        return SimpleNamespace(
+            code=answer.get("error_code", 0), epoch=answer.get("member_epoch"), assigned=assigned, answer=answer
+        )
+
+    async def join_classic(self) -> str:
+        """As the only member of the classic protocol. Returns its id."""
+        join = SimpleNamespace(
+            group_id=GROUP, session_timeout_ms=45_000, rebalance_timeout_ms=-1, member_id="", group_instance_id="a",
+            protocol_type="consumer", protocols=[SimpleNamespace(name="range", metadata=b"")],
+        )  # fmt: skip
+        joined = await self.classic.join_group(join, 6, self.session)
+        member_id: str = joined["member_id"]
+        share = SimpleNamespace(member_id=member_id, assignment=b"all")
+        sync = SimpleNamespace(
+            group_id=GROUP, generation_id=joined["generation_id"], assignments=[share], member_id=member_id,
+            group_instance_id=None,
+        )  # fmt: skip
+        assert (await self.classic.sync_group(sync, 4, self.session))["assignment"] == b"all"
+        return member_id
+
+    async def fetch(self, *, stable: bool) -> dict[int, tuple[int, int]]:
+        """Code and committed offset of each partition."""
+        topic = SimpleNamespace(name="orders", partition_indexes=[0, 1])
+        request = SimpleNamespace(group_id=GROUP, topics=[topic], require_stable=stable)
+        (found,) = (await self.offsets.offset_fetch(request, 7, self.session))["topics"]
+        return {
+            one["partition_index"]: (one.get("error_code", 0), one.get("committed_offset", -1))
+            for one in found["partitions"]
+        }
+
+    async def commit(self, member: str, epoch: int, metadata: str | None = None, **offsets: int) -> dict[str, int]:
+        """By the partition, written "p0". Returns the codes. `metadata`: of the first one."""
+        partitions = [
+            SimpleNamespace(
+                partition_index=int(name[1:]), committed_offset=offset, committed_leader_epoch=-1,
+                committed_metadata=metadata if name == next(iter(offsets)) else None,
+            )
+            for name, offset in offsets.items()
+        ]  # fmt: skip
+        topics = [SimpleNamespace(name="orders", partitions=partitions)]
+        request = SimpleNamespace(
+            group_id=GROUP, member_id=member, generation_id=epoch, group_instance_id=None, topics=topics
+        )
+        answer = await self.offsets.offset_commit(request, 9, self.session)
+        return {f"p{one['partition_index']}": one["error_code"] for one in answer["topics"][0]["partitions"]}
+
+
+@pytest.fixture
+async def clients() -> AsyncIterator[Clients]:
+    async with running(1) as (node,):
+        lead(node)
+        clients = Clients(node)
+        found = await clients.find(SimpleNamespace(key=GROUP, key_type=0), 3, clients.session)
+        assert (found["node_id"], found["port"]) == (1, 1)
+        yield clients
+
+
+async def test_a_partition_moves_once_its_owner_has_given_it_up(clients: Clients) -> None:
+    first = await clients.beat("a")
+    assert (first.code, first.assigned) == (0, [0, 1, 2])
+    second = await clients.beat("b+/==")  # as clients make their ids
+    assert (second.assigned, second.answer["heartbeat_interval_ms"]) == ([], 2_000), "nothing is free yet"
+    told = await clients.beat("a", first.epoch)
+    assert len(told.assigned) == 2
+    (moving,) = {0, 1, 2} - set(told.assigned)
+    await clients.beat("a", told.epoch)  # null: it still has what it had
+    assert (await clients.beat("b+/==", second.epoch)).assigned == []
+    assert await clients.commit("a", told.epoch, **{f"p{moving}": 7}) == {f"p{moving}": 0}
+    await clients.beat("a", told.epoch, owned=told.assigned)
+    assert (await clients.beat("b+/==", second.epoch)).assigned == [moving]
+    late = await clients.commit("a", told.epoch, **{f"p{moving}": 8, f"p{told.assigned[0]}": 3})
+    assert late == {f"p{moving}": ErrorCode.STALE_MEMBER_EPOCH, f"p{told.assigned[0]}": 0}
+    assert await committed(clients.node) == {("orders", moving): 7, ("orders", told.assigned[0]): 3}
+
+
+async def test_members_of_both_protocols_share_a_group(clients: Clients) -> None:
+    grpc = await join(clients.node, "grpc")
+    kafka = await clients.beat("kafka")
+    owned = (await join(clients.node, "grpc", member_epoch=grpc.member_epoch)).assigned
+    answer = await clients.node.groups.Heartbeat(
+        groups_pb2.HeartbeatRequest(group=GROUP, member_id="grpc", member_epoch=kafka.epoch, owned=owned)
+    )
+    kept = set(answer.assigned[0].partitions)
+    taken = set((await clients.beat("kafka", kafka.epoch)).assigned)
+    assert (kept & taken, kept | taken, bool(taken)) == (set(), {0, 1, 2}, True)
+    described = await clients.tools.consumer_group_describe(
+        SimpleNamespace(group_ids=[GROUP], include_authorized_operations=False), 1, clients.session
+    )
+    (group,) = described["groups"]
+    assert (group["group_state"], group["assignor_name"]) == ("Stable", "uniform")
+    hosts = {member["member_id"]: member["client_host"] for member in group["members"]}
+    assert hosts == {"grpc": "/", "kafka": "/10.0.0.1"}
+
+
+async def test_a_member_that_is_gone_leaves_its_partitions(clients: Clients) -> None:
+    first = await clients.beat("a")
+    await clients.beat("b")
+    left = await clients.beat("a", LEAVE)
+    assert (left.code, left.epoch) == (0, LEAVE)
+    assert (await clients.beat("b", 2)).assigned == [0, 1, 2]
+    assert (await clients.beat("a", first.epoch)).code == ErrorCode.UNKNOWN_MEMBER_ID
+    clients.node.clock.now += SESSION_MS + 1
+    clients.node.coordinator.look()
+    assert (await clients.beat("b", 3)).code in (ErrorCode.FENCED_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID)
+
+
+async def test_a_static_member_comes_back_to_what_it_had(clients: Clients) -> None:
+    await clients.beat("a", instance_id="i")
+    await clients.beat("b")
+    told = await clients.beat("a", 2)
+    assert (await clients.beat("a", PAUSE, instance_id="i")).epoch == PAUSE
+    assert (await clients.beat("again", instance_id="i")).assigned == told.assigned
+    assert (await clients.beat("a", 2)).code == ErrorCode.FENCED_INSTANCE_ID, "it is not to join again"
+
+
+async def test_members_subscribe_by_a_pattern(clients: Clients) -> None:
+    def both(answer: SimpleNamespace) -> list[tuple[int, list[int]]]:
+        topics = answer.answer["assignment"]["topic_partitions"]
+        return [(topic["topic_id"].int, list(topic["partitions"])) for topic in topics]
+
+    first = await clients.beat("a", subscribed_topic_names=[], subscribed_topic_regex="s.*|new.*")
+    assert both(first) == [(2, [0])]
+    newer = topic_record("newer", [5], topic_id=9)
+    clients.node.cluster.image = image_of(*clients.node.cluster.image.topics.values(), newer)
+    assert both(await clients.beat("a", first.epoch)) == [(2, [0]), (9, [0])]
+    none = await clients.beat("b", subscribed_topic_names=None, subscribed_topic_regex="nothing")
+    assert (none.code, none.assigned) == (0, [])
+    assert (await clients.beat("c", subscribed_topic_regex="(")).code == ErrorCode.INVALID_REGULAR_EXPRESSION
+
+
+async def test_what_is_refused(clients: Clients) -> None:
+    assert (await clients.beat("a", 5)).code == ErrorCode.UNKNOWN_MEMBER_ID
+    assert (await clients.beat("a", server_assignor="range")).code == ErrorCode.UNSUPPORTED_ASSIGNOR
+    joined = await clients.beat("a")
+    assert (await clients.beat("a", joined.epoch + 9)).code == ErrorCode.FENCED_MEMBER_EPOCH
+    assert await clients.commit("", -1, p0=1) == {"p0": ErrorCode.UNKNOWN_MEMBER_ID}
+    clients.node.host.leaders = dict.fromkeys(clients.node.host.leaders, NodeId(2))
+    assert (await clients.beat("a", joined.epoch)).code == ErrorCode.NOT_COORDINATOR
+
+
+async def test_a_group_that_nobody_reads_is_none_of_this_protocol(clients: Clients) -> None:
+    await clients.node.groups.CommitOffsets(commit(("orders", 0, 5)))
+    described = await clients.tools.consumer_group_describe(
+        SimpleNamespace(group_ids=[GROUP], include_authorized_operations=False), 1, clients.session
+    )
+    assert described["groups"] == [{"group_id": GROUP, "error_code": ErrorCode.GROUP_ID_NOT_FOUND}]
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_no_two_members_ever_read_one_partition(clients: Clients, seed: int) -> None:
+    """Members come, go, give up late and lose answers. Each reads what it was told, until it has given it up."""
+    rng = Random(seed)
+    reads: dict[str, set[int]] = {}
+    epochs: dict[str, int] = {}
+    for step in range(150):
+        name = f"m{rng.randrange(4)}"
+        if name not in reads:
+            answer = await clients.beat(name)
+        elif rng.random() < 0.1:
+            await clients.beat(name, LEAVE)
+            del reads[name]
+            continue
+        else:
+            owned = sorted(reads[name]) if rng.random() < 0.5 else None
+            answer = await clients.beat(name, epochs[name], owned)
+        assert answer.code == 0, step
+        if name in reads and rng.random() < 0.2:
+            continue  # the answer is lost
+        epochs[name], assigned = answer.epoch, set(answer.assigned)
+        others = set().union(*(partitions for other, partitions in reads.items() if other != name))
+        assert not assigned & others, step
+        gives_up = rng.random() < 0.7
+        reads[name] = assigned if gives_up else assigned | reads.get(name, set())
+    for _ in range(4):
+        for name in reads:
+            answer = await clients.beat(name, epochs[name], sorted(reads[name]))
+            epochs[name], reads[name] = answer.epoch, set(answer.assigned)
+    assert sorted(partition for partitions in reads.values() for partition in partitions) == [0, 1, 2]
+
+
+async def test_long_metadata_is_refused_by_its_own_name_and_alone(clients: Clients) -> None:
+    codes = await clients.commit("", -1, metadata="ü" * 2_049, p0=1, p1=2)
+    assert codes == {"p0": ErrorCode.OFFSET_METADATA_TOO_LARGE, "p1": 0}
+    assert await committed(clients.node) == {("orders", 1): 2}
+
+
+async def test_a_member_that_has_heard_that_it_left_is_gone_for_everybody(clients: Clients) -> None:
+    member_id = await clients.join_classic()
+    leave = SimpleNamespace(group_id=GROUP, members=[SimpleNamespace(member_id=member_id, group_instance_id=None)])
+    assert "error_code" not in (await clients.classic.leave_group(leave, 4, clients.session))["members"][0]
+    deleted = await clients.tools.delete_groups(SimpleNamespace(groups_names=[GROUP]), 2, clients.session)
+    assert deleted["results"] == [{"group_id": GROUP, "error_code": ErrorCode.GROUP_ID_NOT_FOUND}], (
+        "nothing is left of it"
+    )
+
+
+async def test_who_was_forgotten_as_a_member_joins_again(clients: Clients) -> None:
+    """It commits without its id, while the log of the coordinators still has it."""
+    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
+    await clients.join_classic()
+    clients.classic.group(GroupName(GROUP)).members.clear()
+    assert await clients.commit("", -1, p0=1) == {"p0": ErrorCode.UNKNOWN_MEMBER_ID}
+
+
+async def test_offsets_of_an_open_transaction_are_in_doubt_and_no_others(clients: Clients) -> None:
+    """Older producers do not say for which member they commit."""
+    clients.node.view.transactions = FakeTransactions()
+    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
+    member_id = await clients.join_classic()
+    assert await clients.commit(member_id, 1, p0=3, p1=5) == {"p0": 0, "p1": 0}
+    partition = SimpleNamespace(
+        partition_index=0, committed_offset=7, committed_leader_epoch=-1, committed_metadata=None
+    )
+    request = SimpleNamespace(
+        transactional_id="biller", producer_id=9, producer_epoch=0, group_id=GROUP, member_id="", generation_id=-1,
+        group_instance_id=None, topics=[SimpleNamespace(name="orders", partitions=[partition])],
+    )  # fmt: skip
+    answer = await clients.offsets.txn_offset_commit(request, 2, clients.session)
+    assert [one["error_code"] for one in answer["topics"][0]["partitions"]] == [0]
+    assert await clients.fetch(stable=False) == {0: (0, 3), 1: (0, 5)}
+    assert await clients.fetch(stable=True) == {0: (ErrorCode.UNSTABLE_OFFSET_COMMIT, -1), 1: (0, 5)}

@@ -1,0 +1,37 @@
+"""Tests the final read of a replica."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from raftmq.testing.chaos import final_read
+from raftmq.testing.chaos.fault_targets import TOPIC
+from raftmq.v1 import broker_pb2, broker_pb2_grpc
+from tests.testing.chaos import fake_arena
+
+
+async def test_the_read_follows_a_log_start_that_retention_advances(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked = []
+
+    def bounds(start: int) -> Any:
+        return SimpleNamespace(partition=0, log_start_offset=start, high_watermark=400)
+
+    async def fetch(request: broker_pb2.FetchRequest, **_options: Any) -> broker_pb2.FetchResponse:
+        asked.append(request.offset)
+        return broker_pb2.FetchResponse(next_offset=400 if request.offset >= 250 else 0)
+
+    async def list_offsets(*_arguments: Any, **_options: Any) -> list[Any]:
+        return [bounds(250)]
+
+    monkeypatch.setattr(broker_pb2_grpc, "BrokerStub", lambda _channel: SimpleNamespace(Fetch=fetch))
+    monkeypatch.setattr(final_read, "AGAIN_S", 0)
+    async with fake_arena.arena(tmp_path) as (arena, _):
+        arena.admin = cast(Any, SimpleNamespace(list_offsets=list_offsets))
+        assert await final_read._read_copy(arena, fake_arena.N1, TOPIC, bounds(50)) is not None
+    assert asked == [100, 300]
