@@ -88,7 +88,7 @@ class AccessService:
             if not limit.expired():
                 raise
             raise DeadlineExceeded(
-                f"the login was not finished within {LOGIN_TIMEOUT_S:g} s", outcome=Outcome.NOT_APPLIED
+                f"the client did not finish the login within {LOGIN_TIMEOUT_S:g} s", outcome=Outcome.NOT_APPLIED
             ) from None
 
     async def _login(self, stream: Stream) -> None:
@@ -112,7 +112,7 @@ class AccessService:
 
         authorities = self._authorities()
         if not authorities:
-            raise Unauthenticated("this node has no TLS, and trusts no certificates")
+            raise Unauthenticated("this node does not use TLS, so it has no trusted CA certificates")
         challenge = secrets.token_urlsafe(24)
         await stream.send(access_pb2.LoginResponse(data=challenge.encode()))
         shown = (await _next(requests)).data
@@ -233,7 +233,9 @@ def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
 def _rules_of(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> list[Rule]:
     """Validate and convert the rules of a request."""
     if not 1 <= len(request.rules) <= RULES_MAX:
-        raise InvalidArgument(f"{len(request.rules)} of them, not 1 to {RULES_MAX}", field="rules")
+        raise InvalidArgument(
+            f"a request must have 1 to {RULES_MAX} rules, but has {len(request.rules)}", field="rules"
+        )
     return [rule_from_proto(rule, f"rules[{position}]") for position, rule in enumerate(request.rules)]
 
 
@@ -246,4 +248,4 @@ async def _next(requests: AsyncIterator[Any]) -> Any:
     try:
         return await anext(requests)
     except StopAsyncIteration:
-        raise InvalidArgument("the client has ended the login before it was over") from None
+        raise InvalidArgument("the client closed the stream before the login was complete") from None

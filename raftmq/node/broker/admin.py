@@ -68,7 +68,7 @@ class AdminService:
         groups = _queue_groups(request)
         transient = self._view.routing.transient
         if transient is not None and await transient.exists(request.name):
-            raise InvalidArgument(f"a transient queue of AMQP clients has the name {request.name}", field="name")
+            raise InvalidArgument(f"the name {request.name} is in use by a transient AMQP queue", field="name")
         topic = await self._view.controller.create_topic(
             CreateTopic(
                 request.name,
@@ -97,7 +97,9 @@ class AdminService:
         The calls run concurrently, so that the controller leader can put many topics into one log entry.
         """
         if not 1 <= len(request.topics) <= TOPICS_AT_ONCE:
-            raise InvalidArgument(f"1 to {TOPICS_AT_ONCE} topics, not {len(request.topics)}", field="topics")
+            raise InvalidArgument(
+                f"a request must have 1 to {TOPICS_AT_ONCE} topics, but has {len(request.topics)}", field="topics"
+            )
         inner = context.narrowed(max(1, context.remaining_ms - MARGIN_MS))
         results: dict[int, admin_pb2.CreateTopicResult] = {}
 

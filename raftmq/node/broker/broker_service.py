@@ -74,7 +74,7 @@ class Offsets:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         wanted = self._view.partitions(topic, request.partitions)
         if request.positions and len(request.positions) != len(request.partitions):
-            raise InvalidArgument("there is to be one for each of the partitions", field="positions")
+            raise InvalidArgument("positions must be empty or have one entry for each partition", field="positions")
         timestamp_ms(request, "appended_at")
         positions = dict(zip(request.partitions, request.positions, strict=False))
 
@@ -151,16 +151,20 @@ class Producers:
         A partition learns of a new epoch from its first batch and rejects earlier epochs from then on.
         """
         if request.count > INIT_MAX:
-            raise InvalidArgument(f"{request.count} producers, at most {INIT_MAX}", field="count")
+            raise InvalidArgument(
+                f"cannot allocate {request.count} producer ids at once: the limit is {INIT_MAX}", field="count"
+            )
         if request.producer_id == 0:
             if request.producer_epoch:
-                raise InvalidArgument("means nothing without a producer id", field="producer_epoch")
+                raise InvalidArgument("a producer epoch requires a producer id", field="producer_epoch")
             return await self._new(request.count or 1, context)
         if request.count > 1:
-            raise InvalidArgument("request a new epoch for one producer at a time", field="count")
+            raise InvalidArgument("a new epoch can be requested for only one producer at a time", field="count")
         _check_producer_id(request.producer_id)
         if request.producer_epoch >= PRODUCER_EPOCH_MAX:
-            raise PreconditionFailed("this producer id has no epochs left: ask for a new one", field="producer_epoch")
+            raise PreconditionFailed(
+                "this producer id has no epochs left: request a new producer id", field="producer_epoch"
+            )
         return broker_pb2.InitProducerResponse(
             header=self._view.controller_header(),
             producer_id=request.producer_id,
@@ -229,7 +233,7 @@ class Producers:
         bounds = await self._view.local_partitions.bounds(partition.group, context.within(LIMIT_MS))
         replica = self._view.local_partitions.replicas.group(partition.group)
         if replica is None:
-            raise NotLeader("this node has no replica of the partition any more")
+            raise NotLeader("this node no longer has a replica of the partition")
         assert isinstance(replica.machine, PartitionMachine), "a topic's partitions hold records"
         remembered, machine = replica.machine.producers, replica.machine
         answer = broker_pb2.PartitionProducers(partition=partition.partition, leader_epoch=bounds.term)
@@ -249,7 +253,7 @@ class Producers:
 
 def _check_producer_id(producer: int) -> None:
     if producer > PRODUCER_ID_MAX:
-        raise InvalidArgument(f"{producer} is no producer id: InitProducer gives them", field="producer_id")
+        raise InvalidArgument(f"{producer} is not a valid producer id: get one from InitProducer", field="producer_id")
 
 
 @frozen
@@ -267,7 +271,9 @@ class _Page:
     def of(cls, request: broker_pb2.DescribeProducersRequest) -> Self:
         """Validate the request and return its page."""
         if request.page_size > MAX_PAGE:
-            raise InvalidArgument(f"{request.page_size} producers, at most {MAX_PAGE}", field="page_size")
+            raise InvalidArgument(
+                f"the page size must be at most {MAX_PAGE}, but is {request.page_size}", field="page_size"
+            )
         _check_producer_id(request.producer_id)
         size = request.page_size or DEFAULT_PAGE
         return cls(size, ProducerId(request.producer_id), request.after.partition, request.after.producer_id)

@@ -158,17 +158,19 @@ def _depths(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list
 def _cause(topic: str, behind: str, full: Full, *, is_own: bool) -> str:
     became = "kept waiting" if full.overflow.name == "BLOCK" else full.what
     if is_own:
-        return f"{behind} has more before it than its settings allow, and records are {became}: add workers"
-    why = f"records are {became}, as partitions are deeper than the topic allows"
+        return f"the backlog of {behind} exceeds its limit, and records are {became}: add workers"
+    why = f"records are {became}, because partitions exceed the topic's depth limit"
     if not behind:
-        return f"{why}: 'raftmq topic alter {topic}' changes that"
-    return f"{why}, and {behind} is furthest behind: have it read on, or delete it if it is not needed any more"
+        return f"{why}: change the limit with 'raftmq topic alter {topic}'"
+    return f"{why}, and {behind} is furthest behind: let it catch up, or delete it if it is no longer needed"
 
 
 def _quotas(quotas: Quotas) -> list[cluster_pb2.Restraint]:
     held = quotas.recently_held(RECENT_MS / 1000)[:CLIENTS_NAMED]
     return [
-        cluster_pb2.Restraint(cause=f"client {client} is beyond its {quota}: see 'raftmq quota list'", refuses=True)
+        cluster_pb2.Restraint(
+            cause=f"client {client} has exceeded its quota {quota}: see 'raftmq quota list'", refuses=True
+        )
         for client, quota in held
     ]
 
@@ -370,7 +372,7 @@ class ClusterService:
         if request.topic:
             return self._view.partition(self._view.any_topic(request.topic), request.partition).group
         if request.partition:
-            raise InvalidArgument("the controller's group has no partitions", field="partition")
+            raise InvalidArgument("a partition cannot be specified for the controller's Raft group", field="partition")
         return CONTROLLER_GROUP
 
     async def transfer_leader(

@@ -128,8 +128,8 @@ class PublishMethod:
         counts.unroutable += not is_routed
         if request.mandatory and not is_routed:
             raise Unroutable(
-                f"no binding of exchange {request.exchange} fits the routing key and the headers, nor one of the "
-                "alternates on the way",
+                f"no binding of exchange {request.exchange} or its alternate exchanges matches the routing key "
+                "and headers",
                 metadata={"metadata_version": str(version)},
             )
         _check_amount(request, len(route.topics) + bool(transient))
@@ -179,7 +179,7 @@ class PublishMethod:
         leader_retry = self._dispatcher.leader_retry(context)
         while self._view.controller.image.version < version:
             known = self._view.controller.image.version
-            error = NotReady(f"this node knows version {known} of the metadata so far", field="min_metadata_version")
+            error = NotReady(f"this node's metadata has only reached version {known}", field="min_metadata_version")
             await leader_retry.wait_after(error, VERSION_WAIT_MS)
 
     async def _append(
@@ -218,11 +218,12 @@ class PublishMethod:
         result, batch = exchanges_pb2.TopicResult(topic=TRANSIENT_QUEUES), request.batch
         try:
             if any(one.HasField("error") and grpc_status.from_message(one.error).retriable for one in appended):
-                raise Unavailable("transient queues get the records when the topics have them")
+                raise Unavailable("delivery to transient queues was skipped because a topic failed: retry the publish")
             records = request.records or decode_records(batch.header, batch.records)
             if len(records) * len(queues) > RECORDS_MAX:
                 raise MessageTooLarge(
-                    f"{len(records)} records for {len(queues)} transient queues each, at most {RECORDS_MAX} in all",
+                    f"sending {len(records)} records to {len(queues)} transient queues exceeds the limit of "
+                    f"{RECORDS_MAX} copies",
                     field="records",
                 )
             limit_ms = context.within(DELIVERY_MS)
@@ -255,22 +256,25 @@ class PublishMethod:
 def _check(request: exchanges_pb2.PublishRequest) -> None:
     """Run the topic-independent checks first, so that errors name the original field and nothing is appended."""
     if request.acks not in types_pb2.Acks.values():
-        raise InvalidArgument(f"acks {request.acks} is not known here", field="acks")
+        raise InvalidArgument(f"{request.acks} is not a supported value for acks", field="acks")
     if request.HasField("batch"):
         if request.records:
-            raise InvalidArgument("either a batch or plain records, not both", field="records")
+            raise InvalidArgument("a request must have either a batch or plain records, not both", field="records")
         if request.message_id:
-            raise InvalidArgument("a batch has its id in its header", field="message_id")
+            raise InvalidArgument("the message id of a batch must be set in the batch header", field="message_id")
         if request.batch.header.producer_id:
             raise InvalidArgument(
-                "a producer's numbers are those of one partition: use a message id", field="batch.header.producer_id"
+                "Publish does not accept a producer id, because sequences are per partition: use a message id",
+                field="batch.header.producer_id",
             )
         check_batch(request.batch, max_batch_bytes=BYTES_MAX)
         return
     if request.HasField("partition_key"):
-        raise InvalidArgument("is for a batch: records have keys of their own", field="partition_key")
+        raise InvalidArgument(
+            "a partition key is allowed only with a batch: plain records have their own keys", field="partition_key"
+        )
     if not 1 <= len(request.records) <= PLAIN_RECORDS_MAX:
-        raise InvalidArgument(f"1 to {PLAIN_RECORDS_MAX} records, or a batch", field="records")
+        raise InvalidArgument(f"a request must have a batch or 1 to {PLAIN_RECORDS_MAX} records", field="records")
     check_records(request.records)
     if request.message_id:
         check_message_id(request.message_id, "message_id")
@@ -279,29 +283,34 @@ def _check(request: exchanges_pb2.PublishRequest) -> None:
 def _check_amount(request: exchanges_pb2.PublishRequest, topics: int) -> None:
     """Limit fan-out, so that one small request cannot cause the work of thousands."""
     if topics > TOPICS_MAX:
-        raise PreconditionFailed(f"it would go to {topics} topics, at most {TOPICS_MAX}", field="exchange")
+        raise PreconditionFailed(
+            f"the request would be routed to {topics} topics, but the limit is {TOPICS_MAX}", field="exchange"
+        )
     records = (request.batch.header.count or 1) if request.HasField("batch") else len(request.records)
     if records * topics > RECORDS_MAX:
         raise MessageTooLarge(
-            f"{records} records for {topics} topics each, at most {RECORDS_MAX} in all", field="records"
+            f"sending {records} records to {topics} topics exceeds the limit of {RECORDS_MAX} copies", field="records"
         )
     if request.ByteSize() * topics > BYTES_MAX:
         raise MessageTooLarge(
-            f"{request.ByteSize()} bytes for {topics} topics each, at most {BYTES_MAX} in all", field="records"
+            f"sending {request.ByteSize()} bytes to {topics} topics exceeds the limit of {BYTES_MAX} bytes in total",
+            field="records",
         )
 
 
 def _check_headers(headers: Sequence[types_pb2.Header]) -> None:
     if len(headers) > RECORD_HEADERS_MAX:
-        raise InvalidArgument(f"{len(headers)} headers, at most {RECORD_HEADERS_MAX}", field="headers")
+        raise InvalidArgument(
+            f"at most {RECORD_HEADERS_MAX} headers are allowed, but got {len(headers)}", field="headers"
+        )
     for position, header in enumerate(headers):
         if not 1 <= len(header.name.encode()) <= HEADER_NAME_BYTES_MAX:
             raise InvalidArgument(
-                f"a header's name has 1 to {HEADER_NAME_BYTES_MAX} bytes", field=f"headers[{position}].name"
+                f"a header's name must have 1 to {HEADER_NAME_BYTES_MAX} bytes", field=f"headers[{position}].name"
             )
         if len(header.value) > HEADER_VALUE_BYTES_MAX:
             raise InvalidArgument(
-                f"a header's value has at most {HEADER_VALUE_BYTES_MAX} bytes", field=f"headers[{position}].value"
+                f"a header's value must have at most {HEADER_VALUE_BYTES_MAX} bytes", field=f"headers[{position}].value"
             )
 
 
@@ -383,7 +392,9 @@ class ExchangeService:
         """Build the response that shows the exchange as it is in `image`."""
         exchange = image.exchanges.get(name)
         if exchange is None:
-            raise UnknownExchange(f"exchange {name} was changed, and deleted at once", outcome=Outcome.APPLIED)
+            raise UnknownExchange(
+                f"exchange {name} was changed, but another request deleted it immediately", outcome=Outcome.APPLIED
+            )
         return response_class(
             header=self._view.controller_header(), exchange=_info(exchange, brief=brief), metadata_version=image.version
         )
@@ -427,13 +438,13 @@ def _kind_of(request: exchanges_pb2.DeclareExchangeRequest) -> ExchangeKind:
         return ExchangeKind(request.kind)
     except ValueError:
         known = ", ".join(kind.name for kind in ExchangeKind)
-        raise InvalidArgument(f"is none of {known}", field="kind") from None
+        raise InvalidArgument(f"the exchange kind must be one of {known}", field="kind") from None
 
 
 def _binding_of(wire: exchanges_pb2.Binding) -> Binding:
     any_of = _ANY_OF.get(wire.match)
     if any_of is None:
-        raise InvalidArgument(f"match {wire.match} is not known here", field="binding.match")
+        raise InvalidArgument(f"{wire.match} is not a supported header matching mode", field="binding.match")
     headers = sorted(BindingHeader(header.name, header.value) for header in wire.headers)
     return Binding(wire.topic, wire.exchange, wire.routing_key, tuple(headers), any_of, wire.label)
 

@@ -62,14 +62,18 @@ class FetchMethod:
             raise InvalidArgument("is required", field="partition")
         partition = self._view.partition(topic, request.partition)
         if not request.HasField("offset"):
-            raise InvalidArgument("is required: any default could skip or repeat records", field="offset")
+            raise InvalidArgument(
+                "an offset is required, because any default could skip or repeat records", field="offset"
+            )
         if request.offset > OFFSET_MAX:
-            raise InvalidArgument(f"{request.offset} is more than {OFFSET_MAX}", field="offset")
+            raise InvalidArgument(f"the offset must be at most {OFFSET_MAX}, but is {request.offset}", field="offset")
         if request.min_offset > OFFSET_MAX:
-            raise InvalidArgument(f"{request.min_offset} is more than {OFFSET_MAX}", field="min_offset")
+            raise InvalidArgument(
+                f"min_offset must be at most {OFFSET_MAX}, but is {request.min_offset}", field="min_offset"
+            )
         limits(request)
         if request.isolation not in _SIGHTS:
-            raise InvalidArgument(f"isolation level {request.isolation} is not known here", field="isolation")
+            raise InvalidArgument(f"isolation level {request.isolation} is not supported", field="isolation")
         # The waits for records and for the least watermark come on top of the wait for a leader.
         limit_ms = max_wait_ms(request) + LEADER_WAIT_MS
         if request.min_offset:
@@ -201,9 +205,9 @@ def limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
     max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
     min_bytes = request.min_bytes or 1
     if max_bytes > MAX_BYTES_MAX:
-        raise InvalidArgument(f"{max_bytes} is more than {MAX_BYTES_MAX}", field="max_bytes")
+        raise InvalidArgument(f"max_bytes must be at most {MAX_BYTES_MAX}, but is {max_bytes}", field="max_bytes")
     if min_bytes > max_bytes:
-        raise InvalidArgument(f"{min_bytes} is more than max_bytes, {max_bytes}", field="min_bytes")
+        raise InvalidArgument(f"min_bytes ({min_bytes}) must not exceed max_bytes ({max_bytes})", field="min_bytes")
     return max_bytes, min_bytes
 
 
@@ -232,7 +236,9 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
         try:
             async for request in requests:
                 if request.HasField("subscription"):
-                    raise InvalidArgument("only the first message subscribes", field="subscription")
+                    raise InvalidArgument(
+                        "only the first message of a stream may have a subscription", field="subscription"
+                    )
                 credit.grant(request.records, request.bytes)
             credit.close()
         except Exception as error:  # noqa: BLE001  whatever it is, the sender must not wait forever
@@ -280,7 +286,7 @@ def _mean_bytes(answer: broker_pb2.FetchResponse) -> int:
 def _first_fetch(request: broker_pb2.SubscribeRequest) -> broker_pb2.FetchRequest:
     """Build the first fetch of a subscription, which must be present. Fetch validates the rest."""
     if not request.HasField("subscription"):
-        raise InvalidArgument("is required in the first message", field="subscription")
+        raise InvalidArgument("the first message of a stream must have a subscription", field="subscription")
     wanted = request.subscription
     fetch = broker_pb2.FetchRequest(
         topic=wanted.topic,

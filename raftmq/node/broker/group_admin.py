@@ -301,7 +301,7 @@ class GroupAdminService:
         name = group_name(request.group)
         _check_topic(request.topic)
         if request.WhichOneof("to") is None:
-            raise InvalidArgument("is required: any default could skip or repeat records", field="to")
+            raise InvalidArgument("a reset position is required: any default could skip or repeat records", field="to")
         timestamp_ms(request, "appended_at")
         groups.check_metadata(request.metadata, "metadata")
         return Target(self._groups.coordinator_of(name, create=True), LIMIT_MS)
@@ -317,7 +317,7 @@ class GroupAdminService:
         numbers = self._numbers(request.topic, topic)
         if len(request.metadata.encode()) * len(numbers) > groups.COMMIT_BYTES_MAX:
             raise MessageTooLarge(
-                f"for {len(numbers)} partitions it has more than {groups.COMMIT_BYTES_MAX} bytes in all",
+                f"the metadata for {len(numbers)} partitions exceeds {groups.COMMIT_BYTES_MAX} bytes in total",
                 field="metadata",
             )
         bounds = await self._bounds(request, topic, numbers, context)
@@ -382,9 +382,9 @@ class GroupAdminService:
 
 def _check_topic(wanted: groups_pb2.TopicPartitions) -> None:
     if not wanted.topic:
-        raise InvalidArgument("names no topic", field="topic.topic")
+        raise InvalidArgument("a topic name is required", field="topic.topic")
     if len(wanted.partitions) > groups.OFFSETS_MAX:
-        raise InvalidArgument(f"more than {groups.OFFSETS_MAX} of them", field="topic.partitions")
+        raise InvalidArgument(f"at most {groups.OFFSETS_MAX} partitions are allowed", field="topic.partitions")
 
 
 def _wanted(request: groups_pb2.ResetOffsetsRequest, bounds: broker_pb2.PartitionOffsets, before: int | None) -> int:

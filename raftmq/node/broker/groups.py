@@ -35,7 +35,7 @@ from raftmq.node.broker.view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator, MemberHeartbeat
 from raftmq.v1 import groups_pb2
 
-GROUP_NAMES = "has 1 to 249 characters that can be seen, or spaces, and no '*'"
+GROUP_NAMES = "must have 1 to 249 visible characters or spaces, and must not contain '*'"
 _NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _MEMBER_ID = re.compile(r"[a-zA-Z0-9._+/=-]{1,249}")
 _TEXT_MAX = 253
@@ -63,19 +63,21 @@ def _name(text: str, field: str) -> None:
     if not text:
         raise InvalidArgument("is required", field=field)
     if not _NAME.fullmatch(text):
-        raise InvalidArgument("has 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-'", field=field)
+        raise InvalidArgument("must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'", field=field)
 
 
 def _member_id(text: str) -> None:
     if not text:
         raise InvalidArgument("is required", field="member_id")
     if not _MEMBER_ID.fullmatch(text):
-        raise InvalidArgument("has 1 to 249 of a-z, A-Z, 0-9, '.', '_', '-', '+', '/' and '='", field="member_id")
+        raise InvalidArgument(
+            "must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_', '-', '+', '/' and '='", field="member_id"
+        )
 
 
 def _text(text: str, field: str) -> str:
     if len(text) > _TEXT_MAX or not text.isprintable():
-        raise InvalidArgument(f"has at most {_TEXT_MAX} printable characters", field=field)
+        raise InvalidArgument(f"must be printable and have at most {_TEXT_MAX} characters", field=field)
     return text
 
 
@@ -87,15 +89,15 @@ def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
     _text(request.client_id, "client_id")
     _text(request.rack, "rack")
     if len(request.topics) > TOPICS_MAX:
-        raise InvalidArgument(f"{len(request.topics)} topics, at most {TOPICS_MAX}", field="topics")
+        raise InvalidArgument(f"at most {TOPICS_MAX} topics are allowed, but got {len(request.topics)}", field="topics")
     for position, topic in enumerate(request.topics):
         _name(topic, f"topics[{position}]")
     if request.assignor not in groups_pb2.Assignor.values():
-        raise InvalidArgument(f"assignor {request.assignor} is not known here", field="assignor")
+        raise InvalidArgument(f"assignor {request.assignor} is not supported", field="assignor")
     if request.member_epoch == 0 and not request.leave and not request.topics:
-        raise InvalidArgument("is required at joining", field="topics")
+        raise InvalidArgument("a member must name its topics when it joins the group", field="topics")
     if sum(len(topic.partitions) for topic in request.owned) > OFFSETS_MAX:
-        raise InvalidArgument(f"more than {OFFSETS_MAX} partitions", field="owned")
+        raise InvalidArgument(f"a request may name at most {OFFSETS_MAX} partitions", field="owned")
     heartbeat_wait_ms(request)
     _timeout_ms(request, "session_timeout", SESSION_DEFAULT_MS)
     _timeout_ms(request, "rebalance_timeout", REBALANCE_DEFAULT_MS)
@@ -132,7 +134,9 @@ def expect_known(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -
     """
     for position, owned in enumerate(request.owned):
         if not owned.topic_id and owned.topic not in ids:
-            raise NotReady(f"this node has yet to hear of topic {owned.topic}", field=f"owned[{position}].topic")
+            raise NotReady(
+                f"this node's metadata does not include topic {owned.topic} yet", field=f"owned[{position}].topic"
+            )
 
 
 def heartbeat_wait_ms(request: groups_pb2.HeartbeatRequest) -> int:
@@ -143,7 +147,7 @@ def heartbeat_wait_ms(request: groups_pb2.HeartbeatRequest) -> int:
 def _timeout_ms(request: groups_pb2.HeartbeatRequest, field: str, default: int) -> int:
     value = duration_ms(request, field, default, low=_TIMEOUT_MIN_MS, high=2**40)
     if value > _TIMEOUT_MAX_MS:
-        raise InvalidArgument(f"{value} ms is more than {_TIMEOUT_MAX_MS} ms", field=field)
+        raise InvalidArgument(f"must be at most {_TIMEOUT_MAX_MS} ms, but is {value} ms", field=field)
     return value
 
 
@@ -152,14 +156,14 @@ def check_commit(request: groups_pb2.CommitOffsetsRequest) -> None:
     if request.member_id:
         _member_id(request.member_id)
     elif request.member_epoch:
-        raise InvalidArgument("means nothing without a member id", field="member_epoch")
+        raise InvalidArgument("a member epoch requires a member id", field="member_epoch")
     if request.HasField("transaction"):
         check_transaction(request.transaction)
     if not request.offsets:
-        raise InvalidArgument("names no offset", field="offsets")
+        raise InvalidArgument("a commit must have at least one offset", field="offsets")
     _check_offsets(request.offsets, "offsets")
     if request.ByteSize() > COMMIT_BYTES_MAX:
-        raise MessageTooLarge(f"a commit has at most {COMMIT_BYTES_MAX} bytes", field="offsets")
+        raise MessageTooLarge(f"a commit must have at most {COMMIT_BYTES_MAX} bytes", field="offsets")
 
 
 def check_poll(request: groups_pb2.PollRequest) -> None:
@@ -167,13 +171,13 @@ def check_poll(request: groups_pb2.PollRequest) -> None:
     group_name(request.group)
     _member_id(request.member_id)
     if not request.member_epoch:
-        raise InvalidArgument("is required: the member epoch that Heartbeat returned", field="member_epoch")
+        raise InvalidArgument("the member epoch that Heartbeat returned is required", field="member_epoch")
     _check_offsets(request.positions, "positions")
 
 
 def _check_offsets(offsets: Sequence[groups_pb2.OffsetToCommit], field: str) -> None:
     if len(offsets) > OFFSETS_MAX:
-        raise InvalidArgument(f"{len(offsets)} of them, at most {OFFSETS_MAX}", field=field)
+        raise InvalidArgument(f"at most {OFFSETS_MAX} entries are allowed, but got {len(offsets)}", field=field)
     for position, offset in enumerate(offsets):
         expect_at_most(OFFSET_MAX, offset.offset, f"{field}[{position}].offset")
         check_metadata(offset.metadata, f"{field}[{position}].metadata")
@@ -182,7 +186,7 @@ def _check_offsets(offsets: Sequence[groups_pb2.OffsetToCommit], field: str) -> 
 def check_metadata(text: str, field: str) -> None:
     """Validate the metadata of a committed offset."""
     if len(text.encode()) > METADATA_BYTES_MAX:
-        raise InvalidArgument(f"has at most {METADATA_BYTES_MAX} bytes", field=field)
+        raise InvalidArgument(f"must have at most {METADATA_BYTES_MAX} bytes", field=field)
 
 
 def positions_of(
@@ -265,9 +269,9 @@ class GroupService:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
         if create:
             self._create()
-            raise NotReady("the first consumer group waits for its coordinators to be created")
+            raise NotReady("the consumer group coordinators are still being created: try again")
         if not self._view.controller.is_current():
-            raise NotReady("this node has yet to learn from the controller which groups there are")
+            raise NotReady("this node has not yet received the current consumer groups from the controller")
         raise UnknownGroup(f"there is no group {name}", field="group")
 
     def _create(self) -> None:
@@ -369,7 +373,7 @@ class GroupService:
     def _fetch_target(self, request: groups_pb2.FetchOffsetsRequest) -> Target:
         name = group_name(request.group)
         if sum(len(topic.partitions) for topic in request.topics) > OFFSETS_MAX:
-            raise InvalidArgument(f"more than {OFFSETS_MAX} partitions", field="topics")
+            raise InvalidArgument(f"a request may name at most {OFFSETS_MAX} partitions", field="topics")
         return Target(self.coordinator_of(name, create=bool(request.member_id)), LIMIT_MS)
 
     async def fetch_offsets(
@@ -386,7 +390,9 @@ class GroupService:
         if request.member_id:
             group.member(request.member_id)
             if request.member_epoch > group.epoch:
-                raise StaleMember(f"{request.member_epoch} is no epoch of the group yet", field="member_epoch")
+                raise StaleMember(
+                    f"member epoch {request.member_epoch} is ahead of the group's epoch", field="member_epoch"
+                )
         names, wanted = self.names(), self._wanted(request)
         if request.member_id:
             assigned = group.assigned(request.member_id)
@@ -402,7 +408,9 @@ class GroupService:
         for key, committed in sorted(group.offsets.items()):
             if _is_among(key, wanted):
                 if not self._view.controller.image.has_heard_of(key.topic_id):
-                    raise NotReady(f"this node has yet to hear of topic {key.topic_id}, of which offsets are committed")
+                    raise NotReady(
+                        f"the group has offsets for topic {key.topic_id}, which is not in this node's metadata yet"
+                    )
                 if key.topic_id in names:
                     position = committed.position
                     found = response.offsets.add(
@@ -434,7 +442,9 @@ class GroupService:
             return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
         if request.HasField("coordinator"):
             if request.coordinator >= len(topic.partitions):
-                raise InvalidArgument(f"there are {len(topic.partitions)} coordinators", field="coordinator")
+                raise InvalidArgument(
+                    f"the coordinator number must be less than {len(topic.partitions)}", field="coordinator"
+                )
             return Target(topic.partitions[request.coordinator].group, LIMIT_MS)
         parts = [
             SubRequest(

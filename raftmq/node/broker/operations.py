@@ -190,7 +190,7 @@ def _plan(outlook: Outlook, image: MetadataImage) -> cluster_pb2.OperationPlan:
 def _move_target(request: cluster_pb2.MoveReplicaRequest) -> Target:
     for field in ("topic", "from_node_id", "to_node_id"):
         if not getattr(request, field):
-            raise InvalidArgument("is missing", field=field)
+            raise InvalidArgument("is required", field=field)
     return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
 
@@ -222,20 +222,25 @@ class BackupService:
         bounds = await local_partitions.bounds(group_id, context.within(LIMIT_MS))
         replica = local_partitions.replicas.group(group_id)
         if replica is None:
-            raise NotReady("the replica was removed from this node just now")
+            raise NotReady("the replica has just been removed from this node")
         header = self._view.header(group_id, bounds.term)
         return backup_pb2.GetLogEndResponse(header=header, last_index=replica.machine.applied_index)
 
     def _log_target(self, request: backup_pb2.ReadLogRequest) -> Target:
         group_id = self._group(request.group_id)
         if not 1 <= request.first_index <= NUMBER_MAX:
-            raise InvalidArgument(f"is {request.first_index}, a log begins with entry 1", field="first_index")
+            raise InvalidArgument(
+                f"{request.first_index} is not a valid log index: a log begins at index 1", field="first_index"
+            )
         if not request.first_index <= request.last_index <= NUMBER_MAX:
             raise InvalidArgument(
-                f"is {request.last_index}, no entry from {request.first_index} on", field="last_index"
+                f"must be a log index of at least {request.first_index}, but is {request.last_index}",
+                field="last_index",
             )
         if request.max_bytes > PART_BYTES_MAX:
-            raise InvalidArgument(f"is {request.max_bytes}, at most {PART_BYTES_MAX}", field="max_bytes")
+            raise InvalidArgument(
+                f"max_bytes must be at most {PART_BYTES_MAX}, but is {request.max_bytes}", field="max_bytes"
+            )
         return Target(group_id, LIMIT_MS, any_replica=True)
 
     async def read_log(self, request: backup_pb2.ReadLogRequest, _context: CallContext) -> backup_pb2.ReadLogResponse:
@@ -252,7 +257,9 @@ class BackupService:
             return
         group_id = self._group(request.group_id)
         if request.min_index > NUMBER_MAX:
-            raise InvalidArgument(f"is {request.min_index}, at most {NUMBER_MAX}", field="min_index")
+            raise InvalidArgument(
+                f"min_index must be at most {NUMBER_MAX}, but is {request.min_index}", field="min_index"
+            )
         async with aclosing(self._copies.state(group_id, LogIndex(request.min_index))) as parts:
             async for part in parts:
                 answer = backup_pb2.ReadStateResponse(part=encode_part(part).SerializeToString())
@@ -263,6 +270,6 @@ class BackupService:
         group_id = GroupId(number)
         if group_id != CONTROLLER_GROUP and self._view.controller.image.partition(group_id) is None:
             if not self._view.controller.is_current():
-                raise NotReady("this node has yet to learn from the controller which topics there are")
-            raise UnknownPartition(f"there is no partition with the group {number}", field="group_id")
+                raise NotReady("this node has not yet received the current topics from the controller")
+            raise UnknownPartition(f"no partition has the Raft group id {number}", field="group_id")
         return group_id

@@ -188,7 +188,9 @@ class ProduceMethod:
         """Group the record indexes by partition, out of `count`. An empty result means that any partition will do."""
         if count > 1 and request.HasField("batch"):
             # Its keys are not looked at, and a key must always go to the same partition.
-            raise InvalidArgument("a batch names its partition: the broker does not take it apart", field="partition")
+            raise InvalidArgument(
+                "a batch requires a partition, because the broker does not split batches", field="partition"
+            )
         positions_of = positions_by_partition(request.records, count)
         if positions_of:
             return positions_of
@@ -230,11 +232,11 @@ class ProduceMethod:
 def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None:
     if request.HasField("batch"):
         if request.records:
-            raise InvalidArgument("either a batch or plain records, not both", field="records")
+            raise InvalidArgument("a request must have either a batch or plain records, not both", field="records")
         if request.message_id:
-            raise InvalidArgument("a batch has its id in its header", field="message_id")
+            raise InvalidArgument("the message id of a batch must be set in the batch header", field="message_id")
     elif not request.records:
-        raise InvalidArgument("neither a batch nor records", field="batch")
+        raise InvalidArgument("a request must have a batch or plain records", field="batch")
     if request.message_id:
         check_message_id(request.message_id, "message_id")
     if request.record_ids:
@@ -245,11 +247,12 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
         check_transaction(request.transaction)
     if request.HasField("expected_offset"):
         if not request.HasField("partition"):
-            raise InvalidArgument("is required where an offset is expected", field="partition")
+            raise InvalidArgument("a partition is required when expected_offset is set", field="partition")
         expect_at_most(OFFSET_MAX, request.expected_offset, "expected_offset")
     if len(request.records) > PLAIN_RECORDS_MAX:
         raise InvalidArgument(
-            f"{len(request.records)} plain records, at most {PLAIN_RECORDS_MAX}: make a batch of them", field="records"
+            f"{len(request.records)} plain records exceed the limit of {PLAIN_RECORDS_MAX}: send them as a batch",
+            field="records",
         )
     if request.records and not topic.settings.deletes:
         check_keys(request.records, "records")
@@ -257,9 +260,13 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
 
 def _check_named(request: broker_pb2.ProduceRequest) -> None:
     if not request.HasField("partition"):
-        raise InvalidArgument("is required where records have ids: each partition knows its own", field="partition")
+        raise InvalidArgument(
+            "a partition is required when records have ids, because deduplication is per partition", field="partition"
+        )
     if request.message_id or request.HasField("expected_offset") or request.HasField("transaction"):
-        raise InvalidArgument("not beside a message id, an expected offset or a transaction", field="record_ids")
+        raise InvalidArgument(
+            "record ids cannot be combined with a message id, an expected offset or a transaction", field="record_ids"
+        )
     check_record_ids(request.record_ids, len(request.records))
 
 
@@ -300,7 +307,7 @@ def _batch_of(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> Checked
 def acks_of(request: broker_pb2.ProduceRequest | queue_pb2.AckAndPublishRequest) -> Acks:
     acks = _ACKS.get(request.acks)
     if acks is None:
-        raise InvalidArgument(f"acks {request.acks} is not known here", field="acks")
+        raise InvalidArgument(f"{request.acks} is not a supported value for acks", field="acks")
     return acks
 
 

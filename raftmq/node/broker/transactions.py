@@ -80,7 +80,7 @@ class TransactionService:
         if topic is not None:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
         if not self._view.controller.is_current():
-            raise NotReady("this node has yet to learn from the controller which transactions there are")
+            raise NotReady("this node has not yet received the transaction coordinators from the controller")
         raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
 
     def _begin_target(self, request: transactions_pb2.BeginTransactionRequest) -> Target | None:
@@ -96,9 +96,13 @@ class TransactionService:
         check_transaction(request.transaction)
         if isinstance(request, transactions_pb2.EnlistRequest):
             if len(request.partitions) > PARTS_MAX:
-                raise InvalidArgument(f"{len(request.partitions)} of them, at most {PARTS_MAX}", field="partitions")
+                raise InvalidArgument(
+                    f"at most {PARTS_MAX} partitions are allowed, but got {len(request.partitions)}", field="partitions"
+                )
             if len(request.groups) > GROUPS_MAX:
-                raise InvalidArgument(f"{len(request.groups)} of them, at most {GROUPS_MAX}", field="groups")
+                raise InvalidArgument(
+                    f"at most {GROUPS_MAX} groups are allowed, but got {len(request.groups)}", field="groups"
+                )
         return Target(self.coordinator_of(request.transaction.id), LIMIT_MS)
 
     def _named_target(
@@ -116,7 +120,9 @@ class TransactionService:
             await self._view.controller.ensure_transactions_topic(context.within(CREATE_WITHIN_MS))
             await self._view.controller.catch_up(context.within(CREATE_WITHIN_MS))
             if TRANSACTIONS_TOPIC not in self._view.controller.image.topics:
-                raise NotReady("this node has yet to hear of the coordinators, which were just created")
+                raise NotReady(
+                    "the transaction coordinators were just created, and are not in this node's metadata yet"
+                )
             answer: transactions_pb2.BeginTransactionResponse = await self._dispatcher.call(BEGIN, request, context)
             return answer
         at = self.coordinator_of(request.id)
@@ -204,7 +210,9 @@ class TransactionService:
             return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
         if request.HasField("coordinator"):
             if request.coordinator >= len(topic.partitions):
-                raise InvalidArgument(f"there are {len(topic.partitions)} coordinators", field="coordinator")
+                raise InvalidArgument(
+                    f"the coordinator number must be less than {len(topic.partitions)}", field="coordinator"
+                )
             return Target(topic.partitions[request.coordinator].group, LIMIT_MS)
         parts = [
             SubRequest(
@@ -241,7 +249,7 @@ class TransactionService:
 def _open_ms(request: transactions_pb2.BeginTransactionRequest, max_ms: int) -> int:
     """Return the transaction timeout. Too large a value is rejected, not clamped, because the client relies on it."""
     if request.timeout.ToMilliseconds() > max_ms:
-        text = f"a transaction is open for {max_ms // 1000} s at most; see timeouts.transaction_timeout_max_ms"
+        text = f"the transaction timeout must be at most {max_ms // 1000} s; see timeouts.transaction_timeout_max_ms"
         raise InvalidArgument(text, field="timeout")
     return duration_ms(request, "timeout", OPEN_DEFAULT_MS, low=OPEN_MIN_MS, high=max_ms)
 
@@ -335,7 +343,7 @@ class TransactionClient:
                         )
                     except NotEnlisted:
                         pass  # a marker intervened; if it ended this transaction, the next call fails
-            raise NotReady("the transaction was ended meanwhile", field="transaction")
+            raise NotReady("the transaction ended while the request was in flight", field="transaction")
 
     @asynccontextmanager
     async def _turn(self, producer: tuple[GroupId, int, int]) -> AsyncIterator[Callable[[], None]]:

@@ -60,7 +60,7 @@ class _NoTransactions:
     """Rejects transactional writes, for a view that was built without access to the transaction coordinators."""
 
     async def enlist(self, *_: object, **__: object) -> NoReturn:
-        raise Unimplemented("transactions are not available here")
+        raise Unimplemented("transactions are not available on this node")
 
     append = enlist
 
@@ -96,22 +96,24 @@ class MetadataView:
         is not current.
         """
         if not self.controller.image.has_heard_of(topic_id):
-            raise NotReady(f"this node has yet to hear of topic {topic_id}", field=f"{field}_id")
+            raise NotReady(f"this node's metadata does not include topic {topic_id} yet", field=f"{field}_id")
         topic = self.any_topic(name, field)
         if topic_id not in (0, topic.topic_id):
-            raise UnknownTopic(f"topic {name} is another one now than {topic_id}", field=f"{field}_id")
+            raise UnknownTopic(
+                f"topic {name} does not have the id {topic_id}: it may have been recreated", field=f"{field}_id"
+            )
         if topic.kind is not TopicKind.RECORDS:
-            raise InvalidArgument(f"in topic {name} raftmq keeps its own state", field=field)
+            raise InvalidArgument(f"topic {name} is internal to raftmq, and clients cannot use it", field=field)
         return topic
 
     def any_topic(self, name: str, field: str = "topic") -> TopicRecord:
         """Return a topic like ``topic``, but also accept internal topics."""
         if not name:
-            raise InvalidArgument("names no topic", field=field)
+            raise InvalidArgument("a topic name is required", field=field)
         topic = self.controller.image.topics.get(name)
         if topic is None:
             if not self.controller.is_current():
-                raise NotReady("this node has yet to learn from the controller which topics there are")
+                raise NotReady("this node has not yet received the current topics from the controller")
             raise UnknownTopic(f"there is no topic {name[:NAME_SHOWN]!r}", field=field)
         return topic
 
@@ -131,7 +133,9 @@ class MetadataView:
         none. Raises InvalidArgument, UnknownPartition.
         """
         if len(numbers) > PARTITIONS_MAX:
-            raise InvalidArgument(f"{len(numbers)} of them, at most {PARTITIONS_MAX}", field=field)
+            raise InvalidArgument(
+                f"at most {PARTITIONS_MAX} partitions are allowed, but got {len(numbers)}", field=field
+            )
         for position, number in enumerate(numbers):
             self.partition(topic, number, f"{field}[{position}]")
         return [topic.partitions[number] for number in sorted(set(numbers))] or list(topic.partitions)
@@ -159,7 +163,8 @@ class MetadataView:
         """Raise ClusterTooOld unless the cluster version is at least `needed`, which also rules out a rollback."""
         if (version := self.controller.image.cluster_version) < needed:
             raise ClusterTooOld(
-                f"this needs cluster version {needed}, the cluster is at {version}: see 'raftmq cluster upgrade'",
+                f"this feature needs cluster version {needed}, but the cluster is at {version}: "
+                "see 'raftmq cluster upgrade'",
                 metadata={"needed_version": str(needed), "cluster_version": str(version)},
             )
 
@@ -169,7 +174,7 @@ class MetadataView:
         waited_ms = 0
         while not self.controller.was_current():
             if waited_ms >= min(REPLAY_WAIT_MS, context.remaining_ms - REPLAY_PAUSE_MS):
-                raise NotReady("this node has yet to learn from the controller which topics there are")
+                raise NotReady("this node has not yet received the current topics from the controller")
             await asyncio.sleep(REPLAY_PAUSE_MS / 1000)
             waited_ms += REPLAY_PAUSE_MS
 

@@ -164,7 +164,7 @@ class Controller:
     def _leading(self) -> Replica:
         group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
         if group is None or not group.is_leader:
-            raise NotLeader("this node does not lead the controller")
+            raise NotLeader("this node is not the controller leader")
         return group
 
     # -- topics ----------------------------------------------------------------------------------------------------
@@ -216,7 +216,9 @@ class Controller:
         topic = self.image.topics.get(name)
         if topic is None:
             change = "created" if any(isinstance(event, events.TopicCreated) for event in decided) else "altered"
-            raise UnknownTopic(f"topic {name} was {change}, and deleted at once", outcome=Outcome.APPLIED)
+            raise UnknownTopic(
+                f"topic {name} was {change}, but another request deleted it immediately", outcome=Outcome.APPLIED
+            )
         for event in decided:
             if isinstance(event, events.TopicCreated | events.PartitionsAdded):
                 await self._led(name, event.partitions, deadline)
@@ -281,7 +283,7 @@ class Controller:
             missing = [number for number, group in groups.items() if not self._is_led(group)]
             which = ", ".join(map(str, missing[:10])) + (f" and {len(missing) - 10} more" if missing[10:] else "")
             raise DeadlineExceeded(
-                f"topic {topic} has its partitions, but {which} have no leader yet", outcome=Outcome.APPLIED
+                f"topic {topic} has its new partitions, but these have no leader yet: {which}", outcome=Outcome.APPLIED
             ) from None
 
     async def delete_topic(self, name: str, timeout_ms: int, protocol: str = "") -> None:

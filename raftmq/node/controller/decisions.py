@@ -96,7 +96,7 @@ class Decisions:
                 self._waiting.popleft()
             elif group is None or not group.is_leader:
                 request = self._waiting.popleft()
-                request.outcome = NotLeader("this node does not lead the controller")
+                request.outcome = NotLeader("this node is not the controller leader")
                 request.settle()
             elif self._is_caught_up(group):
                 self._make_some(group)

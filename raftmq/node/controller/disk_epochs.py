@@ -125,7 +125,7 @@ class EpochsRow:
         try:
             message = storage_pb2.EpochsRow.FromString(row or b"")
         except DecodeError as error:
-            raise StorageError(f"this disk's epochs cannot be read: {error}") from error
+            raise StorageError(f"the epochs stored for disk rollback detection cannot be read: {error}") from error
         return cls(
             {StoreId(row.witness_store): from_message(ShownEpochs, row) for row in message.shown},
             {StoreId(row.store): from_message(Epoch, row.epoch) for row in message.witnessed},
@@ -264,10 +264,10 @@ class DiskEpochs:
         try:
             message = peer_pb2.WitnessEpochRequest.FromString(request)
         except DecodeError:
-            raise InvalidArgument("the request to witness an epoch is malformed") from None
+            raise InvalidArgument("a peer's request to record its disk epoch is malformed") from None
         if message.witness_store != self._me.store:
             raise PreconditionFailed(
-                "the request to witness an epoch is meant for a different disk", field="witness_store"
+                "a peer's request to record its disk epoch is addressed to a different disk", field="witness_store"
             )
         disk, shown = StoreId(message.disk.store), from_message(Epoch, message.shown)
         confirmed = from_message(Epoch, message.confirmed) if message.HasField("confirmed") else None
@@ -320,7 +320,7 @@ def lost_history(store: Store) -> str | None:
     try:
         row = storage_pb2.LostHistoryRow.FromString(store.node_value(LOST_HISTORY_KEY) or b"")
     except DecodeError as error:
-        raise StorageError(f"the record of a lost history cannot be read: {error}") from error
+        raise StorageError(f"the stored record of a disk rollback cannot be read: {error}") from error
     return row.reason or None
 
 

@@ -230,7 +230,7 @@ def known_formation(store: Store, name: str) -> Formation | None:
     except DecodeError as error:
         raise StorageError(f"the stored cluster identity cannot be read: {error}") from error
     if not formation.is_named(name):
-        raise StorageRefused(f"this directory belongs to a cluster that is not named {name!r}")
+        raise StorageRefused(f"this data directory belongs to a cluster that is not named {name!r}")
     return formation
 
 

@@ -88,5 +88,7 @@ def _found(image: MetadataImage, request: SetQueueGroup) -> QueueGroupRecord:
     topic = image.topics.get(request.topic)
     found = None if topic is None else find(image, topic.topic_id, request.name)
     if found is None:
-        raise UnknownQueueGroup(f"group {request.name} was set, and deleted at once", outcome=Outcome.APPLIED)
+        raise UnknownQueueGroup(
+            f"group {request.name} was saved, but another request deleted it immediately", outcome=Outcome.APPLIED
+        )
     return found

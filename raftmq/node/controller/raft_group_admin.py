@@ -58,7 +58,7 @@ class RaftGroupAdmin:
     async def _ask(self, group_id: GroupId, method: str, request: bytes, timeout_ms: int) -> bytes:
         leader = self._leader(group_id)
         if leader is None:
-            raise NoLeader(f"no leader of group {group_id} is known")
+            raise NoLeader(f"no leader of Raft group {group_id} is known")
         if leader == self._local_partitions.replicas.me.node:
             return await self.peer_methods.call(method, request, timeout_ms)
         return await self._forward(leader, method, request, timeout_ms)

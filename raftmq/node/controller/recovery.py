@@ -283,7 +283,7 @@ class Recovery:
             answer = await self._ask(disk.node, SURVEY, b"")
         except Unimplemented:
             raise PreconditionFailed(
-                f"node {disk.node} runs a version of raftmq that cannot take part: upgrade it first"
+                f"node {disk.node} runs a version of raftmq that does not support recovery: upgrade it first"
             ) from None
         except RaftmqError as error:
             raise NotReady(

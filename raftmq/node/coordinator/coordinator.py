@@ -113,7 +113,7 @@ class Coordinator:
     def machine(self, at: GroupId) -> GroupsMachine:
         """Return the applied state of the consumer groups in `at`. Raises NotLeader or NoLeader."""
         machine = self.proposals.led(at).machine
-        assert isinstance(machine, GroupsMachine), f"group {at} coordinates no consumer groups"
+        assert isinstance(machine, GroupsMachine), f"Raft group {at} is not a consumer group coordinator"
         return machine
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
@@ -190,7 +190,9 @@ class Coordinator:
         known = self._member(at, name, heartbeat)
         assert group is not None
         if heartbeat.epoch > group.epoch:
-            raise StaleMember(f"{heartbeat.epoch} is no epoch of group {name} yet", field="member_epoch")
+            raise StaleMember(
+                f"member epoch {heartbeat.epoch} is ahead of the epoch of group {name}", field="member_epoch"
+            )
         if member.topics and tuple(sorted(set(member.topics))) != known.topics:
             return commands.Join(replace(known, topics=member.topics), None, self._facts(member.topics, group))
         given_up = tuple(
@@ -203,7 +205,7 @@ class Coordinator:
     def _expect_trusted(self, at: GroupId, name: str, member_id: str) -> None:
         if self._session(at).is_expiring(name, member_id):
             raise NotReady(
-                "the member's session is over, and it is being removed from the group: call again shortly",
+                "the member's session has expired, and it is being removed from the group: call again shortly",
                 field="member_id",
                 retry_after_ms=EXPIRING_RETRY_MS,
             )
@@ -240,7 +242,7 @@ class Coordinator:
             await enlist()
             self._enlistments_of(at)  # voids the enlistment if the term has changed
             if enlistment.is_void:
-                raise NotReady("a transaction of this producer may have ended here just now: try again")
+                raise NotReady("a transaction of this producer may have just ended on this coordinator: try again")
             return await self.change(at, name, commit, timeout_ms)
         finally:
             enlistments.end(enlistment)
@@ -371,7 +373,7 @@ class Coordinator:
         yet."""
         has_heard = all(map(self._image().has_heard_of, topic_ids)) and self._is_current()
         if not has_heard or self._changed_topics(at):
-            raise NotReady("not all consumer groups have heard of the topic yet")
+            raise NotReady("some consumer groups have not received the topic's metadata yet")
 
     def _added_partitions(self, at: GroupId) -> list[tuple[str, Change]]:
         """Return the initial commits for partitions that were added to topics. See ``added_partitions``."""

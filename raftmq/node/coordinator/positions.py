@@ -161,7 +161,7 @@ class GroupPositions:
     async def _ask(self, at: GroupId, topic_ids: Sequence[int]) -> dict[TopicPartition, Consumers]:
         leader = self._local_partitions.leader_of(at)
         if leader is None:
-            raise NoLeader(f"no leader of group {at} is known")
+            raise NoLeader(f"no leader of Raft group {at} is known")
         request = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=topic_ids).SerializeToString()
         if leader[0] == self._local_partitions.replicas.me.node:
             answer = await self.handle(request, ASK_WITHIN_MS)
@@ -180,11 +180,11 @@ class GroupPositions:
         try:
             asked = groups_pb2.ReadPositionsRequest.FromString(request)
         except DecodeError:
-            raise InvalidArgument(f"the bytes are no request of {READ_POSITIONS}") from None
+            raise InvalidArgument(f"the {READ_POSITIONS} request is malformed") from None
         at = GroupId(asked.coordinator)
         replica = self._local_partitions.replicas.group(at)
         if replica is None or not isinstance(replica.machine, GroupsMachine):
-            raise NotLeader(f"this node does not coordinate group {at}")
+            raise NotLeader(f"this node is not the group coordinator for Raft group {at}")
         machine = await self._coordinator.confirmed(at, timeout_ms)
         self._coordinator.expect_followed(at, asked.topic_ids)
         wanted = set(asked.topic_ids)

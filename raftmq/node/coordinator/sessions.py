@@ -89,9 +89,9 @@ class Sessions:
             if session.revoking_since is not None:
                 ends.append(session.revoking_since + wait_timeout_ms)
                 if ends[-1] <= now:
-                    expiring.setdefault(key, f"did not give up partitions for {wait_timeout_ms} ms")
+                    expiring.setdefault(key, f"did not release its partitions within {wait_timeout_ms} ms")
             if session.deadline <= now:
-                expiring.setdefault(key, f"not heard for {now - session.heard} ms")
+                expiring.setdefault(key, f"sent no heartbeat for {now - session.heard} ms")
                 found.append((name, member_id, expiring[key]))
         for gone in self._of.keys() - present:
             del self._of[gone]

@@ -94,7 +94,7 @@ class TransactionEnds:
         try:
             at = find()
         except LookupError:
-            return "this node has yet to hear of it"
+            return "it is not in this node's metadata yet"
         if at is None:
             return ""
         leader = self._local_partitions.leader_of(at)
@@ -160,7 +160,7 @@ class TransactionEnds:
         try:
             ends = transactions_pb2.EndTransactionsRequest.FromString(request).ends
         except DecodeError:
-            raise InvalidArgument(f"the bytes are no request of {END_TRANSACTIONS}") from None
+            raise InvalidArgument(f"the {END_TRANSACTIONS} request is malformed") from None
         failures = await asyncio.gather(*(self._end(end, timeout_ms) for end in ends))
         return transactions_pb2.EndTransactionsResponse(failures=failures).SerializeToString()
 

@@ -81,7 +81,7 @@ class TransactionCoordinator:
     def machine(self, at: GroupId) -> TransactionsMachine:
         """Return the applied state of the transactions in `at`."""
         machine = self._proposals.led(at).machine
-        assert isinstance(machine, TransactionsMachine), f"group {at} coordinates no transactions"
+        assert isinstance(machine, TransactionsMachine), f"Raft group {at} is not a transaction coordinator"
         return machine
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> TransactionsMachine:
@@ -149,7 +149,8 @@ class TransactionCoordinator:
         expect_user(known, *producer)
         if not _has(known, producer, partitions, groups):
             raise NotReady(
-                "this does not belong to the open transaction: it has ended, or never did", field="transaction"
+                "the partition or group is not in an open transaction: it was never added, or the transaction ended",
+                field="transaction",
             )
 
     async def end(
@@ -216,7 +217,9 @@ class TransactionCoordinator:
             async with asyncio.timeout(timeout_ms / 1000):
                 await self._tell(at, name, known).is_over.wait()
         except TimeoutError:
-            raise NotReady("the transaction before has yet to end everywhere", retry_after_ms=100) from None
+            raise NotReady(
+                "the previous transaction has not yet ended on all its participants", retry_after_ms=100
+            ) from None
 
     def _tell(self, at: GroupId, name: str, known: Transaction) -> _EndNotification:
         """Start delivering the end of `known` to its participants, unless that is in progress."""

@@ -277,7 +277,7 @@ async def test_a_certificate_signs_in_where_the_handshake_asks_for_none(
         async with connect(admin) as client:
             assert await client.users.who_am_i() == "admin"
             await client.users.add("billing", PASSWORD)
-        with pytest.raises(Unauthenticated, match="asks who is calling"):
+        with pytest.raises(Unauthenticated, match="requires authentication"):
             async with connect(tmp_path / "ca.pem"):
                 pass
         async with connect(tmp_path / "ca.pem", user="billing", password=PASSWORD) as client:

@@ -225,7 +225,7 @@ async def test_a_view_is_forwarded_once_and_not_to_unknown_nodes() -> None:
         error = await rejection(nodes[0].operators.DescribeCluster(request))
         assert (error.reason, error.field) == ("UNKNOWN_NODE", "node_id")
         request.node_id = 1
-        with pytest.raises(Unavailable, match="this is node 2"):
+        with pytest.raises(Unavailable, match="it reached node 2"):
             await nodes[1].calls.serve(DESCRIBE_CLUSTER, request.SerializeToString(), None, ANONYMOUS, forwarded=True)
 
 

@@ -73,7 +73,7 @@ async def test_a_gap_or_a_stray_entry_stops_the_node(node: Node, method: str) ->
 async def test_an_entry_of_the_other_kind_stops_the_node(node: Node) -> None:
     entries = entries_of(node)
     for one, other in [("Broker.Fetch", "Broker.Subscribe"), ("Broker.ProduceStream", "Broker.Produce")]:
-        with pytest.raises(ValueError, match="streams differently"):
+        with pytest.raises(ValueError, match="streaming mode of"):
             build_table({**entries, one: entries[other]})
 
 

@@ -53,7 +53,7 @@ def is_allowed(authorizer: Authorizer, method: str, request: Any) -> bool:
     try:
         authorizer.check(full_name(method), request, OPERATOR)
     except PermissionDenied as error:
-        if not error.message.endswith(": records would be removed by this"):
+        if not error.message.endswith(": this request would remove records"):
             raise
         return False
     return True

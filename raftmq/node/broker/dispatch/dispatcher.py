@@ -134,7 +134,9 @@ class CallDispatcher:
         request = parse_request(method.request_class, data)
         context = CallContext.starting(answer_within_ms(remaining_ms), caller, forwarded=forwarded)
         if context.remaining_ms == 0:
-            raise DeadlineExceeded("there was no time left when the call arrived", outcome=Outcome.NOT_APPLIED)
+            raise DeadlineExceeded(
+                "the call's deadline had already passed when it arrived", outcome=Outcome.NOT_APPLIED
+            )
         answer: Awaitable[Answer] = _in_time(method, context, self._call(method, request, data, context))
         if self.authorizer is not None and self.authorizer.notes(name, forwarded=forwarded):
             answer = self.authorizer.noted(name, request, caller, answer)
@@ -162,7 +164,7 @@ class CallDispatcher:
             if isinstance(responders, AtNode):
                 if context.forwarded:
                     raise Unavailable(
-                        f"node {responders.node} was asked for, and this is node {self._controller.node_id}"
+                        f"the request is for node {responders.node}, but it reached node {self._controller.node_id}"
                     )
                 return await self._hand_on(responders.node, method, data or request.SerializeToString(), context)
             context = context.narrowed(responders.limit_ms)
@@ -378,7 +380,7 @@ class CallDispatcher:
     def end_streams(self) -> None:
         """End all streams at shutdown, letting each finish its in-flight requests."""
         for stream in self._open:
-            stream.end(ShuttingDown("this node is shutting down: go on through another one"))
+            stream.end(ShuttingDown("this node is shutting down: connect to another node"))
 
     # -- requests of streams, and of this node itself ----------------------------------------------------------------
 

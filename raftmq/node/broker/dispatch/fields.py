@@ -32,12 +32,12 @@ def expect_named(request: Any, **things: str) -> None:
     """Require non-empty fields. Each keyword maps a field to the kind of thing it names, such as "topic"."""
     for field, thing in things.items():
         if not getattr(request, field):
-            raise InvalidArgument(f"names no {thing}", field=field)
+            raise InvalidArgument(f"no {thing} was specified", field=field)
 
 
 def expect_at_most(limit: int, value: int, field: str) -> None:
     if value > limit:
-        raise InvalidArgument(f"{value} is more than {limit}", field=field)
+        raise InvalidArgument(f"the value must be at most {limit}, but is {value}", field=field)
 
 
 def duration_ms(request: Any, field: str, default: Default, *, low: int, high: int) -> int | Default:
@@ -50,7 +50,7 @@ def duration_ms(request: Any, field: str, default: Default, *, low: int, high: i
     value = getattr(request, field)
     milliseconds = value.seconds * 1000 + value.nanos // 1_000_000
     if milliseconds < low:
-        raise InvalidArgument(f"{milliseconds} ms is less than {low} ms", field=field)
+        raise InvalidArgument(f"the duration must be at least {low} ms, but is {milliseconds} ms", field=field)
     return min(milliseconds, high)
 
 
@@ -64,7 +64,7 @@ def timestamp_ms(request: Any, field: str, path: str = "") -> int | None:
         return None
     value = getattr(request, field)
     if not 0 <= value.nanos < 1_000_000_000 or not TIMESTAMP_SECONDS_MIN <= value.seconds <= TIMESTAMP_SECONDS_MAX:
-        raise InvalidArgument("is no time of the years 1 to 9999", field=path + field)
+        raise InvalidArgument("must be a valid timestamp in the years 1 to 9999", field=path + field)
     return min(max(0, value.seconds * 1000 + -(-value.nanos // 1_000_000)), TIMESTAMP_MAX_MS)
 
 
@@ -78,9 +78,11 @@ def check_transaction(transaction: types_pb2.Transaction, field: str = "transact
     """Validate the transaction field of a request."""
     transaction_id(transaction.id, f"{field}.id")
     if not 0 < transaction.producer_id <= PRODUCER_ID_MAX:
-        raise InvalidArgument("is required: Begin tells it", field=f"{field}.producer_id")
+        raise InvalidArgument("the producer id that Begin returned is required", field=f"{field}.producer_id")
     if transaction.producer_epoch > PRODUCER_EPOCH_MAX:
-        raise InvalidArgument(f"is at most {PRODUCER_EPOCH_MAX}", field=f"{field}.producer_epoch")
+        raise InvalidArgument(
+            f"the producer epoch must be at most {PRODUCER_EPOCH_MAX}", field=f"{field}.producer_epoch"
+        )
 
 
 def transaction_id(text: str, field: str = "id") -> None:
@@ -88,4 +90,4 @@ def transaction_id(text: str, field: str = "id") -> None:
     if not text:
         raise InvalidArgument("is required", field=field)
     if not is_group_name(text):
-        raise InvalidArgument("has 1 to 249 characters that can be seen, or spaces, and no '*'", field=field)
+        raise InvalidArgument("must have 1 to 249 visible characters or spaces, and must not contain '*'", field=field)

@@ -203,7 +203,7 @@ def build_table(
         elif isinstance(entry, StreamHandler) and streaming == (True, True):
             streams[name] = StreamMethod(name, request_class, entry)
         else:
-            raise ValueError(f"{name} streams differently from its entry")
+            raise ValueError(f"the streaming mode of {name} does not match its entry in the method table")
     if missing or left:
-        raise ValueError(f"methods without an entry: {missing}; entries without a method: {sorted(left)}")
+        raise ValueError(f"methods missing from the method table: {missing}; entries without a method: {sorted(left)}")
     return methods, streams

@@ -58,7 +58,10 @@ def route(
         raise leaderless()
     if no_forward or forwarded:
         node, term = leader
-        raise NotLeader(f"node {node} leads", metadata={"leader_node": str(node), "leader_epoch": str(term)})
+        raise NotLeader(
+            f"this node is not the leader: node {node} is",
+            metadata={"leader_node": str(node), "leader_epoch": str(term)},
+        )
     return leader[0]
 
 
@@ -91,7 +94,7 @@ class Forwarder:
             if error.field != REMOVED_FIELD:
                 raise
             # That error is meant for this node's operator. The client should fail over to another node.
-            raise NotReady(f"this node can ask no other one: {error.message}") from None
+            raise NotReady(f"this node cannot forward calls to other nodes: {error.message}") from None
 
     async def _ask(self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
         try:

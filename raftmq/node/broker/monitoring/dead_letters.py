@@ -62,7 +62,7 @@ class DeadLetterMethods:
         timestamp_ms(request.filter, "parked_after", "filter.")
         timestamp_ms(request.filter, "parked_before", "filter.")
         if request.filter.offsets and not request.HasField("partition"):
-            raise InvalidArgument("is required where offsets are given", field="partition")
+            raise InvalidArgument("a partition is required when the filter has offsets", field="partition")
         self._groups.group(request.topic, request.group)
         if request.HasField("partition"):
             return [self._view.partition(topic, request.partition)]
@@ -118,7 +118,7 @@ class DeadLetterMethods:
 
     def _list_target(self, request: Listing) -> Responders:
         if request.state not in STATES:
-            raise InvalidArgument(f"{request.state} is not a state that can be listed", field="state")
+            raise InvalidArgument(f"messages in state {request.state} cannot be listed", field="state")
         expect_at_most(LIMIT_MAX, request.limit, "limit")
         expect_at_most(OFFSET_MAX, request.start.offset, "start.offset")
         partitions = self._partitions(request)

@@ -28,7 +28,7 @@ def check(request: ListRequest, row: type[Message]) -> None:
     expect_at_most(ROWS_MAX, request.limit, "limit")
     fields = [field.name for field in row.DESCRIPTOR.fields if not field.is_repeated]
     if request.sort_by and request.sort_by not in fields:
-        raise InvalidArgument(f"is one of {', '.join(fields)}", field="sort_by")
+        raise InvalidArgument(f"must be one of {', '.join(fields)}", field="sort_by")
 
 
 def cut(request: ListRequest, rows: list[Row]) -> list[Row]:

@@ -151,7 +151,7 @@ class SearchMethods:
         topic = self._view.topic(search.topic, "search.topic")
         _check(search, "search.")
         if len(search.ranges) != 1 or not search.ranges[0].HasField("end"):
-            raise InvalidArgument("one range is required, with an end", field="search.ranges")
+            raise InvalidArgument("a scan must have exactly one range, with an end offset", field="search.ranges")
         return Target(self._view.partition(topic, search.ranges[0].partition, "search.ranges").group, SEARCH_MS)
 
     async def scan(self, request: monitoring_pb2.ScanPartitionRequest, context: CallContext) -> Scanned:
@@ -230,7 +230,7 @@ def _check(request: Search, prefix: str = "") -> None:
     timestamp_ms(request, "since", prefix)
     timestamp_ms(request, "until", prefix)
     if len({part.partition for part in request.ranges}) < len(request.ranges):
-        raise InvalidArgument("names a partition twice", field=prefix + "ranges")
+        raise InvalidArgument("must not name the same partition twice", field=prefix + "ranges")
     for part in request.ranges:
         expect_at_most(OFFSET_MAX, max(part.first, part.end), prefix + "ranges")
 

@@ -125,7 +125,7 @@ class RecordTrace:
             self.events.append((lease.granted_ms, op.group, monitoring_pb2.RECORD_EVENT_KIND_DELIVERED, worker, ""))
         detail = ": ".join(filter(None, (op.reason, op.error)))
         if lease is not None and lease.ends <= entry.log_tick:
-            detail = f"{op.kind.name.lower()} came too late: the lease had run out"
+            detail = f"{op.kind.name.lower()} came too late: the lease had expired"
             self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_FAILED, worker, detail)
         else:
             self._add(entry, op.group, _KINDS[op.kind], worker, detail)

@@ -113,7 +113,7 @@ async def delete_consumer_group(planning: PlanContext, request: groups_pb2.Delet
         command("group delete", request.group),
         ["The records are kept. A consumer that joins the group again starts without offsets."],
         loses_data=True,
-        guard=unless_changed(look, await look(planning), "the group has committed"),
+        guard=unless_changed(look, await look(planning), "the group has committed new offsets"),
     )
 
 

@@ -44,7 +44,7 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
     await planning.validate(rpc.SET_GROUP, request)
     look = partial(_identity, change.topic, change.group)
     if await look(planning) is not None:
-        raise AlreadyExists(f"topic {change.topic} has a queue group {change.group} already", field="group")
+        raise AlreadyExists(f"topic {change.topic} already has a queue group {change.group}", field="group")
     begin = "at the first record" if settings.start == "earliest" else "with new records"
     losses = _losses(QueueSettings(), settings)
     return Draft(
@@ -64,7 +64,7 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group)
     await planning.authorize(rpc.SET_GROUP, request)
     if not values:
-        raise InvalidArgument("nothing would change: name a setting", field="settings")
+        raise InvalidArgument("nothing would change: specify at least one setting", field="settings")
     group = _group(planning, change.topic, change.group)
     after = replace(group.settings, **values)
     request.settings.CopyFrom(settings_to_proto(after))

@@ -83,7 +83,7 @@ class PlanService:
         if kind is None:
             raise InvalidArgument("is required", field="change")
         if request.ByteSize() > REQUEST_BYTES_MAX:
-            raise InvalidArgument(f"has more than {REQUEST_BYTES_MAX} bytes", field="change")
+            raise InvalidArgument(f"the requested change must have at most {REQUEST_BYTES_MAX} bytes", field="change")
         try:
             draft = await MAKERS[kind](PlanContext(self._view, self._dispatcher, context), getattr(request, kind))
         except RaftmqError as error:
@@ -113,7 +113,7 @@ class PlanService:
     def _keeper(self, request: plans_pb2.ApplyPlanRequest) -> AtNode | None:
         found = _ID.fullmatch(request.plan_id)
         if found is None:
-            raise InvalidArgument("is no id of a plan, such as 2-9f41c07be3a5", field="plan_id")
+            raise InvalidArgument("must be a plan id, such as 2-9f41c07be3a5", field="plan_id")
         node = NodeId(int(found[1]))
         return AtNode(node) if node != self._view.controller.node_id and node in self._nodes.with_me() else None
 
@@ -121,8 +121,8 @@ class PlanService:
         kept = self._plans.get(request.plan_id)
         if kept is None or kept.owner != self._owner(context) or kept.expires <= asyncio.get_running_loop().time():
             raise UnknownPlan(
-                f"there is no plan {request.plan_id}: plans are kept for {KEPT_S // 60} minutes, for their makers, "
-                "while their node runs",
+                f"there is no plan {request.plan_id}: plans are kept for {KEPT_S // 60} minutes, only for their "
+                "creator, and not across a node restart",
                 field="plan_id",
             )
         response = plans_pb2.ApplyPlanResponse(header=self._view.controller_header())
@@ -163,5 +163,5 @@ async def _carry_out(draft: Draft, planning: PlanContext) -> str | RaftmqError:
     except RaftmqError as error:
         if answers:
             error.outcome = Outcome.UNKNOWN
-            error.message = f"{len(answers)} of the plan's {len(draft.requests)} steps were made: {error.message}"
+            error.message = f"{len(answers)} of the plan's {len(draft.requests)} steps were applied: {error.message}"
         return error

@@ -46,7 +46,7 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
     TOPIC_SETTINGS.write(values, request)
     await planning.authorize(rpc.ALTER_TOPIC, request)
     if not values and not change.partitions:
-        raise InvalidArgument("nothing would change: name a setting, or more partitions", field="settings")
+        raise InvalidArgument("nothing would change: specify a setting or a higher partition count", field="settings")
     topic = await _described(planning, change.name)
     before = TopicSettings(**TOPIC_SETTINGS.given(topic, strict=False))  # type: ignore[arg-type]
     request.expected_version = topic.version

@@ -116,8 +116,8 @@ class QueueAdminMethods:
         size = len(wanted) * request.ByteSize()
         if len(wanted) > 1 and size > KEYS_BYTES_MAX:
             raise InvalidArgument(
-                f"{len(request.keys)} keys for each of {len(wanted)} partitions are {size} bytes, at most "
-                f"{KEYS_BYTES_MAX}: ask for fewer of them at a time",
+                f"{len(request.keys)} keys for each of {len(wanted)} partitions add up to {size} bytes, but at most "
+                f"{KEYS_BYTES_MAX} are allowed: request fewer at a time",
                 field="keys",
             )
         return _split(request, wanted, LIMIT_MS, self._merge_processed, until=is_error)
@@ -144,7 +144,7 @@ class QueueAdminMethods:
     def _peek_target(self, request: queue_pb2.PeekRequest) -> Target:
         partition = self._partition(request)
         if request.state not in STATES:
-            raise InvalidArgument(f"{request.state} is no state to look at", field="state")
+            raise InvalidArgument(f"cannot peek at messages in state {request.state}", field="state")
         expect_at_most(PEEK_MAX, request.max_messages, "max_messages")
         expect_at_most(OFFSET_MAX, request.offset, "offset")
         self._known_group(request)
@@ -176,7 +176,7 @@ class QueueAdminMethods:
         topic = self._topic(request)
         expect_at_most(REDRIVE_MAX, request.max_messages, "max_messages")
         if request.filter.offsets and not request.HasField("partition"):
-            raise InvalidArgument("is required where offsets are given", field="partition")
+            raise InvalidArgument("a partition is required when the filter has offsets", field="partition")
         _filter(request.filter)
         wanted = list(topic.partitions)
         if request.HasField("partition"):
@@ -247,13 +247,13 @@ class QueueAdminMethods:
         wanted = self._view.partitions(self._topic(request), request.partitions)
         match request.WhichOneof("position"):
             case None:
-                raise InvalidArgument("a position is required", field="offset")
+                raise InvalidArgument("a position to seek to is required", field="offset")
             case "offset":
                 expect_at_most(OFFSET_MAX, request.offset, "offset")
             case "appended_at":
                 timestamp_ms(request, "appended_at")
             case "earliest" | "latest" as which if not getattr(request, which):
-                raise InvalidArgument("means nothing where it is false", field=which)
+                raise InvalidArgument("must be true if it is set", field=which)
         self._known_group(request)
         return _split(request, wanted, LIMIT_MS, partial(self._merge, queue_pb2.SeekGroupResponse))
 
@@ -413,7 +413,9 @@ def _redrive_limit_ms(request: queue_pb2.RedriveRequest) -> int:
 
 def _filter(wanted: queue_pb2.ParkedFilter) -> ParkedFilter:
     if len(wanted.offsets) > OFFSETS_MAX:
-        raise InvalidArgument(f"{len(wanted.offsets)} of them, at most {OFFSETS_MAX}", field="filter.offsets")
+        raise InvalidArgument(
+            f"a filter may have at most {OFFSETS_MAX} offsets, but has {len(wanted.offsets)}", field="filter.offsets"
+        )
     return ParkedFilter(
         frozenset(wanted.offsets),
         wanted.reason,
@@ -425,11 +427,11 @@ def _filter(wanted: queue_pb2.ParkedFilter) -> ParkedFilter:
 
 def _check_keys(keys: Sequence[bytes]) -> None:
     if not 1 <= len(keys) <= KEYS_MAX:
-        raise InvalidArgument(f"{len(keys)} of them, not 1 to {KEYS_MAX}", field="keys")
+        raise InvalidArgument(f"a request must have 1 to {KEYS_MAX} keys, but has {len(keys)}", field="keys")
     for position, key in enumerate(keys):
         if not 1 <= len(key) <= PROCESSED_KEY_BYTES_MAX:
             raise InvalidArgument(
-                f"has {len(key)} bytes, not 1 to {PROCESSED_KEY_BYTES_MAX}", field=f"keys[{position}]"
+                f"a key must have 1 to {PROCESSED_KEY_BYTES_MAX} bytes, but has {len(key)}", field=f"keys[{position}]"
             )
 
 

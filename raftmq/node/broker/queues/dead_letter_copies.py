@@ -103,13 +103,13 @@ class Copies:
             try:
                 key = settings.dead_letter_routing_key or dict(headers).get(ROUTING_KEY, b"").decode()
             except UnicodeDecodeError:
-                raise InvalidArgument(f"the header {ROUTING_KEY} of a message is no text") from None
+                raise InvalidArgument(f"the header {ROUTING_KEY} of a message is not valid UTF-8") from None
             topics = self._router.route(exchange, key, headers).unless_refused().topics
             if not topics:
-                raise Unroutable(f"no binding of exchange {exchange} fits the routing key {key[:255]!r}")
+                raise Unroutable(f"no binding of exchange {exchange} matches the routing key {key[:255]!r}")
         path = self._path(letter)
         if not (further := tuple([topic for topic in topics if topic not in path])):
-            raise PreconditionFailed(f"a message would go round in a circle, by {', '.join(path)[:500]}")
+            raise PreconditionFailed(f"the message would be dead-lettered in a cycle through {', '.join(path)[:500]}")
         return further
 
     def _path(self, letter: DeadLetter) -> list[str]:

@@ -139,7 +139,9 @@ class DeadLetters:
         found, following = await leader.peek(PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck))
         letters = [_letter(partition, group, parked) for parked in found if parked.record is not None]
         if unreadable := len(found) - len(letters):
-            self._failed(group, DataLoss(f"{unreadable} of partition {partition.partition} cannot be read"))
+            self._failed(
+                group, DataLoss(f"{unreadable} dead letters of partition {partition.partition} cannot be read")
+            )
         safe = await self._carry(topic, group, letters) if letters else ()
         copied = [letter for letter, is_safe in zip(letters, safe, strict=True) if is_safe]
         offsets = [letter.offset for letter in copied]
@@ -176,7 +178,9 @@ class DeadLetters:
             self._failed(group, error)
             return [False] * len(letters)
         if not all(safe):
-            self._failed(group, Unroutable(f"{len(safe) - sum(safe)} of {len(safe)} could not be delivered"))
+            self._failed(
+                group, Unroutable(f"{len(safe) - sum(safe)} of {len(safe)} dead letters could not be delivered")
+            )
         return safe
 
     async def _produce(self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]) -> list[bool]:

@@ -37,11 +37,11 @@ class QueueGroupMethods:
         """
         record = self._view.topic(topic)
         if not name:
-            raise InvalidArgument("names no group", field="group")
+            raise InvalidArgument("a group name is required", field="group")
         found = self._view.controller.queue_groups.known(topic, name)
         if found is None:
             if not self._view.controller.is_current():
-                raise NotReady("this node has yet to learn from the controller which queue groups there are")
+                raise NotReady("this node has not yet received the current queue groups from the controller")
             raise UnknownQueueGroup(f"topic {record.name} has no queue group {name[:NAME_SHOWN]!r}", field="group")
         return found
 

@@ -74,7 +74,7 @@ def pack_token(partition: int, lease: int, offset: int, secret: bytes) -> bytes:
 def partition_of(token: bytes, position: int, field: str = "tokens") -> PartitionId:
     """Return the partition of the token at `position` in a request. Raises InvalidArgument if it is malformed."""
     if len(token) != _TOKEN.size or token[0] != TOKEN_VERSION:
-        raise InvalidArgument("is no delivery token", field=f"{field}[{position}]")
+        raise InvalidArgument("the delivery token is malformed", field=f"{field}[{position}]")
     return PartitionId(_PARTITION.unpack_from(token)[1])
 
 
@@ -102,7 +102,7 @@ def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
     """Add the statuses of a request's tokens to its response, by position."""
     if _SUCCESS.issuperset(statuses):
         return
-    expired = grpc_status.to_message(LeaseExpired("the lease is over: another worker may have the message"))
+    expired = grpc_status.to_message(LeaseExpired("the lease has ended: another worker may have the message"))
     for position, found in enumerate(statuses):
         if found is Status.LEASE_EXPIRED:
             response.failures.add(position=position, error=expired)
@@ -139,15 +139,15 @@ class ReceiveMethod:
             _check_acks(request)
             return Target(partition.group, limit_ms, request.no_forward)
         if request.no_forward:
-            raise InvalidArgument("is required where the call must not be forwarded", field="partition")
+            raise InvalidArgument("a partition is required when no_forward is set", field="partition")
         if len(topic.partitions) == 1:
             request.partition = 0
             _check_acks(request)
             return Target(topic.partitions[0].group, limit_ms, amended=True)
         if request.attempt_id:
-            raise InvalidArgument("is required where the call may be repeated", field="partition")
+            raise InvalidArgument("a partition is required when attempt_id is set", field="partition")
         if request.acks:
-            raise InvalidArgument("is required where messages are acknowledged", field="partition")
+            raise InvalidArgument("a partition is required when the request acknowledges messages", field="partition")
         return None
 
     async def receive(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> queue_pb2.ReceiveResponse:
@@ -395,9 +395,9 @@ def check(request: queue_pb2.ReceiveRequest) -> None:
     expect_at_most(MESSAGES_MAX, request.worker_weight, "worker_weight")
     expect_at_most(BYTES_MAX, request.max_bytes, "max_bytes")
     if len(request.worker.encode()) > WORKER_BYTES_MAX:
-        raise InvalidArgument(f"has more than {WORKER_BYTES_MAX} bytes", field="worker")
+        raise InvalidArgument(f"the worker name must have at most {WORKER_BYTES_MAX} bytes", field="worker")
     if len(request.attempt_id.encode()) > ATTEMPT_ID_BYTES_MAX:
-        raise InvalidArgument(f"has more than {ATTEMPT_ID_BYTES_MAX} bytes", field="attempt_id")
+        raise InvalidArgument(f"attempt_id must have at most {ATTEMPT_ID_BYTES_MAX} bytes", field="attempt_id")
     lease_ms_of(request, 0)
     max_wait_ms(request)
 
@@ -405,12 +405,14 @@ def check(request: queue_pb2.ReceiveRequest) -> None:
 def _check_acks(request: queue_pb2.ReceiveRequest) -> None:
     """Validate the acknowledgements that are attached to a Receive."""
     if len(request.acks) > ACKS_MAX:
-        raise InvalidArgument(f"{len(request.acks)} tokens, at most {ACKS_MAX}", field="acks")
+        raise InvalidArgument(
+            f"at most {ACKS_MAX} delivery tokens are allowed, but got {len(request.acks)}", field="acks"
+        )
     if common_partition(request.acks) == request.partition:
         return
     for position, token in enumerate(request.acks):
         if partition_of(token, position, "acks") != request.partition:
-            raise InvalidArgument("is of another partition", field=f"acks[{position}]")
+            raise InvalidArgument("the delivery token belongs to another partition", field=f"acks[{position}]")
 
 
 max_wait_ms = partial(duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)

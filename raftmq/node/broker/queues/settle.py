@@ -98,7 +98,9 @@ class SettleMethods:
                 positions_of.setdefault(partition_of(token, position), []).append(position)
         for number, positions in positions_of.items():
             if number >= len(topic.partitions):
-                raise InvalidArgument("is of no partition of this topic", field=f"tokens[{positions[0]}]")
+                raise InvalidArgument(
+                    "the delivery token belongs to no partition of this topic", field=f"tokens[{positions[0]}]"
+                )
         self._groups.group(request.topic, request.group)
         if isinstance(request, queue_pb2.ExtendRequest) and request.alone:
             self._groups.expect_sweeps()
@@ -188,9 +190,11 @@ class SettleMethods:
         number = partition_of(request.tokens[0], 0)
         for position, token in enumerate(request.tokens):
             if partition_of(token, position) != number:
-                raise InvalidArgument("is of another partition than the first", field=f"tokens[{position}]")
+                raise InvalidArgument(
+                    "all delivery tokens must belong to the same partition", field=f"tokens[{position}]"
+                )
         if number >= len(topic.partitions):
-            raise InvalidArgument("is of no partition of this topic", field="tokens[0]")
+            raise InvalidArgument("the delivery token belongs to no partition of this topic", field="tokens[0]")
         self._groups.group(request.topic, request.group)
         return Target(topic.partitions[number].group, _publish_timeout_ms(request))
 
@@ -214,7 +218,8 @@ class SettleMethods:
         except InvalidArgument as error:
             if error.field == "message_id":
                 raise InvalidArgument(
-                    "these messages have been acknowledged with other records before", field="records"
+                    "these messages were already acknowledged by a request that published different records",
+                    field="records",
                 ) from error
             raise
         if isinstance(answer, Ack):
@@ -278,16 +283,18 @@ def _publish_timeout_ms(request: queue_pb2.AckAndPublishRequest) -> int:
 
 def _check(request: Request) -> None:
     if not request.tokens:
-        raise InvalidArgument("names no message", field="tokens")
+        raise InvalidArgument("at least one delivery token is required", field="tokens")
     if len(request.tokens) > TOKENS_MAX:
-        raise InvalidArgument(f"{len(request.tokens)} tokens, at most {TOKENS_MAX}", field="tokens")
+        raise InvalidArgument(
+            f"at most {TOKENS_MAX} delivery tokens are allowed, but got {len(request.tokens)}", field="tokens"
+        )
     match request:
         case queue_pb2.AckRequest():
             _check_keys(request.processed_keys, len(request.tokens))
             if request.HasField("transaction"):
                 check_transaction(request.transaction)
                 if request.processed_keys:
-                    raise InvalidArgument("cannot be remembered with a transaction", field="processed_keys")
+                    raise InvalidArgument("processed_keys cannot be used in a transaction", field="processed_keys")
         case queue_pb2.RetryRequest():
             _check_size(request.error.encode(), ERROR_BYTES_MAX, "error")
             _delay_ms(request)
@@ -300,11 +307,18 @@ def _check(request: Request) -> None:
 
 def _check_publish(request: queue_pb2.AckAndPublishRequest) -> None:
     if not 1 <= len(request.tokens) <= PUBLISH_TOKENS_MAX:
-        raise InvalidArgument(f"{len(request.tokens)} of them, not 1 to {PUBLISH_TOKENS_MAX}", field="tokens")
+        raise InvalidArgument(
+            f"a request must have 1 to {PUBLISH_TOKENS_MAX} delivery tokens, but has {len(request.tokens)}",
+            field="tokens",
+        )
     if not 1 <= len(request.records) <= PLAIN_RECORDS_MAX:
-        raise InvalidArgument(f"{len(request.records)} of them, not 1 to {PLAIN_RECORDS_MAX}", field="records")
+        raise InvalidArgument(
+            f"a request must have 1 to {PLAIN_RECORDS_MAX} records, but has {len(request.records)}", field="records"
+        )
     if acks_of(request) not in (Acks.ALL, Acks.QUORUM):
-        raise InvalidArgument("an acknowledgement counts once it is committed: ALL or QUORUM", field="acks")
+        raise InvalidArgument(
+            "acks must be ALL or QUORUM, because an acknowledgement counts only once it is committed", field="acks"
+        )
     _check_unique(request.tokens, "tokens")
     _check_keys(request.processed_keys, len(request.tokens))
     _check_unique(request.processed_keys, "processed_keys")
@@ -313,7 +327,7 @@ def _check_publish(request: queue_pb2.AckAndPublishRequest) -> None:
 
 def _check_keys(keys: Sequence[bytes], tokens: int) -> None:
     if keys and len(keys) != tokens:
-        raise InvalidArgument("one for each token, or none", field="processed_keys")
+        raise InvalidArgument("processed_keys must be empty or have one key for each token", field="processed_keys")
     for position, key in enumerate(keys):
         _check_size(key, PROCESSED_KEY_BYTES_MAX, f"processed_keys[{position}]")
 
@@ -322,10 +336,10 @@ def _check_unique(values: Sequence[bytes], field: str) -> None:
     seen: set[bytes] = set()
     for position, value in enumerate(values):
         if value and value in seen:
-            raise InvalidArgument("is there twice", field=f"{field}[{position}]")
+            raise InvalidArgument("the same value must not appear twice", field=f"{field}[{position}]")
         seen.add(value)
 
 
 def _check_size(value: bytes, limit: int, field: str) -> None:
     if len(value) > limit:
-        raise InvalidArgument(f"has {len(value)} bytes, at most {limit}", field=field)
+        raise InvalidArgument(f"must have at most {limit} bytes, but has {len(value)}", field=field)

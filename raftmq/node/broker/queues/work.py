@@ -55,7 +55,7 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
     if first is None:
         return
     if not first.HasField("subscription"):
-        raise InvalidArgument("is required in the first message", field="subscription")
+        raise InvalidArgument("the first message of a stream must have a subscription", field="subscription")
     worker = _Worker(dispatcher, stream, first.subscription)
     await worker.check()
     pulling = asyncio.create_task(worker.pull(), name="queue-work")
@@ -93,7 +93,9 @@ class _Worker:
         """Validate the subscription."""
         for field in ("attempt_id", "acks", "leave"):
             if getattr(self._subscription, field):
-                raise InvalidArgument("is for one call, and this is many", field=f"subscription.{field}")
+                raise InvalidArgument(
+                    "applies only to a single Receive call, not to a stream", field=f"subscription.{field}"
+                )
         with _subscription_blamed():
             await self._dispatcher.target(
                 receive.METHOD, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
@@ -114,13 +116,15 @@ class _Worker:
                 self._settling.add(task)
                 task.add_done_callback(self._settling.discard)
             else:
-                raise InvalidArgument("only the first message subscribes", field="subscription")
+                raise InvalidArgument(
+                    "only the first message of a stream may have a subscription", field="subscription"
+                )
         await self.settled()
 
     async def _publish(self, request: queue_pb2.WorkRequest) -> None:
         size, taken = request.ByteSize(), sum(self._published.values())
         if self._published and (len(self._published) >= PUBLISHED_MAX or taken + size > PUBLISHED_BYTES_MAX):
-            detail = f"{len(self._published)} of this stream are in flight, with {taken} bytes"
+            detail = f"{len(self._published)} publishes of this stream are in flight, with {taken} bytes"
             result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
             result.error.CopyFrom(
                 grpc_status.to_message(Overloaded(detail, field=_PUBLISHING, retry_after_ms=RETRY_MS))

@@ -63,6 +63,6 @@ class Admission:
 
     def _check(self, method: str, request: Any, caller: Caller) -> None:
         if not self.admits(caller) and method not in UNAUTHENTICATED_METHODS:
-            raise Unauthenticated("this cluster is for those who show a certificate that it accepts")
+            raise Unauthenticated("this cluster requires a trusted client certificate")
         if self._acl_dry_run is not None:
             self._acl_dry_run.look(method, request, caller)

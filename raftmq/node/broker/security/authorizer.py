@@ -118,7 +118,7 @@ def _topic(operation: Operation, field: str = "topic") -> Need:
 
 def _removal(unless: Callable[[Any, Caller, MetadataImage], bool], field: str = "topic") -> Need:
     """Require DELETE on the topic for any request that removes records. `unless` says that it removes none."""
-    return Need(DELETE, TOPIC, field, UnknownTopic, unless, "records would be removed by this")
+    return Need(DELETE, TOPIC, field, UnknownTopic, unless, "this request would remove records")
 
 
 def _exchange(operation: Operation, field: str = "exchange") -> Need:
@@ -389,7 +389,9 @@ class Authorizer:
 
     def _needed(self, method: str, caller: Caller) -> list[Check]:
         if method not in self._checks:
-            raise PermissionDenied(f"nobody may call {method[:NAME_SHOWN]}: this node does not know what it needs")
+            raise PermissionDenied(
+                f"access to {method[:NAME_SHOWN]} is denied: this node has no authorization rule for it"
+            )
         checks = self._checks[method]
         if checks is None:
             return []
@@ -397,7 +399,7 @@ class Authorizer:
             self._audit_denial(method, caller, "UNAUTHENTICATED")
             if caller.kind is CallerKind.UNNAMED:
                 raise Unauthenticated(NO_USER_IN_CERTIFICATE)
-            raise Unauthenticated("this cluster asks who is calling: sign in, or show a client certificate")
+            raise Unauthenticated("this cluster requires authentication: sign in, or present a client certificate")
         return checks
 
     # -- the audit log -----------------------------------------------------------------------------------------------
@@ -479,7 +481,7 @@ class Authorizer:
         except TimeoutError:
             if not waiting.expired():
                 raise
-            raise PermissionDenied(f"{caller} has lost the right to go on with this call") from None
+            raise PermissionDenied(f"{caller} no longer has permission to continue this call") from None
 
     def rules_changed(self) -> None:
         """End the waiting calls whose callers no longer have permission."""
@@ -581,7 +583,7 @@ def _names(need: Need) -> Names:
     def listed(request: Any) -> Iterator[tuple[str, str]]:
         rows = value(request)
         if len(rows) > NAMES_MAX:
-            raise InvalidArgument(f"{len(rows)} of them, at most {NAMES_MAX}", field=before)
+            raise InvalidArgument(f"at most {NAMES_MAX} entries are allowed, but got {len(rows)}", field=before)
         for position, row in enumerate(rows):
             name = name_in(row)
             if name:

@@ -103,7 +103,7 @@ class Quotas:
             self.refused[quota] += 1
             self._note(client, quota)
             raise QuotaExceeded(
-                f"client {client} is beyond its {quota} on this node",
+                f"client {client} has exceeded its quota {quota} on this node",
                 retry_after_ms=int(wait_s * 1000) + 1,
                 metadata={"client": client, "quota": quota},
             )
@@ -246,7 +246,7 @@ def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> 
         if name == CLIENT_ID_METADATA:
             if not isinstance(value, str) or not is_client_id(value):
                 raise InvalidArgument(
-                    "a client id has 1 to 128 printable characters, no blanks", field=CLIENT_ID_METADATA
+                    "a client id must have 1 to 128 printable characters and no spaces", field=CLIENT_ID_METADATA
                 )
             return value
     return f"@{peer.rpartition(':')[0] or peer}"
