@@ -203,7 +203,7 @@ class AccessService:
         return rules_pb2.RemoveRulesResponse(header=self._view.controller_header(), rules=self._present(rules))
 
     def _present(self, wanted: Sequence[Rule]) -> list[rules_pb2.AccessRule]:
-        """Return the current rules for the same users and resource names as `wanted`."""
+        """Return the existing ACL rules that have the same users and resource names as the rules in `wanted`."""
         users = self._view.controller.image.rules
         keys = dict.fromkeys(rule.key for rule in wanted)
         found = (users[user].by_name.get((resource, name)) for user, resource, name in keys if user in users)
@@ -223,7 +223,10 @@ class AccessService:
 
 
 def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
-    """Describe an access key. `seeds` lists the names of this node's seeds in order."""
+    """Convert an access key to its API description.
+
+    `seeds` lists the names of this node's key derivation seeds in order.
+    """
     info = access_pb2.AccessKey(key_id=key.key_id, user=key.user)
     info.seed = seeds.index(key.seed) + 1 if key.seed in seeds else 0
     info.created_at.FromMilliseconds(key.wall_ms)

@@ -157,13 +157,16 @@ class AdminService:
     async def list_topics(
         self, request: admin_pb2.ListTopicsRequest, context: CallContext
     ) -> admin_pb2.ListTopicsResponse:
-        """List topics from this node's metadata, which is at least as new as the node's start and never goes back."""
+        """List the topics in this node's metadata, after waiting until it includes everything committed before startup.
+
+        The metadata never moves back to an older version.
+        """
         await self._view.until_replayed(context)
         topics = self._view.topics(request.include_internal)
         return admin_pb2.ListTopicsResponse(header=self._view.controller_header(), topics=topics)
 
     def _touch_target(self, request: admin_pb2.DescribeTopicRequest) -> Target | None:
-        """Route the request to the controller leader if it touches a topic that expires when unused."""
+        """Route the request to the controller leader if it must mark an auto-expiring topic as used."""
         topic = self._view.controller.image.topics.get(request.name) if request.touch else None
         if topic is None or not topic.settings.unused_ms or self._view.controller.controller() is None:
             return None
@@ -273,7 +276,10 @@ def _quota_target(request: admin_pb2.SetQuotaRequest) -> Target:
 
 
 def _alter_limit_ms(request: admin_pb2.AlterTopicRequest) -> int:
-    """Return the time limit. Adding partitions waits for their leaders for as long as the client waits."""
+    """Return the time limit of an AlterTopic call.
+
+    When it adds partitions, only the client's deadline limits the wait for their leaders.
+    """
     return TIMEOUT_MAX_MS if request.HasField("partitions") else DECISION_LIMIT_MS
 
 

@@ -41,7 +41,7 @@ def ask_leaders(
     merge: MergeAnswers,
     until: Callable[[Any], bool],
 ) -> FanOut:
-    """Plan one request per leader of the `wanted` partitions.
+    """Build one sub-request for each node that leads some of the `wanted` partitions.
 
     `request_for` builds the request for a list of partition numbers. If leadership moves before a request is answered,
     the request is split by leader again.
@@ -209,8 +209,9 @@ class Producers:
     def _merge(
         self, page: _Page, answers: Answers[SubRequest, broker_pb2.DescribeProducersResponse]
     ) -> broker_pb2.DescribeProducersResponse:
-        """Merge the leaders' pages into one. Everything after a full page is left for the next, whichever node leads
-        it.
+        """Merge the partition leaders' pages of producers into one response.
+
+        Once a page is full, all later partitions are left for the next page, whichever node leads them.
         """
         pages = complete(answers)
         found: dict[int, broker_pb2.PartitionProducers] = {}
@@ -229,7 +230,10 @@ class Producers:
     async def _remembered(
         self, partition: PartitionRecord, page: _Page, context: CallContext
     ) -> broker_pb2.PartitionProducers:
-        """Return a page of a partition's producers, plus one, once a quorum has confirmed this node as leader."""
+        """Return one page of a partition's producers, after a quorum has confirmed that this node is the leader.
+
+        One extra producer is included to show whether another page follows.
+        """
         bounds = await self._view.local_partitions.bounds(partition.group, context.within(LIMIT_MS))
         replica = self._view.local_partitions.replicas.group(partition.group)
         if replica is None:
@@ -290,7 +294,10 @@ class _Page:
     def cut(
         self, found: list[broker_pb2.PartitionProducers], more: bool
     ) -> tuple[list[broker_pb2.PartitionProducers], broker_pb2.ProducerPosition | None]:
-        """Return what fits on the page, and the cursor if more follows. `more` says that `found` was already cut."""
+        """Return the producers that fit on the page, and a cursor if more follow.
+
+        `more` means that `found` is already truncated.
+        """
         kept: list[broker_pb2.PartitionProducers] = []
         end: broker_pb2.ProducerPosition | None = None
         room = self.size

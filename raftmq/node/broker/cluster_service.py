@@ -107,7 +107,7 @@ def removed_nodes(image: MetadataImage) -> list[NodeId]:
 
 
 def chain_at(replica: Replica, index: LogIndex, store: Store) -> bytes | None:
-    """Return the chain hash up to `index`, or None if that index is outside the log.
+    """Return the running hash of a replica's log up to `index`, or None if that index is outside the log.
 
     Reads one row from disk where the entry is not in memory: call it off the event loop.
     """
@@ -206,7 +206,9 @@ class ClusterService:
     async def describe_cluster(
         self, request: cluster_pb2.DescribeClusterRequest, _context: CallContext
     ) -> cluster_pb2.DescribeClusterResponse:
-        """Return this node's own view, because operators need it most when there is no controller leader."""
+        """Describe the cluster from this node's local state, so that the call also works without a controller
+        leader.
+        """
         view = self._view
         controller, controller_epoch = view.controller.controller() or NOBODY
         led, held = self._loads()
@@ -229,7 +231,7 @@ class ClusterService:
         )
 
     def _own_view(self) -> cluster_pb2.NodeView:
-        """Return the state that only this node can report."""
+        """Return the part of the DescribeCluster response that only this node knows."""
         nodes, health, security, controller = self._nodes, self._health, self._security, self._view.controller
         acl_dry_run = security.acl_dry_run
         gone, expires_s = removed_nodes(controller.image), security.tls.expires_s()

@@ -1,4 +1,4 @@
-"""The methods of ``raftmq.v1.Connections``.
+"""The Connections service, which lists client connections and closes them on request.
 
 Each node reports its own connections, and the leases in the partitions that it leads. The node that a client calls
 joins the two by worker name, which gives the unacknowledged messages of gRPC and SQS consumers.
@@ -53,7 +53,7 @@ Holders = Mapping[tuple[str, str, str], Sequence[LeaseHolder]]
 
 
 class ConnectionService:
-    """Lists and closes connections. `boot_count` keeps the ids of this process apart from those of earlier ones."""
+    """Lists and closes client connections. `boot_count` keeps connection ids unique across restarts of the node."""
 
     def __init__(
         self, view: MetadataView, activity: Activity, nodes: OtherNodes, dispatcher: CallDispatcher, boot_count: int
@@ -188,7 +188,10 @@ class ConnectionService:
 
 
 def add_leases(row: Connection, holders: Holders) -> None:
-    """Add the leased messages of a connection's workers, drop idle consumers without any, and fill in the totals."""
+    """Add the number of unacknowledged messages to each consumer of a connection, and compute the totals.
+
+    Idle consumers that hold no messages are dropped.
+    """
     kept = []
     for consumer in row.consumers:
         if consumer.is_queue and row.protocol != "amqp":  # AMQP connections count their own messages

@@ -281,7 +281,7 @@ def _check(request: exchanges_pb2.PublishRequest) -> None:
 
 
 def _check_amount(request: exchanges_pb2.PublishRequest, topics: int) -> None:
-    """Limit fan-out, so that one small request cannot cause the work of thousands."""
+    """Reject a publish that would make too many copies, so that one small request cannot overload the cluster."""
     if topics > TOPICS_MAX:
         raise PreconditionFailed(
             f"the request would be routed to {topics} topics, but the limit is {TOPICS_MAX}", field="exchange"
@@ -389,7 +389,7 @@ class ExchangeService:
         return self._changed(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
 
     def _changed(self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool) -> Changed:
-        """Build the response that shows the exchange as it is in `image`."""
+        """Build the response to an exchange change, from the exchange's state in the metadata `image`."""
         exchange = image.exchanges.get(name)
         if exchange is None:
             raise UnknownExchange(
@@ -426,7 +426,10 @@ class ExchangeService:
         )
 
     async def _decide(self, decide: Decide, context: CallContext, *, validate_only: bool = False) -> MetadataImage:
-        """Apply a decision and return the resulting image. With `validate_only`, return a preview instead."""
+        """Commit a metadata change through the controller, and return the new metadata.
+
+        With `validate_only`, only preview it.
+        """
         if validate_only:
             return self._view.controller.preview(decide)
         await self._view.decide(decide, context)

@@ -266,7 +266,10 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
 
 
 def _within(credit: Credit, answer: broker_pb2.FetchResponse) -> None:
-    """Charge `answer` to the credit and drop the batches that exceed it. The first batch is always kept."""
+    """Deduct a fetch response from the stream's credit, and drop the batches that exceed it.
+
+    The first batch is always kept.
+    """
     for position, batch in enumerate(answer.batches):
         if batch.header.flags & FLAG_CONTROL:
             continue  # it has no records for which the client would grant new credit
@@ -319,7 +322,10 @@ async def _fetch(
 async def _fetch_routed(
     dispatcher: CallDispatcher, request: broker_pb2.FetchRequest, target: Responders, context: CallContext
 ) -> broker_pb2.FetchResponse:
-    """Make one routed fetch. If forwarding is disabled and leadership is lost, the error names the next leader."""
+    """Fetch once from the node that serves the partition.
+
+    If forwarding is disabled and this node has lost the leadership, the error names the next leader.
+    """
     leader_retry = dispatcher.leader_retry(context)
     while True:
         try:

@@ -200,7 +200,7 @@ class LagWatch:
     def _readers(
         groups: Iterable[ConsumerGroup], image: MetadataImage, topics: Mapping[int, TopicRecord]
     ) -> list[tuple[str, dict[TopicPartition, int]]]:
-        """Return each group's name and its committed offsets in the partitions that have metrics."""
+        """Return each consumer group's name and committed offsets, for the partitions that have lag metrics."""
         readers, left = [], SERIES_MAX
         for group in groups:
             if not left:
@@ -222,7 +222,7 @@ class LagWatch:
 
 
 class GroupAdminService:
-    """The methods of ``raftmq.v1.Groups`` that are not for members."""
+    """The methods of ``raftmq.v1.Groups`` that operators call to inspect, reset and delete consumer groups."""
 
     def __init__(
         self,

@@ -82,7 +82,7 @@ def _text(text: str, field: str) -> str:
 
 
 def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
-    """Run the checks that any node can make on a heartbeat."""
+    """Validate the fields of a heartbeat request. This needs no coordinator state, so any node can do it."""
     _member_id(request.member_id)
     if request.instance_id:
         _name(request.instance_id, "instance_id")
@@ -104,7 +104,7 @@ def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
 
 
 def beat_of(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> MemberHeartbeat:
-    """Convert a heartbeat request. `ids` maps the names of existing topics to their ids.
+    """Convert a heartbeat request to the coordinator's ``MemberHeartbeat``. `ids` maps existing topic names to ids.
 
     Owned partitions of other topics are ignored; see ``expect_known``.
     """
@@ -140,7 +140,7 @@ def expect_known(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -
 
 
 def heartbeat_wait_ms(request: groups_pb2.HeartbeatRequest) -> int:
-    """Return how long the heartbeat's response may be held back."""
+    """Return how long the coordinator may delay its response to a heartbeat while the assignment is unchanged."""
     return duration_ms(request, "max_wait", 0, low=0, high=WAIT_MAX_MS)
 
 
@@ -152,7 +152,7 @@ def _timeout_ms(request: groups_pb2.HeartbeatRequest, field: str, default: int) 
 
 
 def check_commit(request: groups_pb2.CommitOffsetsRequest) -> None:
-    """Run the checks that any node can make on a commit. Raises InvalidArgument or MessageTooLarge."""
+    """Validate an offset commit request, without coordinator state. Raises InvalidArgument or MessageTooLarge."""
     if request.member_id:
         _member_id(request.member_id)
     elif request.member_epoch:
@@ -318,7 +318,10 @@ class GroupService:
         return response
 
     def _ids(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
-        """Return the ids of the member's topics by name. The group's ids win, because local metadata may be stale."""
+        """Return the ids of the member's topics by name.
+
+        Ids stored in the group take precedence over possibly stale metadata.
+        """
         topics = self._view.controller.image.topics
         ids = {owned.topic: topics[owned.topic].topic_id for owned in request.owned if owned.topic in topics}
         group = self._coordinator.machine(at).groups.get(request.group)

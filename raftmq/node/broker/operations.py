@@ -251,7 +251,7 @@ class BackupService:
         return backup_pb2.ReadLogResponse(header=self._view.header(group_id), part=part, start_index=found.start)
 
     async def read_state(self, _calls: CallDispatcher, stream: Stream) -> None:
-        """Serve one stream: one request, and the parts that answer it."""
+        """Serve a ReadState stream, which takes one request and sends a replica's state back in chunks."""
         request = await stream.unless_ended(anext(stream.requests(), None))
         if request is None:
             return

@@ -158,7 +158,9 @@ class ProduceMethod:
         return await self._view.local_partitions.append(group, append, timeout_ms)
 
     def _sequenced(self, batch: CheckedBatch, request: broker_pb2.ProduceRequest) -> CheckedBatch:
-        """Apply Kafka's rules for sequences to a Kafka batch, once all replicas accept them."""
+        """Mark a Kafka batch to use Kafka's rules for producer sequence numbers, if the cluster version
+        supports them.
+        """
         if not batch.producer_id or request.batch.header.codec != types_pb2.CODEC_KAFKA:
             return batch
         if self._view.controller.image.cluster_version < KAFKA_SEQUENCES:
@@ -185,7 +187,10 @@ class ProduceMethod:
         return merged
 
     def _positions_of(self, request: broker_pb2.ProduceRequest, count: int) -> Mapping[PartitionId, Sequence[int]]:
-        """Group the record indexes by partition, out of `count`. An empty result means that any partition will do."""
+        """Group the record indexes by target partition, for a topic with `count` partitions.
+
+        An empty result means that the records may go to any partition.
+        """
         if count > 1 and request.HasField("batch"):
             # Its keys are not looked at, and a key must always go to the same partition.
             raise InvalidArgument(

@@ -34,7 +34,11 @@ class ProduceOnce:
         self._clock = clock
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
-        """Route like ``ProduceMethod.target``, but return None (handle here) if former partitions must be probed."""
+        """Return where to route a produce request, or None if this node must first look for its message id in other
+        partitions.
+
+        That lookup is needed when the topic recently had fewer partitions; otherwise ``ProduceMethod.target`` decides.
+        """
         is_open = request.message_id and not request.HasField("partition") and not request.no_forward
         if is_open and former_counts(self._view.topic(request.topic), self._clock.wall_ms()):
             return None
@@ -56,7 +60,9 @@ class ProduceOnce:
     async def _parts(
         self, request: broker_pb2.ProduceRequest, topic: TopicRecord, context: CallContext
     ) -> list[SubRequest]:
-        """Split `request` as it was split before, or over all partitions if it is new.
+        """Split `request` by partition.
+
+        A retry is split by the partition count of its first attempt, so it is deduplicated.
 
         The original split is the one for which partitions know the most records, since any other can at best share some
         parts with it. If another shares all known parts, the remaining records are stored nowhere, and either split is
@@ -71,7 +77,7 @@ class ProduceOnce:
         return ways[known.index(max(known))]
 
     async def _known(self, parts: Sequence[SubRequest], context: CallContext) -> int:
-        """Return how many records the partitions that would get them already know by their message id."""
+        """Return how many records in `parts` their target partitions recognize as duplicates by message id."""
 
         async def ask(part: SubRequest) -> int:
             offered = deepcopy(part.request)

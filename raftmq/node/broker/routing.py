@@ -23,7 +23,7 @@ class TransientQueues(Protocol):
         """Return whether a transient queue has this name. Raise Unavailable if its node does not respond."""
 
     def route(self, exchange: str, routing_key: str, headers: Headers) -> tuple[Route, Sequence[str]]:
-        """Return the route to topics and the matching transient queues. Raise UnknownExchange."""
+        """Return the topics and the transient queues to which an exchange routes a record. Raises UnknownExchange."""
 
     async def deliver(
         self, queues: Sequence[str], exchange: str, routing_key: str, records: Sequence[types_pb2.Record], limit_ms: int
@@ -41,7 +41,8 @@ class Routing:
     def route(
         self, exchanges: Mapping[str, ExchangeRecord], exchange: str, routing_key: str, headers: Headers
     ) -> tuple[Route, Sequence[str]]:
-        """Return the route to topics and the matching transient queues. `exchanges` are those of the current image.
+        """Return the topics and the transient queues to which an exchange routes a record, given the current
+        `exchanges`.
 
         The route does not mention transient queues, because a generated name is enough to use its queue.
         """

@@ -267,7 +267,10 @@ def _listing(name: str, known: Transaction, log_tick: int) -> transactions_pb2.T
 
 
 class _Turns:
-    """A FIFO lock and its number of users. A newcomer cannot overtake waiters that have yet to wake up."""
+    """A FIFO lock with a count of the tasks that hold or await it.
+
+    A new task cannot overtake waiters that have yet to wake up.
+    """
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -292,7 +295,7 @@ class TransactionClient:
         groups: Sequence[str],
         timeout_ms: int,
     ) -> None:
-        """Enlist partitions and groups with the coordinator of `transaction`.
+        """Ask the transaction coordinator to add partitions and consumer groups to `transaction`.
 
         Raises FencedProducer, UnknownTransaction, UnknownTopic, or NotReady if the previous transaction's markers take
         too long to be written.
@@ -347,7 +350,10 @@ class TransactionClient:
 
     @asynccontextmanager
     async def _turn(self, producer: tuple[GroupId, int, int]) -> AsyncIterator[Callable[[], None]]:
-        """Wait for those who came before. Those who come later wait until this ends, or what it yields is called."""
+        """Hold a producer's FIFO lock, so that its transactional appends keep their order.
+
+        The lock is released when the block ends, or earlier when the yielded function is called.
+        """
         turns = self._turns.setdefault(producer, _Turns())
         turns.waiting += 1
         is_mine = False

@@ -129,8 +129,10 @@ class MetadataView:
     def partitions(
         self, topic: TopicRecord, numbers: Sequence[int], field: str = "partitions"
     ) -> list[PartitionRecord]:
-        """Return the partitions that a request names in `field`, each once, ascending; all of `topic` where it names
-        none. Raises InvalidArgument, UnknownPartition.
+        """Return the partitions that a request lists in `field`, sorted and without duplicates, or all if it lists
+        none.
+
+        Raises InvalidArgument or UnknownPartition.
         """
         if len(numbers) > PARTITIONS_MAX:
             raise InvalidArgument(
@@ -169,8 +171,10 @@ class MetadataView:
             )
 
     async def until_replayed(self, context: CallContext) -> None:
-        """Return once this node knows at least what was committed when it started. Raises NotReady where that takes
-        longer than a second, or than the call has: other nodes can tell."""
+        """Wait until this node's metadata includes everything that was committed when the node started.
+
+        Raises NotReady after one second or at the call's deadline, so that the client can try another node.
+        """
         waited_ms = 0
         while not self.controller.was_current():
             if waited_ms >= min(REPLAY_WAIT_MS, context.remaining_ms - REPLAY_PAUSE_MS):
@@ -179,7 +183,7 @@ class MetadataView:
             waited_ms += REPLAY_PAUSE_MS
 
     def understood(self, entry: MethodHandler, version: int, needs: Callable[[Any], object]) -> MethodHandler:
-        """Wrap the controller method `entry` with a version check.
+        """Wrap a controller method so that it rejects requests which the controller leader is too old to understand.
 
         While a node older than `version` leads the controller, requests for which `needs` is true fail with
         ClusterTooOld. That node would otherwise ignore the new fields and report success.
@@ -197,7 +201,10 @@ class MetadataView:
         return replace(entry, target=target)
 
     async def decide(self, decide: Decide, context: CallContext) -> None:
-        """Have the controller decide, as its leader. Raises as ``Controller.decide``."""
+        """Commit a metadata change.
+
+        This node must be the controller leader. Raises the errors of ``Controller.decide``.
+        """
         await self.controller.decide(decide, context.within(DECISION_LIMIT_MS))
 
     # -- telling ---------------------------------------------------------------------------------------------------

@@ -49,7 +49,7 @@ class Balancer:
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
     def follow(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
-        """Use `plan` for the operation from now on."""
+        """Store `plan` as the list of replica moves that the balance operation carries out from now on."""
         known = self._courses.get(operation)
         resumes = self._clock.tick() if known is None else known.resumes
         self._courses[operation] = _BalanceRun(plan, measured.size, resumes)
@@ -93,8 +93,10 @@ class Balancer:
             course.resumes = Tick(max(self._clock.tick(), course.resumes) + 1000 * size // self._bytes_per_s)
 
     async def look_again(self, image: MetadataImage, operation: OperationRecord) -> str:
-        """Plan again when no move is in progress and none could start. Return what the balance is waiting for, or "" if
-        the cluster is balanced."""
+        """Recompute the balance plan when no move is in progress and none could start.
+
+        Return what the balance is waiting for, or "" if the cluster is balanced.
+        """
         course = self._courses.get(operation.id)
         wait_ms = 0 if course is None else course.resumes - self._clock.tick()
         if course is not None and wait_ms > 0 and _due(image, course.plan):

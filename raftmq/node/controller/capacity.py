@@ -51,8 +51,11 @@ class Capacity:
         self._until = 0.0
 
     def expect(self, decided: Sequence[Event], before: Mapping[NodeId, Load]) -> Sequence[Event]:
-        """Return `decided` if the nodes can handle it on top of their current load, `before`. Raises PreconditionFailed
-        otherwise."""
+        """Raise PreconditionFailed if the new partitions in `decided` would overload a node, and otherwise return
+        `decided`.
+
+        `before` is the current load of each node.
+        """
         for event in decided:
             if isinstance(event, TopicCreated | PartitionsAdded) and len(event.partitions) > LARGE:
                 more = Counter(replica.node for partition in event.partitions for replica in partition.replicas)
@@ -72,7 +75,7 @@ class Capacity:
             )
 
     async def turn(self, partitions: int, deadline: float) -> None:
-        """Wait until a topic with `partitions` partitions may be created.
+        """Wait until a topic with `partitions` partitions may be created. Large topics are created one at a time.
 
         Raises PreconditionFailed if that is after `deadline`. The error is not retriable, because an automatic retry
         would only make the client wait longer.

@@ -122,7 +122,7 @@ class ControlLoop:
         return f"its maintenance loop is failing; see the log: {self._mistake}" if self._mistake else ""
 
     def _complain(self, error: RaftmqError) -> None:
-        """Log an error once per reason: in the next interval the error is probably the same."""
+        """Log an error only once per reason, because the next maintenance round will probably fail in the same way."""
         if error.reason != self._complained:
             self._complained = error.reason
             _log.info("cluster upkeep waits", reason=error.reason, detail=error.message)
@@ -191,8 +191,11 @@ class ControlLoop:
         return True
 
     def _silence(self, member: ReplicaId) -> int:
-        """Return how long a member has been silent, in milliseconds. A node that runs with another disk counts as
-        silent: it does not have the replicas that were placed on the old disk."""
+        """Return the milliseconds since a cluster member was last heard from.
+
+        A node that runs with another disk counts as silent, because it does not have the replicas that were placed on
+        the old disk.
+        """
         replicas = self._local_partitions.replicas
         strange = member.node != replicas.me.node and replicas.heartbeats.peer(member.node).store != member.store
         return self._session_timeout_ms if strange else replicas.silence(member.node)
@@ -279,7 +282,9 @@ class MetadataGroup:
         return Membership(frozenset()) if group is None else group.node.membership
 
     def follow(self, image: MetadataImage) -> None:
-        """Take the next step towards the membership that `image` requires, if one can be taken now."""
+        """Make the next change that brings the metadata Raft group's membership in line with `image`, if one is
+        possible now.
+        """
         if self._settled[0] is image.nodes and self._settled[1] is self.membership:
             self.waits = ""
             return
@@ -304,7 +309,7 @@ class MetadataGroup:
 
 
 class Sessions:
-    """Tracks the sessions of all nodes during one term of the controller leader.
+    """Tracks the liveness of all nodes from their heartbeats, during one term of the controller leader.
 
     `silence` returns the milliseconds since a node was last heard with the disk that it registered.
     """
@@ -318,7 +323,8 @@ class Sessions:
         """When this leader first saw the registration of each process."""
 
     def observe(self, image: MetadataImage, now: Tick) -> tuple[list[NodeId], list[NodeId]]:
-        """Return the nodes to fence and the nodes to unfence.
+        """Return the nodes to fence because their sessions have expired, and the nodes to unfence because they are
+        back.
 
         A new leader waits one timeout before it fences any node. It also waits that long for the first sign of a
         process that has just registered.
@@ -342,8 +348,9 @@ class Sessions:
         return fence, unfence
 
     def age(self, node_id: NodeId, now: Tick) -> int:
-        """Return how long this process of the node has been heard without a break, in milliseconds; 0 if it is not
-        heard."""
+        """Return for how many milliseconds the node's current process has been continuously reachable, or 0 if it is
+        not.
+        """
         since = self._since.get(node_id)
         return 0 if since is None else now - since[1]
 
@@ -372,15 +379,19 @@ class Upgrade:
                 _log.info("the cluster version is held back", version=hold.version, rises_in_ms=hold.rises_in_ms)
 
     def hold(self) -> Hold | None:
-        """Return what holds the cluster version back although all nodes understand a newer version, as far as this node
-        knows."""
+        """Return the reason, if this node knows one, why the cluster version is not raised although all nodes support a
+        newer one.
+        """
         image, beats = self._controller.image, self._heartbeats
         windows = {node: beats.peer(node).downgrade_window_ms for node in image.nodes}
         windows[self._controller.node_id] = beats.downgrade_window_ms
         return features.hold(image, self._controller.members(), windows, self._now - self._since)
 
     async def rise(self, timeout_ms: int) -> None:
-        """Raise the version if its time has come. Works on the controller's leader only; raises as ``decide``."""
+        """Raise the cluster version once the downgrade window has passed.
+
+        This works only on the controller leader, and raises the errors of ``decide``.
+        """
         image = self._controller.image
         is_newest = image.cluster_version >= features.CLUSTER_VERSION
         version = 0 if is_newest else features.common(image, self._controller.members())
@@ -388,7 +399,9 @@ class Upgrade:
             await self.finish(version, timeout_ms)
 
     async def finish(self, version: int, timeout_ms: int, *, validate_only: bool = False) -> None:
-        """Raise the cluster version to `version` now, regardless of any hold. Does nothing if it is in use already.
+        """Raise the cluster version to `version` now, even if automatic upgrades are on hold.
+
+        Does nothing if it is already in use.
 
         Raises the errors of ``Controller.decide``, including ClusterTooOld if a node does not support `version`.
         """

@@ -1,4 +1,6 @@
-"""One node's access to the cluster metadata. Every node reads its own image, and the metadata group's leader decides.
+"""One node's access to the cluster metadata.
+
+Every node reads its own copy (the image), and only the leader of the metadata Raft group makes changes (decisions).
 
 A decision is a pure function from the image to events. The events are appended to group 0 in one entry, and only
 replaying them changes the image, in the same way on every node. ``decisions`` ensures that each decision sees the
@@ -114,7 +116,7 @@ class Controller:
         return replica.machine.image if replica is not None and isinstance(replica.machine, MetadataMachine) else _EMPTY
 
     def is_current(self) -> bool:
-        """Return whether the image is up to date, as far as this node can know.
+        """Return whether this node's copy of the metadata is up to date, as far as this node can tell.
 
         If it is, anything missing from the image does not exist or is brand new. If not, the log is still being
         replayed, or this node was removed and gets no more updates, so missing things may well exist.
@@ -122,12 +124,16 @@ class Controller:
         return self._replay.is_current() and self._local_partitions.replicas.me not in self.image.removed
 
     def has_read(self) -> bool:
-        """Return whether the image contains everything that this node knew to be committed when the process started."""
+        """Return whether the local metadata has everything that this node knew to be committed when the process
+        started.
+        """
         return self._replay.has_read()
 
     def was_current(self) -> bool:
-        """Return whether the image has been current at least once. It then contains everything that was committed when
-        this process started."""
+        """Return whether the local metadata has been up to date at least once since this process started.
+
+        It then contains everything that was committed before the start.
+        """
         return self._replay.was_current()
 
     @property
@@ -148,13 +154,13 @@ class Controller:
         self._changed = asyncio.Event()
 
     async def change(self) -> None:
-        """Wait for the next call of ``wake_waiting``."""
+        """Wait until the metadata or a leader changes, which ``wake_waiting`` signals."""
         await self._changed.wait()
 
     # -- decisions -------------------------------------------------------------------------------------------------
 
     async def decide(self, decide: Decide, timeout_ms: int) -> Sequence[Event]:
-        """Make a decision and replicate it. Returns its events, which this node has then applied.
+        """Compute a metadata change and replicate it through Raft. Return its events once this node has applied them.
 
         Raises NotLeader, DeadlineExceeded (NOT_APPLIED if the decision was not proposed yet, else UNKNOWN),
         ClusterTooOld and NotReady if some nodes do not understand the events, and the errors of `decide` itself.
@@ -240,8 +246,9 @@ class Controller:
                 await self._capacity.led(list(self.image.groups))
 
     def _expect_nodes(self, wanted: int) -> None:
-        """Raise NotReady if too few nodes have registered, and configured nodes have yet to register for the first
-        time."""
+        """Raise NotReady if there are too few nodes for a topic's replicas only because some have not
+        registered yet.
+        """
         image = self.image
         known = image.nodes.keys() | {replica.node for replica in image.removed}
         awaited = [node.id for node in self._config.nodes if node.id not in known]
@@ -249,18 +256,20 @@ class Controller:
             raise NotReady(f"node {', '.join(map(str, awaited))} has not registered yet: try again")
 
     def preview(self, decide: Decide) -> MetadataImage:
-        """Return the image as it would be after a decision, without making the decision. Raises as ``decide``."""
+        """Return the metadata as it would be after a change, without committing it. Raises the errors of ``decide``."""
         return self._replayed(self.image, decide(self.image))[1]
 
     def _replayed(self, image: MetadataImage, decided: Sequence[Event]) -> tuple[list[Event], MetadataImage]:
-        """Return `decided`, preceded by the events that it requires, and the image after all of them."""
+        """Apply the events in `decided`, preceded by any that they require, and return all events and the resulting
+        metadata.
+        """
         permitted = features.allowed(image, self.members(), decided)
         for event in permitted:
             image = image.replay(event)
         return permitted, image
 
     def members(self) -> list[ReplicaId]:
-        """Return the replicas of the metadata group: the node of each replays every decision."""
+        """Return the replicas of the metadata Raft group. Each of their nodes applies every metadata change."""
         group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
         return [] if group is None else sorted(group.node.membership.all)
 
@@ -337,8 +346,10 @@ class Controller:
         await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.TRANSACTIONS], b"", timeout_ms)
 
     async def catch_up(self, timeout_ms: int) -> bool:
-        """Wait until the image contains all decisions made before this call, and return True. Return False after
-        `timeout_ms`, or if no leader can be reached. Never raises."""
+        """Wait until the local metadata has all changes committed before this call, and return True.
+
+        Return False after `timeout_ms`, or if no leader can be reached. This never raises.
+        """
         with suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
                 newest = int.from_bytes(await self.ask_leader(IMAGE_VERSION, b"", timeout_ms), "big")
@@ -348,7 +359,9 @@ class Controller:
         return False
 
     async def require_seals(self, now_ms: int, timeout_ms: int) -> None:
-        """Require seals in a secured cluster, once all nodes add them. Only the controller's leader may call this.
+        """Make signed record headers (seals) mandatory in a cluster with TLS, once all nodes support them.
+
+        Only the controller leader may call this.
 
         Raises the errors of ``decide``.
         """

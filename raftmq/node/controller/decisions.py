@@ -1,4 +1,4 @@
-"""Serializes the decisions of the controller leader, and batches concurrent ones into one log entry.
+"""Runs the controller leader's metadata changes (decisions) in order, and batches concurrent ones into one log entry.
 
     arrive   a   b c d            e f
     entries  [a]─────committed──>[b c d]──committed──>[e f]
@@ -58,7 +58,10 @@ class _Request:
 
 
 class Decisions:
-    """The queue of pending decisions. Call ``wake`` whenever the metadata group makes progress or changes leader."""
+    """The queue of metadata changes that wait to be proposed.
+
+    Call ``wake`` whenever the metadata group makes progress or changes leader.
+    """
 
     def __init__(self, local_partitions: LocalPartitions, replay: Replay) -> None:
         self._local_partitions = local_partitions
@@ -67,7 +70,7 @@ class Decisions:
         self._is_due = False
 
     async def make(self, decide: Decide, timeout_ms: int) -> Sequence[Event]:
-        """Queue a decision, and return its events once they are applied. See ``Controller.decide``."""
+        """Queue a metadata change, and return its events once they are applied. See ``Controller.decide``."""
         request = _Request(decide, asyncio.get_running_loop().create_future())
         self._waiting.append(request)
         self._go_on()
@@ -81,14 +84,16 @@ class Decisions:
             raise too_late() from None
 
     def wake(self) -> None:
-        """Schedule the pending decisions. This is safe during a round of the replicas, as it proposes only
-        afterwards."""
+        """Schedule the pending metadata changes for the next event loop iteration.
+
+        This is safe while the replicas are being processed, because nothing is proposed until afterwards.
+        """
         if self._waiting and not self._is_due:
             self._is_due = True
             asyncio.get_running_loop().call_soon(self._go_on)
 
     def _go_on(self) -> None:
-        """Make the pending decisions, if that is possible now."""
+        """Compute and propose the pending metadata changes, if that is possible now."""
         self._is_due = False
         while self._waiting:
             group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
@@ -135,7 +140,10 @@ class Decisions:
                 self._ended(made, rejection)
 
     def _ended(self, made: Sequence[_Request], answer: object) -> None:
-        """Complete the decisions of one entry. `answer` is an error if the entry is not known to be applied."""
+        """Report the outcome of one log entry to the callers that wait for it.
+
+        `answer` is an error if the entry is not known to be applied.
+        """
         if isinstance(answer, RaftmqError):
             self._waiting.extendleft(request for request in reversed(made) if not request.is_proposed)
             made = [request for request in made if request.is_proposed]

@@ -68,7 +68,10 @@ Raft tolerates."""
 
 
 class HistoryLost(Exception):
-    """This disk is an older copy of itself. That is now recorded on the disk, and the node has to restart."""
+    """Raised when this disk turns out to be restored from an older copy.
+
+    That is recorded on disk, and the node must restart.
+    """
 
 
 Write = Callable[[PutNode, Callable[[], None]], None]
@@ -87,13 +90,17 @@ class Epoch:
 
 @frozen
 class ShownEpochs:
-    """The epochs of this disk that a witness may hold: the confirmed epoch, the pending epoch, or none."""
+    """The rollback-detection markers (epochs) that this disk has sent to peers: the last confirmed one and a pending
+    one.
+
+    A peer holds one of these two, or none.
+    """
 
     confirmed: Epoch | None = None
     pending: Epoch | None = None
 
     def next(self, boot: BootCount, entropy: Callable[[int], bytes]) -> ShownEpochs:
-        """Return these epochs with an epoch to be shown: the pending epoch, or a new one if none is pending."""
+        """Return these epochs with a pending epoch to send to peers, creating a new one if none is pending."""
         if self.pending is not None:
             return self
         number = self.confirmed.number + 1 if self.confirmed is not None else 1
@@ -102,7 +109,9 @@ class ShownEpochs:
 
 @frozen
 class EpochsRow:
-    """The row on disk with the epochs that this disk has shown, and those that it has witnessed."""
+    """The stored state for rollback detection: this disk's own epochs, and the latest epoch received from each peer's
+    disk.
+    """
 
     shown: dict[StoreId, ShownEpochs]
     witnessed: dict[StoreId, Epoch]
@@ -133,7 +142,7 @@ class EpochsRow:
 
 
 class DiskEpochs:
-    """Shows this disk's epochs to the other nodes, and witnesses the epochs of their disks.
+    """Detects disk rollbacks by exchanging markers (epochs) with peers: it sends this disk's epochs, and stores theirs.
 
     `deliver` receives the frames of nodes that have witnessed an epoch.
     """
@@ -165,7 +174,7 @@ class DiskEpochs:
         self.peer_methods = PeerMethods({WITNESS_EPOCH: self.handle})
 
     def witnessed(self, disk: StoreId) -> Epoch | None:
-        """Return the newest epoch that `disk` has shown to this disk."""
+        """Return the newest epoch that this node has stored for the peer's `disk`."""
         return self._row.witnessed.get(disk)
 
     async def run(self) -> None:
@@ -178,7 +187,9 @@ class DiskEpochs:
                 self._start(self._renew(peer))
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
-        """Deliver a frame at once, or as soon as its sender has witnessed an epoch of this start."""
+        """Deliver a peer's Raft frame, holding it back until that peer has stored an epoch that this process
+        created.
+        """
         if self.is_lost:
             return
         if peer.store in self._witnesses:
@@ -205,7 +216,7 @@ class DiskEpochs:
             self._deliver(peer, frame)
 
     async def _is_witness(self, peer: PeerInfo) -> bool:
-        """Have `peer` witness an epoch of this start. Return False if it has not answered."""
+        """Ask `peer` to store an epoch that this process created. Return False if it has not answered."""
         try:
             await self._show(peer)
             if self._boot_shown_to(peer) != self._boot:
@@ -224,7 +235,7 @@ class DiskEpochs:
             _log.debug("epoch is not renewed", peer=peer.node, reason=error.reason)
 
     async def _show(self, peer: PeerInfo) -> None:
-        """Have `peer` witness the pending epoch, or a new one. Raises RaftmqError if `peer` does not answer."""
+        """Send the pending epoch, or a new one, for `peer` to store. Raises RaftmqError if `peer` does not answer."""
         shown = self._row.shown.get(peer.store, ShownEpochs()).next(self._boot, self._entropy)
         assert shown.pending is not None
         self._row.shown[peer.store] = shown
@@ -247,7 +258,9 @@ class DiskEpochs:
         return None if confirmed is None else confirmed.boot_count
 
     async def _lose(self, reason: str) -> None:
-        """Drop the frames of all other nodes from now on, and write the reason to disk for the next start."""
+        """Handle a detected disk rollback: drop all frames from other nodes, and store the reason for the
+        next start.
+        """
         if self.is_lost:
             return
         self.is_lost = True
@@ -260,7 +273,9 @@ class DiskEpochs:
     # -- the witness -------------------------------------------------------------------------------------------------
 
     async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
-        """Witness an epoch of another disk, or report that the disk was rolled back. Raises RaftmqError."""
+        """Store the epoch that a peer sends for its disk, or reply that the disk was rolled back. Raises
+        RaftmqError.
+        """
         try:
             message = peer_pb2.WitnessEpochRequest.FromString(request)
         except DecodeError:
@@ -285,7 +300,7 @@ class DiskEpochs:
         await self._put(PutNode(EPOCHS_KEY, self._row.encode()))
 
     async def _put(self, row: PutNode) -> None:
-        """Return once `row` is durable."""
+        """Write the epochs in `row` to disk, and return once they are durable."""
         durable: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._write(row, lambda: complete_future(durable, None))
         await durable
@@ -302,7 +317,10 @@ class DiskEpochs:
 
 
 def _knows(held: Epoch, confirmed: Epoch | None, shown: Epoch) -> bool:
-    """Return whether a disk that names `confirmed` and `shown` can be the disk that has shown `held`."""
+    """Return whether the epochs that a peer reports are consistent with `held`, the one stored for it earlier.
+
+    If they are not, the peer's disk was rolled back.
+    """
     return held in (confirmed, shown) or (confirmed is not None and held.number < confirmed.number)
 
 
@@ -316,7 +334,7 @@ such terms: a majority must have granted a pre-vote before each."""
 
 
 def lost_history(store: Store) -> str | None:
-    """Return why this disk must not take part in the cluster as it is, or None if it may. Raises StorageError."""
+    """Return the stored reason why this disk is considered rolled back, or None if it may join. Raises StorageError."""
     try:
         row = storage_pb2.LostHistoryRow.FromString(store.node_value(LOST_HISTORY_KEY) or b"")
     except DecodeError as error:
@@ -332,8 +350,9 @@ async def regain(
     identify: Identify,
     waiting: Callable[[str], None],
 ) -> None:
-    """Durably mark `store` as suspect, with a term and boot count above all that it has forgotten. The caller must
-    reopen the store afterwards.
+    """Prepare a rolled-back disk to rejoin, by raising its term and boot count above any that it may have forgotten.
+
+    The store is durably marked as suspect, and the caller must reopen it afterwards.
 
     This waits for all other nodes. `waiting` is called with the reason for the wait whenever the reason changes.
     """
@@ -379,7 +398,7 @@ def _given_up(me: NodeId) -> str:
 
 
 def _missing(ours: Mapping[NodeId, peer_pb2.IdentifyResponse], me: ReplicaId, peers: frozenset[NodeId]) -> list[NodeId]:
-    """Return the nodes of the cluster that have yet to report their newest term, ascending."""
+    """Return the sorted ids of the cluster's nodes that have not yet reported their newest Raft term."""
     vacant = {node for answer in ours.values() for node in answer.vacant_nodes}  # their disks were given up
     known = {NodeId(address.node) for answer in ours.values() for address in answer.nodes} - vacant
     reported = {node for node, answer in ours.items() if answer.newest_term}

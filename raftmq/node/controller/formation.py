@@ -64,7 +64,7 @@ class Formation:
         return cls.from_answer(peer_pb2.IdentifyResponse.FromString(row))
 
     def is_named(self, cluster_name: str) -> bool:
-        """Return whether the cluster was formed with this name, by its id. A cluster keeps its name."""
+        """Return whether the cluster was formed with this name, by checking its id. A cluster's name never changes."""
         return cluster_id_of(cluster_name, self.seed_digest, self.voters) == self.cluster_id
 
     def question(self, cluster_name: str, me: ReplicaId, host: str, port: int) -> peer_pb2.IdentifyRequest:
@@ -149,8 +149,10 @@ def decide(
 
 
 def is_reported(formation: Formation, answers: Mapping[NodeId, peer_pb2.IdentifyResponse | None]) -> bool:
-    """Return whether a peer belongs to `formation` already: the cluster then exists, and needs no second round of
-    questions."""
+    """Return whether any peer already belongs to the cluster `formation`.
+
+    If so, the cluster exists, and the peers need not be queried a second time.
+    """
     return any(answer is not None and answer.cluster_id == formation.cluster_id for answer in answers.values())
 
 
@@ -189,7 +191,9 @@ def _adopt(
 
 
 def _way_in(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> str:
-    """Return what an operator can do for a node with an empty disk, if the cluster knows the node with another disk."""
+    """Return advice for the operator of a node whose disk is empty, although the cluster knows the node with another
+    disk.
+    """
     repair = f"'raftmq cluster repair-node {me}'"
     if any(me in answer.vacant_nodes for answer in answers):
         return f"that disk was abandoned, so this one can replace it. Run {repair}"
@@ -237,7 +241,7 @@ def known_formation(store: Store, name: str) -> Formation | None:
 async def join(
     config: NodeConfig, me: ReplicaId, store: Store, identify: Identify, waiting: Callable[[str], None]
 ) -> Formation:
-    """Return once this node belongs to a cluster, and has durably written the formation to disk.
+    """Wait until this node has formed or joined a cluster, and has durably stored the cluster's identity.
 
     ``waiting`` is called with the reason why the node belongs to none yet, whenever the reason changes.
     """
@@ -263,8 +267,10 @@ async def join(
 
 
 def _written(store: Store, formation: Formation) -> bool:
-    """Write the formation to disk. This blocks the event loop, but only once in a disk's life, and before the loop has
-    other work. Return False if the disk is stalled: nothing was written."""
+    """Write the cluster's identity to disk. Return False, with nothing written, if the disk is stalled.
+
+    This blocks the event loop, but only once in a disk's life, and before the loop has other work.
+    """
     try:
         store.write([PutNode(FORMATION_KEY, formation.encode())])
     except StorageStalled:

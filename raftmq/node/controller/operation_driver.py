@@ -165,7 +165,7 @@ class Operations:
         return known
 
     def waits(self, operation: OperationRecord) -> str:
-        """Return what an operation waits for, as its driver saw it last; if the operation is over, why it ended."""
+        """Return what a running operation was last seen waiting for, or why a finished operation ended."""
         return operation.reason if operation.is_over else self._waits.get(operation.id, "it has not started yet")
 
     def moves_left(self, operation: OperationRecord) -> int:
@@ -219,7 +219,7 @@ class Operations:
         }
 
     async def _in_sync_after_elections(self) -> Callable[[MetadataImage], operations.InSync]:
-        """Wait for elections in progress, and return a function like ``_in_sync``.
+        """Wait for leader elections in progress, then return a function that reports each partition's in-sync replicas.
 
         Where applications create queues all the time, some partition is always in its first election, and must not
         block an operation on a whole node. So a partition that is created during the wait counts as in sync on the
@@ -335,7 +335,7 @@ class Operations:
         return ""
 
     def _unsettled(self, image: MetadataImage, operation: OperationRecord) -> str:
-        """Return what the operation still waits for in the metadata group; empty if nothing."""
+        """Describe the change to the metadata group that the operation still waits for, or return "" if none."""
         members = self._metadata_group.membership
         node, waits = operation.node, self._metadata_group.waits
         known = image.nodes.get(node)
@@ -461,8 +461,11 @@ def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
 
 
 def rollback_step(found: Configuration, before: Collection[ReplicaId], after: Collection[ReplicaId]) -> Step:
-    """Return the next step back to `before`, for a move that led to `after`. A move can be taken back only while the
-    new replica has no vote. Once it has a vote, the steps lead on to `after`, and ``arrived`` is true there too."""
+    """Return the next membership change that reverts a replica move, from the voters `after` back to `before`.
+
+    A move can be reverted only while the new replica is not a voter. Once it is, the steps lead on to `after`, and
+    ``arrived`` is true there too.
+    """
     if not found.is_settled:
         return Step(waits="a change of the group's membership is being committed")
     if found.membership.voters == frozenset(before):
@@ -517,7 +520,10 @@ class VoterRestorer:
         await asyncio.gather(*(self._step(partition) for _, partition in sorted(self._short.items())[:AT_ONCE]))
 
     def _follow(self, image: MetadataImage) -> None:
-        """Update the partitions with vacant seats. Only the topics that have changed are examined."""
+        """Update the set of partitions that have lost replicas and not yet replaced them.
+
+        Only changed topics are examined.
+        """
         if self._looked_at is None:
             self._vacant = {}
         for old, new in differences({} if self._looked_at is None else self._looked_at.topics, image.topics):

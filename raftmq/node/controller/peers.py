@@ -1,4 +1,5 @@
-"""Chooses the address at which each peer is dialled, and discovers peers that joined or moved unnoticed.
+"""Chooses the address at which to connect to each peer, and finds peers that joined or moved without this node
+noticing.
 
 A node may have several addresses: the address that it registered, the address in this node's file, and the address that
 it reports when it asks other nodes because it hears of no leader. When machines move, some of these addresses are old,
@@ -47,9 +48,11 @@ class PeerAddresses:
         self._reported: dict[NodeId, Address] = {}
 
     def follow(self, image: MetadataImage, unreached: Collection[NodeId]) -> None:
-        """Take addresses from changed metadata. A node that is reached keeps its address: the metadata may be older
-        than that address, because a node that has just started reads them from the log. A node that is not reached, and
-        whose addresses have changed, is dialled at its registered address."""
+        """Update the peer addresses after a metadata change.
+
+        A connected node keeps its address, because the metadata may be older than that address while this node replays
+        the log after a start. An unreachable node whose addresses have changed is dialled at its registered address.
+        """
         # Forget the reported address of a node that is reached at another address: the node is not there, or a copy of
         # its disk runs there and asks other nodes, too.
         self._reported = {
@@ -78,7 +81,7 @@ class PeerAddresses:
         return None if known is None else known.id
 
     def places(self, node: NodeId) -> tuple[Address, ...]:
-        """Return all known addresses of a node, each once. The first is the address where the node should be."""
+        """Return all known addresses of a node without duplicates, with the most authoritative address first."""
         override = self._config.entry.peer_overrides.get(node)
         if override is not None:
             return ((override.host, override.port),)
@@ -105,8 +108,9 @@ class PeerAddresses:
             self._reported[node] = host, port
 
     def known(self) -> dict[NodeId, Address]:
-        """Return the addresses of the cluster's nodes for other nodes: those that this node dials, except the addresses
-        in its own ``peer_overrides``."""
+        """Return the node addresses to share with peers: the ones that this node dials, except for its own
+        ``peer_overrides``.
+        """
         registered = {node: (info.peer_host, info.peer_port) for node, info in self._image.nodes.items()}
         mine = {node: at for node, at in self.dialled.items() if node not in self._config.entry.peer_overrides}
         known = registered | self._image.addresses()
@@ -204,7 +208,7 @@ class PeerDiscovery:
         return await ask_all(addresses, self._identify, self._request)
 
     def _find(self, answers: Answers) -> None:
-        """Dial each node that is not reached at an address where it has answered."""
+        """Switch each unreachable node to an address at which it has answered a discovery request."""
         moved = []
         for node in sorted(self._unreached()):
             found = [at for (asked, at), answer in answers.items() if asked == node and self._is(answer, node)]
@@ -232,7 +236,7 @@ class PeerDiscovery:
         return answer is not None and answer.cluster_id == self._cluster_id and answer.me.node == node
 
     def _said(self, at: tuple[str, int], answer: peer_pb2.IdentifyResponse | None) -> str:
-        """Return the address, and which other node has answered there, if any."""
+        """Format an address for an error message, noting which unexpected node answered there, if any."""
         if answer is None:
             return str(HostPort(*at))
         if answer.cluster_id == self._cluster_id:

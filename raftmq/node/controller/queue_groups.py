@@ -1,4 +1,7 @@
-"""Creates, changes and deletes queue groups. The controller leader decides, and each node reads its own image."""
+"""Creates, changes and deletes queue groups.
+
+The controller leader commits changes, and each node reads its local metadata.
+"""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ class QuorumWatch:
         self._logged = seen
 
     def _lost(self) -> dict[tuple[NodeId, ...], list[GroupId]]:
-        """Return the groups that can elect no leader, by the nodes that are missing."""
+        """Return the Raft groups that cannot elect a leader, keyed by the nodes that they are missing."""
         silent = {node for node in self._replicas.heartbeats.nodes if self._replicas.silence(node) >= SILENT_AFTER_MS}
         self._heard.update(node for node in self._replicas.heartbeats.nodes if node not in silent)
         if self._checks <= STARTUP_CHECKS:

@@ -28,13 +28,17 @@ class RaftGroupAdmin:
         self.peer_methods = PeerMethods({INSPECT_GROUP: self._handle_inspect, CHANGE_GROUP: self._handle_change})
 
     async def configuration(self, group_id: GroupId, timeout_ms: int) -> Configuration:
-        """Return the configuration of a group, as it is at some moment after the call began."""
+        """Return the membership of a Raft group. The read is linearizable: it is no older than the start of
+        the call.
+        """
         request = peer_pb2.InspectGroupRequest(group=group_id)
         answer = await self._ask(group_id, INSPECT_GROUP, request.SerializeToString(), timeout_ms)
         return _from_proto(peer_pb2.InspectGroupResponse.FromString(answer))
 
     async def change(self, group_id: GroupId, expected: LogIndex, target: Membership, timeout_ms: int) -> None:
-        """Propose `target`, if the group still has the configuration of log entry `expected`."""
+        """Propose the membership `target`, provided that the group's current configuration is still log entry
+        `expected`.
+        """
         request = peer_pb2.ChangeGroupRequest(
             group=group_id, expected_index=expected, target=membership_to_proto(target)
         )
@@ -64,8 +68,10 @@ class RaftGroupAdmin:
         return await self._forward(leader, method, request, timeout_ms)
 
     def _leader(self, group_id: GroupId) -> NodeId | None:
-        """Return the leader that the replica on this node knows, or else the leader of the last notice: the replica may
-        have been removed from the group, and then gets no more messages."""
+        """Return a Raft group's leader as known to the local replica, or else from the last leader announcement.
+
+        The fallback is needed because a replica that was removed from the group gets no more messages.
+        """
         leader = self._local_partitions.leader_of(group_id)
         if leader is not None:
             return leader[0]

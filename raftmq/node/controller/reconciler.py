@@ -101,8 +101,10 @@ class ReplayProgress:
         return self._has_read
 
     def was_current(self) -> bool:
-        """Return whether the image has been current once since the start: it then has everything that was committed by
-        the start."""
+        """Return whether the local metadata has been up to date at least once since the process started.
+
+        It then has everything that was committed before the start.
+        """
         return self._was_current or self.is_current()
 
 
@@ -137,8 +139,10 @@ class Reconciler:
         """Groups from this number on were created after this process had a current image."""
 
     def follow(self, image: MetadataImage) -> None:
-        """Create and remove replicas as `image` says. Idempotent; must be called whenever group 0 has made progress on
-        this node."""
+        """Create and remove local replicas to match the metadata `image`.
+
+        This is idempotent, and must be called whenever the metadata group has made progress on this node.
+        """
         if image is self._done or not self._is_current():
             return
         if image is not self._newest:
@@ -151,7 +155,7 @@ class Reconciler:
             self._next = asyncio.get_running_loop().call_later(pause_s, self._go_on)
 
     def _concerned(self, before: MetadataImage | None, image: MetadataImage) -> list[GroupId]:
-        """Return the groups that may differ between `before` and `image`.
+        """Return the Raft groups whose metadata may differ between the versions `before` and `image`.
 
         Occasionally this is every group that this node has heard of, since it may have received a leader notice for a
         group that was already deleted.
@@ -166,8 +170,9 @@ class Reconciler:
         return sorted({*new, *(partition.group for topic in topics for partition in topic.partitions)})
 
     def _compare(self, image: MetadataImage, group_ids: Iterable[GroupId]) -> None:
-        """Among these groups, find the replicas that are to be created, remove deleted replicas, and apply the settings
-        of topics."""
+        """Compare these Raft groups with the metadata: note missing replicas, remove deleted ones and apply topic
+        settings.
+        """
         if self._new_from is None:
             self._new_from = image.next_group_id
         replicas, deleted = self._replicas, list[GroupId]()
@@ -191,8 +196,10 @@ class Reconciler:
         replicas.forget(deleted)
 
     def _create_some(self, image: MetadataImage) -> float:
-        """Create as many replicas as a short time allows. Return for how many seconds the node should then do other
-        work: as long as this took, and longer if the node is late with other work already."""
+        """Create pending replicas for one short time slice, and return how many seconds to pause before the next.
+
+        The pause is as long as the slice took, and longer if the node is already late with other work.
+        """
         now = asyncio.get_running_loop().time
         began, created = now(), list[GroupId]()
         while self._missing and len(created) < CREATED_AT_ONCE and now() - began < SLICE_S:
@@ -204,13 +211,15 @@ class Reconciler:
         return max(now() - began, min(self._replicas.heartbeats.lateness / 1000, PAUSE_MAX_S))
 
     def _go_on(self) -> None:
-        """Create more replicas, after the pause for other work. `_newest` is the newest image by now."""
+        """Resume creating replicas after a pause, using the newest metadata."""
         self._next = None
         if self._newest is not None:
             self.follow(self._newest)
 
     def _create(self, image: MetadataImage, topic: TopicRecord, partition: PartitionRecord) -> None:
-        """Create a replica. It is always assigned to this node's very disk: assignments name node *and* store.
+        """Create the local replica of a partition.
+
+        Assignments name both a node and a store, so the replica is always meant for this node's current disk.
 
         Only the replicas that a group begins with are given its first configuration. A replica that is added later has
         no configuration until the leader sends it the log.
@@ -241,6 +250,9 @@ class Reconciler:
 
 
 def _is_gone(group_id: GroupId, image: MetadataImage) -> bool:
-    """Return whether a group that `image` does not list on this node was deleted. If `image` has not allocated the
-    group's number yet, the group did not come from this node's metadata, and is kept: better keep too much."""
+    """Return whether a local Raft group that the metadata does not assign to this node was deleted.
+
+    If `image` has not allocated the group's number yet, the group did not come from this node's metadata. It is then
+    kept, because keeping too much is safer.
+    """
     return group_id != CONTROLLER_GROUP and group_id < image.next_group_id

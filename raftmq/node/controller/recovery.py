@@ -55,7 +55,9 @@ def held_to_proto(replicas: Iterable[SurvivingReplica], heard: Sequence[ReplicaI
 def held_from_proto(
     message: peer_pb2.SurveyReplicasResponse, disk: ReplicaId
 ) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
-    """Return the replicas on `disk`, and the disks that its node hears."""
+    """Decode a node's survey response into the replicas on its `disk` and the peer disks that it has recently heard
+    from.
+    """
     replicas = []
     for replica in message.replicas:
         has_voters = replica.HasField("membership")
@@ -92,8 +94,10 @@ class LostGroup:
 
 @frozen
 class QuorumRecoveryPlan:
-    """Lists the groups to recover and the disks to give up. ``id`` identifies exactly this plan, and is empty when no
-    group needs recovery."""
+    """Lists the Raft groups to recover and the lost disks to abandon.
+
+    ``id`` identifies exactly this plan, and is empty when no group needs recovery.
+    """
 
     id: str
     given_up: tuple[ReplicaId, ...]
@@ -131,7 +135,10 @@ def _recreated(group: GroupId, replicas: Sequence[ReplicaId], nodes: Sequence[Re
 
 
 def _lost(replicas: Sequence[SurvivingReplica], nodes: Collection[ReplicaId]) -> LostGroup | None:
-    """Return None if the group has a majority and can elect a leader, or if none of its replicas can be read."""
+    """Describe a Raft group that needs recovery.
+
+    Return None if it can elect a leader, or if none of its replicas is readable.
+    """
     readable = [state for state in replicas if state.reads and state.replica in state.membership.all]
     if not readable:
         return None
@@ -158,7 +165,7 @@ def _is_majority(membership: Membership, there: Collection[ReplicaId]) -> bool:
 
 
 def _digest(cluster_id: str, given_up: Sequence[ReplicaId], lost: Sequence[LostGroup]) -> str:
-    """Two plans have the same digest if they agree in everything that an operator reads before agreeing to one."""
+    """Return the id of a recovery plan: a hash of everything that an operator reviews before approving it."""
     known = [
         (group.group, group.best.replica, group.best.last_term, group.best.last_index, group.left, group.gone)
         for group in lost
@@ -194,7 +201,10 @@ class ReplicaSurvey:
 
 
 class Recovery:
-    """Plans and carries out a recovery, and takes this node's steps in one. Methods raise RaftmqError."""
+    """Plans and coordinates recovery from a lost quorum, and runs the steps that fall to this node.
+
+    Methods raise RaftmqError.
+    """
 
     def __init__(
         self,
@@ -238,7 +248,10 @@ class Recovery:
     # -- planning ----------------------------------------------------------------------------------------------------
 
     async def plan(self) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
-        """Return what a recovery would do now. Raises PreconditionFailed while a disk to be given up is alive."""
+        """Return what a recovery would do now.
+
+        Raises PreconditionFailed if a disk that it would abandon is still running.
+        """
         if self.trouble:
             raise PreconditionFailed(self.trouble)
         survey = await self._survey()
@@ -311,7 +324,10 @@ class Recovery:
             return plan, survey
 
     async def _go_on(self, groups: Collection[LostGroup]) -> None:
-        """Take the two steps one after the other, each in all of these groups at once."""
+        """Force a new leader in each of these Raft groups, in two steps that each cover all the groups at once.
+
+        First the surviving replicas move to a new term, and then the most complete replica leads as the only voter.
+        """
         terms = {group.group: next_era(group.newest_term, group.best.replica) for group in groups}
         standing_back: dict[NodeId, list[peer_pb2.GroupTerm]] = {}
         leading_alone: dict[NodeId, list[peer_pb2.GroupTerm]] = {}
@@ -411,8 +427,10 @@ class Recovery:
     # -- disks that come back ----------------------------------------------------------------------------------------
 
     def refuses(self, peer: PeerInfo) -> bool:
-        """Return whether `peer` speaks for a disk that was given up: its frames are dropped. This node informs the
-        disk's node of that, at most once a second."""
+        """Return whether `peer` uses a disk that a recovery abandoned, in which case its frames are dropped.
+
+        This node notifies that peer, at most once a second.
+        """
         disk = ReplicaId(peer.node, peer.store)
         if not is_given_up(self._controller.image, disk):
             return False

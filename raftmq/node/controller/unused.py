@@ -180,7 +180,7 @@ class UnusedTopics:
             await asyncio.sleep(PAUSE_MS / 1000)
 
     def _due(self) -> list[tuple[int, TopicRecord]]:
-        """Return each topic that has the setting, with the earliest time at which it can expire."""
+        """Return each topic that has `unused_ms` set, with the earliest time at which it can expire."""
         topics = self._controller.image.topics
         return [
             (max(max(last_ms, self._reset_ms) + _span_ms(topic), self._not_before_ms.get(name, 0)), topic)
@@ -189,7 +189,7 @@ class UnusedTopics:
         ]
 
     async def _delete_unused(self, topics: Sequence[TopicRecord]) -> None:
-        """Delete those of `topics` that have expired on all nodes. Raises RaftmqError."""
+        """Delete each of `topics` that every node reports as idle for long enough. Raises RaftmqError."""
         nodes, asked_ms = sorted(self._controller.image.nodes.values(), key=lambda node: node.id), _now_ms()
         request = _packed([topic.topic_id for topic in topics])
         there = [node.id.node for node in nodes if not node.fenced]

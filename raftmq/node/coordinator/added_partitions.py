@@ -23,7 +23,10 @@ LATE_MS = 10_000
 
 
 def begin_added(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[tuple[str, Change]]:
-    """Return the commits that are due, each with its group's name. Topics that no group has read are skipped."""
+    """Return the offset commits that start consumer groups in newly added partitions, each with its group's name.
+
+    Topics that no group has read are skipped.
+    """
     changes: list[tuple[str, Change]] = []
     for group in groups:
         if group.members:

@@ -111,7 +111,7 @@ class Coordinator:
     # -- what the applied state says -------------------------------------------------------------------------------
 
     def machine(self, at: GroupId) -> GroupsMachine:
-        """Return the applied state of the consumer groups in `at`. Raises NotLeader or NoLeader."""
+        """Return the consumer group state machine of the Raft group `at`. Raises NotLeader or NoLeader."""
         machine = self.proposals.led(at).machine
         assert isinstance(machine, GroupsMachine), f"Raft group {at} is not a consumer group coordinator"
         return machine
@@ -182,7 +182,7 @@ class Coordinator:
             await self._wait(at, name, left_s)
 
     def _wanted(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
-        """Return the command that `heartbeat` requires, if any."""
+        """Return the state machine command that a member's `heartbeat` requires, or None if it changes nothing."""
         group = self.machine(at).groups.get(name)
         member = heartbeat.member
         if heartbeat.epoch == 0:
@@ -255,7 +255,10 @@ class Coordinator:
         await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
 
     def _enlistments_of(self, at: GroupId) -> Enlistments:
-        """Return the enlistments of this term, and void those of earlier terms. Raises NotLeader or NoLeader."""
+        """Return the transactional offset commits that are being added to their transactions in the current Raft term.
+
+        Those of earlier terms are invalidated. Raises NotLeader or NoLeader.
+        """
         term = self.proposals.led(at).node.term
         known_term, enlistments = self._enlistments.get(at, (term, None))
         if enlistments is None or known_term != term:
@@ -294,7 +297,8 @@ class Coordinator:
                 task.cancel()
 
     def look(self) -> None:
-        """Expire members, follow changed topics, and wake the callers that wait for groups no longer led here.
+        """Run periodic maintenance: expire members, apply topic changes, and wake callers whose group has a new
+        coordinator.
 
         Each Raft group gets its own task, so that one without a quorum does not delay the others.
         """
@@ -323,7 +327,7 @@ class Coordinator:
         return due + self._changed_topics(at) + self._added_partitions(at) + self._resting(at, now)
 
     async def _tend(self, at: GroupId, due: list[tuple[str, Change]]) -> None:
-        """Propose the commands in `due`. Those that are rejected or time out become due again."""
+        """Propose the maintenance commands in `due`. Commands that are rejected or time out are retried later."""
         sessions = self._sessions.get(at)
         answers = await asyncio.gather(
             *(self.change(at, name, change, COMMAND_TIMEOUT_MS) for name, change in due), return_exceptions=True
@@ -341,7 +345,7 @@ class Coordinator:
         return sorted(at for at, replica in led if isinstance(replica.machine, GroupsMachine) and replica.can_serve())
 
     def _session(self, at: GroupId) -> Sessions:
-        """Return the sessions of this term. They restart with each new term."""
+        """Return the member sessions of the current Raft term. All sessions restart when the term changes."""
         group = self.proposals.led(at)
         known = self._sessions.get(at)
         if known is None or known.term != group.node.term:
@@ -349,8 +353,12 @@ class Coordinator:
         return known
 
     def _resting(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
-        """Return MarkEmpty, and eventually ExpireGroup, for groups without members. Retention uses log time, which
-        advances only with entries, so an entry is written occasionally while a group is empty."""
+        """Return the commands that mark consumer groups without members as empty, and that expire them after the
+        retention time.
+
+        Retention uses log time, which advances only with entries, so an entry is written occasionally while a group is
+        empty.
+        """
         if now < self._next_rest.get(at, Tick(0)) or self._image().cluster_version < OFFSETS_EXPIRE:
             return []
         self._next_rest[at] = Tick(now + REST_LOOK_MS)
@@ -369,8 +377,9 @@ class Coordinator:
         return due
 
     def expect_followed(self, at: GroupId, topic_ids: Iterable[int]) -> None:
-        """Raise NotReady while a member may subscribe to one of these topics and its group does not know the topic
-        yet."""
+        """Raise NotReady if a consumer group may subscribe to one of these topics but does not have its
+        metadata yet.
+        """
         has_heard = all(map(self._image().has_heard_of, topic_ids)) and self._is_current()
         if not has_heard or self._changed_topics(at):
             raise NotReady("some consumer groups have not received the topic's metadata yet")
@@ -386,7 +395,9 @@ class Coordinator:
         return changes
 
     def _changed_topics(self, at: GroupId) -> list[tuple[str, Change]]:
-        """Return updates for groups whose topic metadata is outdated, unless this node's own metadata may be."""
+        """Return commands that refresh outdated topic metadata in consumer groups, or none if this node's metadata may
+        be stale.
+        """
         image, machine = self._image(), self.machine(at)
         epochs = sum(group.epoch for group in machine.groups.values())
         checked, checked_epochs = self._checked.get(at, (None, 0))

@@ -99,7 +99,9 @@ class GroupPositions:
                 _log.info("committed offsets are not known", reason=error.reason, detail=error.message)
 
     async def look(self) -> None:
-        """Poll once. Raises RaftmqError if a coordinator does not respond."""
+        """Poll the group coordinators once for committed offsets. Raises RaftmqError if a coordinator does
+        not respond.
+        """
         if not self._metadata.is_current():
             return  # the lists of coordinators and topics may be outdated
         image, as_of = self._metadata.image, self._clock.tick()

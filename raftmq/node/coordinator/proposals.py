@@ -47,7 +47,10 @@ class Proposals(Generic[ChangeT, ResultT]):
         self.changes = 0
 
     def led(self, at: GroupId) -> Replica:
-        """Return the leading replica of `at`. Raises NotLeader, or NoLeader until it has applied its first entry."""
+        """Return this node's replica of the Raft group `at`, which must be the leader.
+
+        Raises NotLeader if it is not, and NoLeader until it has applied the first entry of its term.
+        """
         group = self._local_partitions.replicas.group(at)
         if group is None or not group.is_leader:
             raise NotLeader("this node does not coordinate the group")
@@ -56,7 +59,7 @@ class Proposals(Generic[ChangeT, ResultT]):
         return group
 
     async def change(self, at: GroupId, name: str, change: ChangeT, timeout_ms: int) -> ResultT:
-        """Replicate a change to `name`, and return the state machine's result.
+        """Replicate a change to the consumer group or transactional id `name`, and return the state machine's result.
 
         Raises the error with which the state machine rejects the change, NotLeader or NoLeader. The outcome is unknown
         after DeadlineExceeded or LeadershipLost.

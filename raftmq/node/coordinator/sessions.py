@@ -52,7 +52,9 @@ class Sessions:
             session.heard, session.deadline = now, Tick(max(session.deadline, now + timeout_ms))
 
     def is_expiring(self, name: str, member_id: str) -> bool:
-        """Return whether the member's session has ended, and its expiry is not known to be decided yet."""
+        """Return whether the member's session has timed out, but its removal from the group is not known to be
+        committed yet.
+        """
         return (name, member_id) in self._expiring
 
     def decided(self, name: str, member_id: str) -> None:

@@ -45,7 +45,10 @@ while this node does not know the participant or its topic."""
 
 
 class TransactionEnds:
-    """Sends and applies transaction ends. `groups` is this node's consumer group coordinator."""
+    """Sends commit and abort decisions to a transaction's participants, and applies those that this node receives.
+
+    `groups` is this node's consumer group coordinator.
+    """
 
     def __init__(
         self, local_partitions: LocalPartitions, groups: Coordinator, forward: Forward, metadata: Metadata
@@ -60,13 +63,16 @@ class TransactionEnds:
         self.peer_methods = PeerMethods({END_TRANSACTIONS: self.handle})
 
     def may_be_numbered(self) -> bool:
-        """Return whether all nodes support numbered ends, as far as this node knows."""
+        """Return whether the cluster version allows the coordinator to number its commit and abort decisions."""
         return self._metadata.image.cluster_version >= features.NUMBERED_ENDS
 
     async def tell(
         self, end: End, coordinator: Term, partitions: Iterable[TopicPartition], groups: Iterable[str]
     ) -> None:
-        """Return once all participants have applied `end`. If this is cancelled, some of them may have."""
+        """Send a commit or abort decision to all participants, and wait until they have applied it.
+
+        If this is cancelled, some of them may have applied it.
+        """
 
         def message(names: Sequence[str] = ()) -> transactions_pb2.TransactionEnd:
             return transactions_pb2.TransactionEnd(
@@ -90,7 +96,10 @@ class TransactionEnds:
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
     async def _try(self, message: transactions_pb2.TransactionEnd, find: Find) -> str:
-        """Make one attempt. Return "" if the participant has the end or was deleted, and otherwise why it failed."""
+        """Try once to deliver a commit or abort to a participant.
+
+        Return "" if it succeeded or was deleted, or else the reason.
+        """
         try:
             at = find()
         except LookupError:
@@ -123,7 +132,7 @@ class TransactionEnds:
     # -- messages --------------------------------------------------------------------------------------------------
 
     async def _send(self, node: NodeId, message: transactions_pb2.TransactionEnd) -> str:
-        """Send an end to `node`. Return "" on success, and otherwise why it failed."""
+        """Send a commit or abort decision to `node`. Return "" on success, and otherwise why it failed."""
         if node == self._local_partitions.replicas.me.node:
             return await self._end(message, WITHIN_MS)
         answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -156,7 +165,10 @@ class TransactionEnds:
     # -- peer method -----------------------------------------------------------------------------------------------
 
     async def handle(self, request: bytes, timeout_ms: int) -> bytes:
-        """Apply the ends that a transaction coordinator sends for participants led here. Raises InvalidArgument."""
+        """Apply a coordinator's commit and abort decisions to the participants that this node leads.
+
+        Raises InvalidArgument.
+        """
         try:
             ends = transactions_pb2.EndTransactionsRequest.FromString(request).ends
         except DecodeError:
@@ -165,7 +177,7 @@ class TransactionEnds:
         return transactions_pb2.EndTransactionsResponse(failures=failures).SerializeToString()
 
     async def _end(self, message: transactions_pb2.TransactionEnd, timeout_ms: int) -> str:
-        """Apply one end on this node. Return "" on success, and otherwise why it failed."""
+        """Apply one commit or abort decision on this node. Return "" on success, and otherwise why it failed."""
         at = GroupId(message.raft_group)
         end = TransactionEnd(
             ProducerId(message.producer_id),

@@ -53,7 +53,7 @@ def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
 
 @dataclass(slots=True, eq=False)
 class _EndNotification:
-    """Tracks the delivery of a transaction's end to its participants."""
+    """Tracks the delivery of a commit or abort decision to the transaction's participants."""
 
     end: End
     is_over: asyncio.Event = field(default_factory=asyncio.Event)
@@ -79,7 +79,7 @@ class TransactionCoordinator:
         self._tending: dict[GroupId, asyncio.Task[None]] = {}
 
     def machine(self, at: GroupId) -> TransactionsMachine:
-        """Return the applied state of the transactions in `at`."""
+        """Return the transaction state machine of the Raft group `at`."""
         machine = self._proposals.led(at).machine
         assert isinstance(machine, TransactionsMachine), f"Raft group {at} is not a transaction coordinator"
         return machine
@@ -90,7 +90,7 @@ class TransactionCoordinator:
         return self.machine(at)
 
     def log_tick(self, at: GroupId) -> int:
-        """Return the current log time of `at`."""
+        """Return the current time on the replicated clock (log time) of the Raft group `at`."""
         return self._proposals.led(at).stamp(self._clock.tick(), self._clock.wall_ms())[0]
 
     # -- calls -----------------------------------------------------------------------------------------------------
@@ -98,7 +98,7 @@ class TransactionCoordinator:
     async def begin(
         self, at: GroupId, name: str, expected: tuple[int, int] | None, limit_ms: int, new_id: NewId, timeout_ms: int
     ) -> Transaction:
-        """Take over a transactional id, and abort its open transaction first, if any.
+        """Assign a transactional id to a new producer instance, first aborting the id's open transaction, if any.
 
         `limit_ms` is the timeout of its transactions, and `new_id` allocates a producer id that the calling user owns.
         Raises FencedProducer, PreconditionFailed, and NotReady if the abort takes too long.
@@ -184,11 +184,13 @@ class TransactionCoordinator:
         return True
 
     async def _known(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
-        """Return the locally applied state of an id. Raises UnknownTransaction only after a read barrier."""
+        """Return the locally applied state of a transactional id. Raises UnknownTransaction only after a read
+        barrier.
+        """
         return self.machine(at).transactions.get(name) or await self._confirmed(at, name, timeout_ms)
 
     async def _confirmed(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
-        """Return the state of an id after a read barrier. Raises UnknownTransaction."""
+        """Return the state of a transactional id after a read barrier. Raises UnknownTransaction."""
         known = (await self.confirmed(at, timeout_ms)).transactions.get(name)
         if known is None:
             raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
@@ -209,7 +211,7 @@ class TransactionCoordinator:
     # -- ends ------------------------------------------------------------------------------------------------------
 
     async def _until_told(self, at: GroupId, name: str, timeout_ms: int) -> None:
-        """Wait until all participants have applied the last end. Raises NotReady after `timeout_ms`."""
+        """Wait until all participants have applied the last commit or abort. Raises NotReady after `timeout_ms`."""
         known = self.machine(at).transactions.get(name)
         if known is None or not known.state.is_ending:
             return
@@ -222,7 +224,9 @@ class TransactionCoordinator:
             ) from None
 
     def _tell(self, at: GroupId, name: str, known: Transaction) -> _EndNotification:
-        """Start delivering the end of `known` to its participants, unless that is in progress."""
+        """Start delivering a transaction's commit or abort to its participants, unless delivery is already in
+        progress.
+        """
         assert known.ended is not None, "what is ending has an end"
         telling = self._telling.get((at, name))
         if telling is None or telling.end != known.ended:
@@ -271,7 +275,8 @@ class TransactionCoordinator:
                     task.cancel()
 
     def look(self) -> None:
-        """Abort transactions that have timed out, resume delivering ends, and forget unused ids.
+        """Abort transactions that have timed out, resume delivering commits and aborts, and forget unused transactional
+        ids.
 
         Each Raft group gets its own task, so that one without a quorum does not delay the others.
         """
@@ -307,7 +312,7 @@ class TransactionCoordinator:
         return due
 
     async def _tend(self, at: GroupId, due: list[tuple[str, Awaitable[object]]]) -> None:
-        """Run the work in `due`. Whatever fails becomes due again at the next check."""
+        """Run the maintenance tasks in `due`. A task that fails is retried at the next check."""
         answers = await asyncio.gather(*(doing for _, doing in due), return_exceptions=True)
         for (name, _), answer in zip(due, answers, strict=True):
             if isinstance(answer, RaftmqError):

@@ -28,7 +28,7 @@ _numbers = count(1)
 
 @dataclass(slots=True)
 class ConsumerState:
-    """A consumer, as its connection knows it. ``Consumer`` in the API describes the fields."""
+    """The state of one consumer on a client connection. The API message ``Consumer`` documents the fields."""
 
     topic: str
     group: str = ""
@@ -44,7 +44,10 @@ class ConsumerState:
 
 
 class Source(NamedTuple):
-    """What a request reads from. `worker` is None unless it is a queue, and `partition` is None for any partition."""
+    """The topic and group that a request consumes from.
+
+    `worker` is set only for a queue. `partition` is None if the request accepts any partition.
+    """
 
     topic: str
     group: str
@@ -59,7 +62,10 @@ class _Use:
 
 
 class ClientActivity:
-    """The activity of one connection. `disconnect` closes the connection, and passes a reason on if it can."""
+    """The statistics of one client connection.
+
+    `disconnect` closes it, and sends the client a reason if the protocol can.
+    """
 
     def __init__(self, protocol: str, host: str, port: int, disconnect: Callable[[str], None]) -> None:
         self.number = next(_numbers)
@@ -83,13 +89,16 @@ class ClientActivity:
 
     @property
     def idle_s(self) -> float:
-        """The time for which it is unknown whether the connection is still open."""
+        """The seconds since the connection was last known to be open, or 0 if it is known to be open now."""
         return 0.0
 
     # -- observing ---------------------------------------------------------------------------------------------------
 
     def begin(self, request: Any) -> Source | None:
-        """Observe a request. If it returns a source, pass that to ``end`` when the call or stream has ended."""
+        """Count a request in the connection's statistics, and return what it consumes from, if anything.
+
+        Pass the result to ``end`` when the call or stream has ended.
+        """
         if type(request) is broker_pb2.ProduceStreamRequest:
             request = request.produce
         kind: type[Any] = type(request)
@@ -110,7 +119,7 @@ class ClientActivity:
         return source
 
     def end(self, source: Source | None) -> None:
-        """End what ``begin`` has started. A source that has never given a response is forgotten."""
+        """Record that a consuming request has finished. A source that has never returned a response is forgotten."""
         if source is not None:
             use = self._sources[source]
             use.in_flight -= 1
@@ -118,7 +127,7 @@ class ClientActivity:
                 del self._sources[source]
 
     def responded(self, source: Source | None, response: Any) -> None:
-        """Observe a successful response, or one message of a stream."""
+        """Count a successful response, or one message of a stream, in the connection's statistics."""
         if source is not None:
             self._sources[source].last_s = self.now()
         kind = type(response)
@@ -137,7 +146,7 @@ class ClientActivity:
     # -- reporting ---------------------------------------------------------------------------------------------------
 
     def sample(self) -> None:
-        """Update the rates, and forget the sources that are no longer read."""
+        """Update the connection's message rates, and forget the topics and queues that it no longer reads."""
         now = self.now()
         then, published, delivered = self._sampled
         self._sampled, seconds = (now, self.published, self.delivered), max(1.0, now - then)

@@ -19,7 +19,7 @@ GRPC_CONNECTIONS_MAX = 20_000
 
 
 class ClientConnection(Protocol):
-    """A connection of a protocol front end."""
+    """The interface that a client connection of any protocol front end must provide in order to be listed."""
 
     @property
     def activity(self) -> ClientActivity: ...
@@ -61,7 +61,7 @@ class ConnectionTable:
         self._registries.append(registry)
 
     def __iter__(self) -> Iterator[ClientActivity]:
-        """Iterate over a copy, so that the caller may wait in the loop."""
+        """Iterate over a snapshot of the connections, so that the caller may await inside the loop."""
         others = [connection.activity for registry in self._registries for connection in registry]
         return iter([*self._grpc.values(), *others])
 
@@ -73,7 +73,9 @@ class ConnectionTable:
 
     @contextmanager
     def grpc_call(self, context: Context, client: Client) -> Iterator[ClientActivity]:
-        """Attribute the current task to its gRPC connection. Raise Unavailable if an operator closes that."""
+        """Associate the current task with its gRPC connection. Raises Unavailable if an operator closes the
+        connection.
+        """
         peer, task = origin(context.peer()), asyncio.current_task()
         assert task is not None
         if (activity := self._grpc.get(peer)) is None:

@@ -90,7 +90,10 @@ class LeaderRetry:
         self._first: int | None = None
 
     async def wait_after(self, error: RaftmqError, limit_ms: int = LEADER_WAIT_MS) -> None:
-        """Pause before a retry, or raise the caller's form of `error` if its time or `limit_ms` is used up."""
+        """Sleep before retrying a call.
+
+        If its deadline or `limit_ms` has passed, raise `error` in the form that clients see.
+        """
         remaining = self._context.remaining_ms
         pause = self._rng.uniform(*PAUSE_MS)
         if self._first is None:

@@ -123,7 +123,7 @@ class CallDispatcher:
         forwarded: bool = False,
         activity: ClientActivity | None = None,
     ) -> bytes:
-        """Answer the request `data` of the method `name`.
+        """Parse the serialized request `data` for the method `name`, and return the response.
 
         `remaining_ms` is the caller's remaining time, or None without a deadline. `forwarded` marks a call from another
         node, and `activity` is that of the client's connection. Raises RaftmqError; whatever else it raises is a bug.
@@ -204,7 +204,7 @@ class CallDispatcher:
     async def _attempt(
         self, method: Method, request: Message, data: bytes | None, target: Target, context: CallContext
     ) -> Answer:
-        """Route once, by what is known at this moment."""
+        """Make one attempt to handle or forward the request, using the currently known leader."""
         leads = self._local_partitions.leads(target.group)
         if target.any_replica and not leads and self._local_partitions.follows(target.group):
             try:
@@ -273,29 +273,36 @@ class CallDispatcher:
         self.authorizer = admission.authorizer
 
     def admits(self, caller: Caller) -> bool:
-        """Return whether `caller` may do more than log in. Check this before any costly work on a request."""
+        """Return whether `caller` may call methods other than login. Check this before any costly work on a request."""
         return self._admission.admits(caller)
 
     def sees(self, caller: Caller) -> Sees:
-        """Return the filter for what `caller` may see. Counts and messages that name resources must apply it."""
+        """Return a predicate for the resources that `caller` may see.
+
+        Counts and messages that name resources must apply it.
+        """
         return everything if self.authorizer is None else self.authorizer.sees(caller)
 
     def trusts(self, name: str, caller: Caller) -> bool:
-        """Whether `caller` could do anything by the stream `name`."""
+        """Return whether `caller` is authorized to use the streaming method `name` on at least one resource."""
         return self._admission.trusts(name, caller)
 
     def check(self, name: str, request: Message | None, caller: Caller) -> None:
-        """Raise the RaftmqError that would deny this call to `caller`. Used for requests served without a call."""
+        """Raise an error unless `caller` is authorized for this request, which is served without a dispatched call."""
         if self._admission.check is not None:
             self._admission.check(name, request, caller)
 
     def dry_run_acl(self, name: str, caller: Caller) -> None:
-        """Record in the ACL dry run what `caller` would lack for a method that names no resources."""
+        """Record the permissions that `caller` would lack if ACLs were enforced, for a method that names no
+        resources.
+        """
         if self.authorizer is None:
             self.check(name, None, caller)
 
     def find(self, name: str, request: Message, context: CallContext) -> Responders:
-        """Authorize and validate `request` as far as any node can, and return where to route it. Raises RaftmqError.
+        """Authorize `request`, run the validation that needs no leader, and return where to route it.
+
+        Raises RaftmqError.
 
         Every request passes through here first, whether it comes from a client, another node, a stream or this node
         itself. Checks of the caller, the method and the names in the request belong here, before the names are looked
@@ -365,8 +372,10 @@ class CallDispatcher:
         return len(self._open)
 
     async def watch_callers(self) -> None:
-        """End streams whose callers have lost their session: it has expired, or the user was deleted or has another
-        password. Until cancelled."""
+        """Close the streams of callers whose session is no longer valid. This runs until it is cancelled.
+
+        A session ends when it expires, when its user is deleted, or when the user's password changes.
+        """
         while True:
             await next_turn(CALLERS_CHECKED_EVERY_S)
             for stream in tuple(self._open):
@@ -401,7 +410,7 @@ class CallDispatcher:
         return await self._fan_out(self.methods[name], plan, context)
 
     def begin(self, name: str, request: Message, responders: Responders, context: CallContext, settle: Respond) -> bool:
-        """Start `request` on the fast path, which delivers the response through ``settle``.
+        """Try to start `request` on this node without creating a task. The response is passed to the callback `settle`.
 
         Returns False if this node cannot handle it that way; call ``answer`` then. Raises RaftmqError.
         """

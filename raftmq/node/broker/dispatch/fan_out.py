@@ -86,7 +86,7 @@ def complete(answers: Answers[Request, Response]) -> list[Response]:
 
 
 def partial(answers: Answers[Request, Response]) -> Answers[Request, Response]:
-    """Return `answers` including errors, or raise if all of them are errors.
+    """Return all results of a fan-out, including errors, or raise if every request failed.
 
     The raised error has the combined outcome of all requests, so that a caller that retries does not wrongly assume
     that nothing was applied.

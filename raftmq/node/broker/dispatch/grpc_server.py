@@ -43,11 +43,11 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
         self._ended = asyncio.Event()
 
     def leave(self) -> None:
-        """Report NOT_SERVING from now on. This is idempotent."""
+        """Answer all further health checks with NOT_SERVING. This is idempotent."""
         self._leaving.set()
 
     def end(self) -> None:
-        """End the streams of all watchers, which would never end by themselves. Idempotent."""
+        """Close all health Watch streams, which would otherwise stay open forever. This is idempotent."""
         self._leaving.set()
         self._ended.set()
 

@@ -62,7 +62,7 @@ class Target:
 
 @frozen
 class SubRequest:
-    """One of the requests that a call to several leaders consists of."""
+    """One part of a request that is split across several leaders."""
 
     request: Any
     about: Any = None
@@ -73,7 +73,7 @@ class SubRequest:
 
 @frozen
 class FanOut:
-    """Several leaders answer a request: see ``raftmq.node.broker.dispatch.fan_out``."""
+    """A routing decision that splits a request across several leaders and merges their responses; see ``fan_out``."""
 
     requests: Sequence[SubRequest]
     merge: MergeAnswers
@@ -99,7 +99,10 @@ the middle of other work, so it must defer calling that function.
 
 @frozen
 class MethodHandler:
-    """How one method is answered. Requests and responses are its own message classes: hence ``Any``."""
+    """The handler and routing rules of one unary gRPC method.
+
+    Message types differ by method, so they are typed ``Any``.
+    """
 
     handler: Callable[[Any, CallContext], Awaitable[Any]]
     reads: bool

@@ -48,7 +48,9 @@ def route(
     forwarded: bool,
     leaderless: Callable[[], NoLeader] = lambda: NoLeader("no leader is known"),
 ) -> NodeId:
-    """Choose a node by the table above, or raise NotLeader or NoLeader.
+    """Return the node that must handle a call: this node if it is the leader, and otherwise the known leader.
+
+    Raises NoLeader if no leader is known, and NotLeader if the call must not be forwarded or was forwarded already.
 
     `leader` is the leader known to this node, and ``leaderless`` builds the error that explains why there is none.
     """

@@ -28,7 +28,7 @@ CheckCaller = Callable[[], Awaitable[object]]
 
 
 async def _no_check() -> None:
-    """Do nothing, for a caller that is authenticated by its connection."""
+    """Skip the credential recheck, because the caller is authenticated by its connection."""
 
 
 class Stream:
@@ -45,7 +45,10 @@ class Stream:
         check_caller: CheckCaller = _no_check,
         activity: ClientActivity | None = None,
     ) -> None:
-        """Create a stream. `address` is the client's host without the port, and `activity` its connection's."""
+        """Create a stream.
+
+        `address` is the client's host without the port, and `activity` has its connection's statistics.
+        """
         self.name = method.name
         self.caller = caller
         self.address = address
@@ -74,7 +77,7 @@ class Stream:
         await self._send(response.SerializeToString())
 
     def end(self, error: Exception) -> None:
-        """Let the handler end the stream with `error`, unless it ends with another one already."""
+        """Ask the stream's handler to stop with `error`, unless an earlier error is already set."""
         if not self._ended.done():
             self._ended.set_exception(error)
 
@@ -152,7 +155,7 @@ class Credit:
         self._changed.set()
 
     async def positive(self) -> bool:
-        """Wait until something may be sent; False where nothing ever will."""
+        """Wait until there is credit to send, and return True. Return False if the credit is used up and closed."""
         while not self.is_positive:
             if self._closed:
                 return False

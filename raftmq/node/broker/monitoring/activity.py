@@ -238,7 +238,9 @@ class Activity:
         return found
 
     def queues(self) -> list[monitoring_pb2.QueueActivity]:
-        """Return the counts of the queue groups' partitions that this node leads, and their consumers here."""
+        """Return each queue group's message counts in the partitions that this node leads, and its consumers on this
+        node.
+        """
         image, tick = self._controller.image, self._clock.tick()
         found: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
         for key, group, machine, replica in self._led_queues():
@@ -281,7 +283,9 @@ class Activity:
                         rows[topic, group].workers.append(consumer.name)
 
     def lease_holders(self, topic: str = "") -> Iterator[connections_pb2.LeaseHolder]:
-        """Yield the workers that hold messages in the partitions led here, of `topic` or of all topics."""
+        """Yield the workers with unacknowledged messages in the partitions that this node leads, for `topic` or all
+        topics.
+        """
         image, now_ms = self._controller.image, self._clock.wall_ms()
         for (queue_id, group_id), group, _, _ in self._led_queues():
             name, partition = image.groups[GroupId(group_id)]
@@ -315,7 +319,7 @@ class Activity:
         return QueueSample(parked, ready > 0 and not group.leases.outstanding, group.closed + parked, recent)
 
     def _led_queues(self) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
-        """Yield each queue group in each partition led here, keyed by (queue group id, Raft group id)."""
+        """Yield each queue group in each partition that this node leads, keyed by (queue group id, Raft group id)."""
         image = self._controller.image
         for group_id, replica in self._local_partitions.replicas.groups.items():
             machine = replica.machine
@@ -342,7 +346,7 @@ class Activity:
 
 
 def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
-    """Add the counts of `part`, which covers other partitions, to `row`."""
+    """Add one node's message counts for a queue group, `part`, to the totals in `row`, which cover other partitions."""
     for column in _SUMMED:
         setattr(row, column, getattr(row, column) + getattr(part, column))
     row.workers.extend(part.workers)
@@ -372,7 +376,7 @@ def progress(
 
 
 def by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict[str, Flow]:
-    """Sum the flows of each topic's partitions."""
+    """Sum the traffic of each topic's partitions."""
     found: defaultdict[str, Flow] = defaultdict(Flow)
     for group, flow in flows.items():
         if group in image.groups:

@@ -59,7 +59,9 @@ def note(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> 
 def of_partitions(
     leaderless: monitoring_pb2.PartitionCount, short: Sequence[monitoring_pb2.ShortPartitions]
 ) -> Iterator[Concern]:
-    """Yield partition alerts. `short` has each node's report on the partitions that it leads."""
+    """Yield alerts for unhealthy partitions. `short` has each leader's report on partitions that lack in-sync
+    replicas.
+    """
     kinds = (
         ([leaderless], URGENCY_NOW, "without a leader", "reads and writes fail"),
         ([part.unwritable for part in short], URGENCY_NOW, "with too few in-sync replicas", "writes are rejected"),
@@ -78,7 +80,10 @@ def of_partitions(
 
 
 def _partitions(total: int, internal: int) -> str:
-    """Count internal partitions separately, because the cluster's partition count excludes them."""
+    """Format a partition count for an alert.
+
+    Internal partitions are named separately, as the cluster's total excludes them.
+    """
     counts = ((total - internal, "partition"), (internal, "internal partition"))
     return " and ".join(count(number, noun) for number, noun in counts if number)
 

@@ -53,6 +53,6 @@ class AllNodes:
         return [response for response in responses if response is not None]
 
     def missing(self, parts: Iterable[Any]) -> list[NodeId]:
-        """Return the cluster members that contributed none of `parts`."""
+        """Return the cluster nodes for which `parts` contains no response."""
         responded, nodes = {part.header.node_id for part in parts}, self._view.controller.image.nodes
         return [node for node in self._nodes.with_me() if node not in responded and node in nodes]

@@ -1,4 +1,4 @@
-"""CountDeadLetters and ListMessages: the messages of a queue group, over all its partitions.
+"""CountDeadLetters and ListMessages, which count and list a queue group's messages across all its partitions.
 
 Each leader counts from its group's state, without reading a record. Lists read the records of one page, and no others.
 """
@@ -230,7 +230,7 @@ class _Cause:
 
 
 def _add_causes(response: Counted, causes: dict[tuple[str, str], _Cause]) -> None:
-    """Add the most frequent `causes` to the response, and count the rest of its total as `others`."""
+    """Add the most frequent dead-letter causes to the response, and count all remaining dead letters as `others`."""
     for (reason, error), cause in sorted(causes.items(), key=lambda item: (-item[1].count, item[0]))[:CAUSES_MAX]:
         row = response.causes.add(reason=reason, error=error, count=cause.count, attempts=cause.attempts)
         row.first_parked.FromMilliseconds(cause.first_ms)

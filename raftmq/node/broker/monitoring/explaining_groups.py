@@ -121,13 +121,13 @@ def _partition_line(part: groups_pb2.GroupPartition, now_ms: int) -> str:
 
 
 def unseen(group: queue_pb2.DescribeGroupResponse) -> list[Position]:
-    """Return the partitions with messages that the group has not reached yet."""
+    """Return the partitions that have messages which the queue group has not read from the log yet."""
     found = [Position(group.group.topic, part.partition) for part in group.partitions if part.unseen]
     return found[:PARTITIONS_SHOWN]
 
 
 def name_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:
-    """Name the first queues that send their dead letters to a queue."""
+    """Format the names of the first few queues that send their dead letters to a dead-letter queue."""
     names = [source.declared_name or f"{source.group} ({source.topic})" for source in sources[:SOURCES_SHOWN]]
     return ", ".join(names) + " and others" * (len(sources) > len(names))
 

@@ -33,7 +33,7 @@ class InternalCalls(Protocol):
 
 @frozen
 class Position:
-    """The position of readers in a partition."""
+    """A partition, and the offset at which its consumers may be blocked by a transaction."""
 
     topic: str
     partition: int

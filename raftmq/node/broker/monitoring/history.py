@@ -16,8 +16,10 @@ MAXIMA = frozenset({"ack_ms", "lag_ms"})
 
 
 class History:
-    """One node's samples. A sample belongs to an interval of the wall clock, so that those of several nodes fit
-    together."""
+    """One node's metric samples.
+
+    They are aligned to wall-clock intervals, so that samples of several nodes can be merged.
+    """
 
     def __init__(self) -> None:
         self._samples: deque[tuple[int, Mapping[str, float]]] = deque(maxlen=SAMPLES)

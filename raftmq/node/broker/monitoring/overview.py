@@ -48,7 +48,7 @@ class ClusterSnapshots:
         return max(0.0, self._fresh_until - asyncio.get_running_loop().time())
 
     def expire(self) -> None:
-        """Discard the cached snapshot, whatever the next one costs."""
+        """Discard the cached cluster snapshot, so that the next request builds a new one even if that is expensive."""
         self._fresh_until = 0.0
 
     async def get(self) -> Snapshot:
@@ -89,7 +89,10 @@ class ClusterSnapshots:
 def _joined(
     answers: dict[NodeId, cluster_pb2.DescribeClusterResponse | str], hanging: frozenset[int]
 ) -> tuple[Snapshot, float]:
-    """Return the snapshot and the CPU seconds it took. Elapsed time would overstate the cost on a busy machine."""
+    """Merge the nodes' responses into a cluster snapshot, and return it with the CPU time that this took, in seconds.
+
+    Elapsed time would overstate the cost on a busy machine.
+    """
     began = time.thread_time()
     views: dict[int, ClusterDescription] = {
         node: convert.cluster(answer) for node, answer in answers.items() if not isinstance(answer, str)
@@ -104,7 +107,7 @@ def _joined(
 
 
 def overview(snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage]) -> monitoring_pb2.GetOverviewResponse:
-    """Build the response, without its header, history and consumer lag."""
+    """Build the cluster overview response from a snapshot, leaving out the header, history and consumer lag."""
     state, cluster = health(snapshot), snapshot.cluster
     topics = [topic for topic in cluster.topics if not is_own(topic.name)]
     return monitoring_pb2.GetOverviewResponse(

@@ -13,7 +13,7 @@ from raftmq.v1 import monitoring_pb2
 
 
 class QueueLevels(NamedTuple):
-    """One sample. The field names are the names of the series."""
+    """One sample of a queue group's depth and rates. Each field name is also the name of a time series."""
 
     ready: float
     unacknowledged: float
@@ -53,7 +53,10 @@ class _Changes:
 
 
 class QueueHistory:
-    """Samples by queue group id. A group that is no longer led here is forgotten after an hour."""
+    """The recent samples of each queue group, by id.
+
+    A group is forgotten an hour after this node last led a partition of it.
+    """
 
     def __init__(self) -> None:
         self._changes: dict[int, _Changes] = {}

@@ -22,7 +22,9 @@ Read = Callable[[int], Awaitable[broker_pb2.FetchResponse]]
 
 
 class Scan:
-    """One search in one partition. Whenever it ends, what it found and `rest` together cover the range."""
+    """A search of one offset range in one partition. If it stops early, `rest` is the part of the range left
+    to search.
+    """
 
     def __init__(self, search: monitoring_pb2.SearchRecordsRequest, read: Read, deadline: float) -> None:
         """Prepare a scan. `search` must have exactly one range, with an end. `deadline` is in event loop time."""
@@ -101,7 +103,7 @@ class Scan:
 
 
 def has_text(record: types_pb2.Record, text: bytes) -> bool:
-    """Whether key, value or a header's value has `text` in it."""
+    """Return whether a record's key, value or any header value contains `text`."""
     return text in record.value or text in record.key or any(text in header.value for header in record.headers)
 
 
@@ -117,7 +119,7 @@ def preview(record: types_pb2.Record, size: int) -> types_pb2.Record:
 
 
 def take_back(scan: monitoring_pb2.ScanPartitionResponse, kept: int, *, oldest_first: bool) -> None:
-    """Truncate `scan` to `kept` records, and return the others to its unsearched range."""
+    """Keep only the first `kept` matches of `scan`, and mark the offsets of the other matches as not yet searched."""
     if len(scan.records) > kept:
         if oldest_first:
             scan.rest.first = scan.records[kept].record.offset

@@ -1,4 +1,4 @@
-"""The methods of ``raftmq.v1.Monitoring``."""
+"""The Monitoring service, which reports cluster health, activity and alerts, and searches and traces records."""
 
 from __future__ import annotations
 
@@ -404,7 +404,10 @@ class MonitoringService:
                 return explaining.explain_cluster(await self._snapshot())
 
     async def _oldest_unacknowledged_ms(self, queue: monitoring_pb2.QueueSubject, context: CallContext) -> int:
-        """Return the age of a queue's oldest unacknowledged message. It asks as the node, and reveals no client."""
+        """Return the age of a queue's oldest unacknowledged message.
+
+        The lookup uses the node's own permissions, and the result identifies no client.
+        """
         request = connections_pb2.ListConnectionsRequest(topic=queue.topic, group=queue.group, limit=1)
         own = CallContext.starting(context.within(LIMIT_MS), NODE)
         response = await self._dispatcher.call(full_name("Connections.ListConnections"), request, own)
@@ -413,7 +416,7 @@ class MonitoringService:
     async def _unless_held(
         self, state: Explanation, positions: Sequence[Position], context: CallContext
     ) -> Explanation:
-        """Return `state`, unless an open transaction blocks consumers at one of `positions`."""
+        """Return the diagnosis of an open transaction that blocks consumers at `positions`, or else `state`."""
         holding = await find_holding(self._dispatcher, context, positions)
         return state if holding is None else holding.explain(state.evidence)
 

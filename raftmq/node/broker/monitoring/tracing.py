@@ -149,7 +149,9 @@ def _ops(entry: LogEntry) -> Iterator[QueueOp]:
 async def scan(
     copies: LogCopies, group: GroupId, first: LogIndex, machine: PartitionMachine, trace: RecordTrace
 ) -> bool:
-    """Feed `trace` the log from `first` on, for at most `SCAN_S`. Return whether it reached the end."""
+    """Pass the log entries from index `first` on to `trace`, for at most `SCAN_S`. Return whether the end was
+    reached.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + SCAN_S
     last = machine.applied_index
@@ -180,7 +182,7 @@ def found_row(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchR
 
 
 def _offsets(row: BatchRow) -> set[int]:
-    """Return the offsets of the records in a batch with gaps."""
+    """Return the offsets of the records that remain in a compacted batch."""
     records = open_records(types_pb2.BatchHeader.FromString(row.header), row.payload)
     return {row.base_offset + record.offset_delta for record in records}
 

@@ -35,7 +35,10 @@ class _Past:
 
 
 class QueueTrends:
-    """Sample history of the queue groups in partitions led here. A new leader starts from `QueueSample.recent`."""
+    """The recent samples of the queue groups in partitions that this node leads.
+
+    A new leader starts from `QueueSample.recent`.
+    """
 
     def __init__(self) -> None:
         self._past: dict[Key, _Past] = {}

@@ -1,4 +1,4 @@
-"""The draft of a plan, and the helpers that all plan makers share."""
+"""The draft of a plan (a preview of an administrative change), and helpers for the functions that build drafts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftmq.node.broker.view import MetadataView
 
 
 class PlanContext:
-    """The broker calls that one caller makes while a plan is drafted or applied, all within one deadline."""
+    """Makes API calls on behalf of one caller while a change is previewed or applied, all within one deadline."""
 
     def __init__(self, view: MetadataView, calls: CallDispatcher, context: CallContext) -> None:
         self.view = view
@@ -40,7 +40,9 @@ class PlanContext:
         return True
 
     async def authorize(self, method: Rpc[RequestT, Any], request: RequestT) -> None:
-        """Raise and audit the error with which this call would be denied. Do this before looking anything up."""
+        """Raise an error and write an audit log entry if the caller may not make this call. Do this before
+        any lookup.
+        """
         try:
             self._calls.check(method.name, request, self._context.caller)
         except RaftmqError as error:
@@ -53,7 +55,10 @@ class PlanContext:
         return response
 
     async def read_as_node(self, method: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
-        """Read with the node's rights. Use this only for figures about a change that ``authorize`` has allowed."""
+        """Make a read-only call with the node's own permissions.
+
+        Use this only for figures about a change that ``authorize`` has allowed.
+        """
         response: ResponseT = await self._calls.call(method.name, request, CallContext(self._context.deadline, NODE))
         return response
 
@@ -84,7 +89,10 @@ async def _raising(error: RaftmqError) -> None:
 
 @dataclass(slots=True)
 class Draft:
-    """A plan that has no id yet. ``Plan`` in the API describes its texts."""
+    """A previewed change that has not been stored or given a plan id yet.
+
+    The API message ``Plan`` documents its text fields.
+    """
 
     summary: str
     method: Rpc[Any, Any]
@@ -106,7 +114,9 @@ def outdated(why: str) -> PlanOutdated:
 def unless_changed(
     look: Callable[[PlanContext], Awaitable[object]], seen: object, why: str
 ) -> Callable[[PlanContext], Awaitable[None]]:
-    """Return a guard that fails unless `look` still returns `seen`, its result when the plan was made."""
+    """Return a check that rejects the plan as out of date if `look` no longer returns `seen`, its result at preview
+    time.
+    """
 
     async def guard(planning: PlanContext) -> None:
         if await look(planning) != seen:

@@ -1,4 +1,4 @@
-"""Plans for exchanges and bindings."""
+"""Builds plans (previews that can then be applied) for changes to exchanges and bindings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plans for consumer groups and transactions."""
+"""Builds plans (previews that can then be applied) for changes to consumer groups and for aborting transactions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
         return offsets
 
     def facts(offsets: Sequence[groups_pb2.ResetOffset]) -> list[object]:
-        """Return what the guard compares. For "latest" the end keeps moving, so the requests pin it instead."""
+        """Return the offsets that must be unchanged when the reset is applied.
+
+        For "latest" the target keeps moving, so it is not compared: the requests use the previewed offset instead.
+        """
         return [(one.partition, one.HasField("before"), one.before, to == "latest" or one.after) for one in offsets]
 
     async def look(planning: PlanContext) -> list[object]:
@@ -61,7 +64,7 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
 def _pinned(
     request: groups_pb2.ResetOffsetsRequest, offsets: Sequence[groups_pb2.ResetOffset]
 ) -> list[groups_pb2.ResetOffsetsRequest]:
-    """Build one reset request per offset, with the partitions that are set to it."""
+    """Build one reset request for each distinct target offset, listing the partitions that are reset to that offset."""
     partitions: defaultdict[int, list[int]] = defaultdict(list)
     for one in offsets:
         partitions[one.after].append(one.partition)

@@ -1,4 +1,4 @@
-"""Plans for operations that move replicas or leadership."""
+"""Builds plans (previews that can then be applied) for operations that move replicas or leadership."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def _operation(
     planning: PlanContext, method: Rpc[RequestT, Any], request: RequestT, summary: str, line: str
 ) -> Draft:
     def moved(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:
-        """Return the moves without their target nodes, which are chosen only when each move starts."""
+        """Return the planned replica moves without their target nodes, which are chosen only when each move starts."""
         return sorted((move.topic, move.partition, move.from_node_id) for move in plan.moves)
 
     async def look(planning: PlanContext) -> list[tuple[str, int, int]]:

@@ -1,4 +1,4 @@
-"""Plans for queue groups and their dead letters."""
+"""Builds plans (previews that can then be applied) for changes to queue groups and their dead letters."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft
 
 
 async def _waiting(planning: PlanContext, topic: str, group: str, partitions: Sequence[int] = ()) -> int:
-    """Return the number of messages that are neither leased nor parked."""
+    """Return the number of a queue group's messages that are neither in flight nor dead-lettered."""
     request = queue_pb2.DescribeGroupRequest(topic=topic, group=group, partitions=partitions)
     parts = (await planning.read_as_node(rpc.DESCRIBE_GROUP, request)).partitions
     return sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
@@ -297,7 +297,9 @@ def _partition(change: plans_pb2.LettersChange) -> int | None:
 def _pinned(
     kind: type[Any], change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse
 ) -> list[Any]:
-    """Return requests for exactly the chosen dead letters: by offset, excluding any that are parked again later."""
+    """Return requests that select exactly the previewed dead letters by offset, excluding any that are dead-lettered
+    again.
+    """
     requests = []
     for chosen in counted.chosen:
         for first in range(0, len(chosen.offsets), OFFSETS_MAX):
@@ -324,7 +326,7 @@ async def _still_parked(requests: Sequence[Any], planning: PlanContext) -> None:
 
 
 def _details(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> list[str]:
-    """Summarize the causes. `beyond` is the number of matching dead letters that exceed the plan's limit."""
+    """Summarize why the messages were dead-lettered. `beyond` is the number of matches that exceed the plan's limit."""
     shown = counted.causes[:CAUSES_SHOWN]
     lines = [
         f"{cause.count:,} × {cause.reason or 'no reason'}: {cause.error[:200] or 'no error text'}" for cause in shown

@@ -1,4 +1,6 @@
-"""The methods of ``raftmq.v1.Plans``, and the plans that this node keeps."""
+"""The Plans service, which previews administrative changes, keeps the previews in memory and applies them on
+request.
+"""
 
 from __future__ import annotations
 

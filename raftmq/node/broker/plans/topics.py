@@ -1,4 +1,4 @@
-"""Plans for topics."""
+"""Builds plans (previews that can then be applied) for creating, altering and deleting topics."""
 
 from __future__ import annotations
 

@@ -125,7 +125,10 @@ class QueueAdminMethods:
     async def find_processed(
         self, request: queue_pb2.FindProcessedKeysRequest, context: CallContext
     ) -> queue_pb2.FindProcessedKeysResponse:
-        """Return which of the keys a partition remembers. Several partitions may remember the same key."""
+        """Return which of the given idempotency keys a partition has recorded as processed.
+
+        Several partitions may have a key.
+        """
         partition, _, group = await self._leader(request)
         known = await group.processed(request.keys, context.within(LIMIT_MS))
         response = queue_pb2.FindProcessedKeysResponse(header=self._view.header(partition.group))
@@ -172,7 +175,7 @@ class QueueAdminMethods:
         limit_ms: int,
         response_class: type[Message],
     ) -> Responders:
-        """Validate and route a request that selects parked messages by a filter."""
+        """Validate and route a request that selects dead letters (parked messages) by a filter."""
         topic = self._topic(request)
         expect_at_most(REDRIVE_MAX, request.max_messages, "max_messages")
         if request.filter.offsets and not request.HasField("partition"):

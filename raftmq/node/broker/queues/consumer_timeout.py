@@ -1,4 +1,4 @@
-"""The consumer timeout of gRPC workers, which keep their messages by extending leases."""
+"""Limits how long a gRPC worker can hold a message by repeatedly extending its lease."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ ORIGIN_HEADERS = 4
 
 @frozen
 class DeadLetter:
-    """A parked message that is to be copied."""
+    """A dead letter (parked message) that is waiting to be copied to a dead-letter topic or exchange."""
 
     record: types_pb2.Record
     """The original record."""
@@ -125,7 +125,7 @@ class Copies:
         return self._seals.vouch_for(DEAD_LETTER_SEAL, letter.record, letter.append_time_ms)
 
     def shares(self, letter: DeadLetter) -> bool:
-        """Return whether the copy may share a request with others.
+        """Return whether a dead letter's copy may be sent in the same produce request as other copies.
 
         A message that a worker failed goes to a dead-letter topic alone, so its own id deduplicates it whatever happens
         to the others.
@@ -133,7 +133,7 @@ class Copies:
         return bool(self._settings.dead_letter_exchange) or letter.reason in UNWORKED
 
     def runs(self, letters: Sequence[DeadLetter], batch_bytes: int) -> Iterator[list[DeadLetter]]:
-        """Split `letters`, which go to the same topics, into runs that share a request.
+        """Split dead letters that go to the same topics into runs, each of which is sent in one request.
 
         A run holds messages parked at the same moment, up to `batch_bytes`. A retry produces the same runs with the
         same ids, unless some messages were redriven or dropped since, or more were parked in the same millisecond.
@@ -152,7 +152,10 @@ class Copies:
     def requests(
         self, name: str, topic: TopicRecord | None, run: Sequence[DeadLetter]
     ) -> list[broker_pb2.ProduceRequest]:
-        """Return the requests that append a run to the topic `name`. Several copies go as prebuilt batches."""
+        """Return the produce requests that append a run of dead letters to the topic `name`.
+
+        Several copies are sent as batches.
+        """
         if len(run) == 1:
             return [self._alone(name, topic, run[0])]
         digest = blake2b(repr([letter.offset for letter in run]).encode(), digest_size=8).hexdigest()
@@ -200,7 +203,8 @@ class Copies:
         )
 
     def _copy(self, letter: DeadLetter, about: Headers) -> types_pb2.Record:
-        """Return the record with the `about` headers and without its schedule and expiry.
+        """Build the copy of a dead letter: add the `about` headers, and drop the original's delivery schedule and
+        expiry.
 
         A message can pass through an exchange any number of times, so it keeps only the headers of its last parking.
         """
@@ -226,7 +230,7 @@ class Copies:
         return record
 
     def _kept_headers(self, letter: DeadLetter, count_max: int) -> list[Header]:
-        """Return the original's headers for its copy, at most `count_max`.
+        """Return the headers of the original message that its dead-letter copy keeps, at most `count_max`.
 
         Long values are split. Headers that a record cannot have, and forged ones, are listed in `OTHER_HEADERS`.
         """

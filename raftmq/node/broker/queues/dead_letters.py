@@ -83,7 +83,7 @@ class DeadLetters:
         self._woken.setdefault((partition, queue), asyncio.Event()).set()
 
     async def run(self) -> None:
-        """Run until cancelled. An unresponsive topic does not delay other groups."""
+        """Forward dead letters until cancelled. An unresponsive destination topic does not delay other queue groups."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 partition, queue = await self._new.get()
@@ -159,8 +159,11 @@ class DeadLetters:
         return following is not None
 
     async def _remove_copied(self, leader: QueueGroupLeader) -> None:
-        """Remove messages that were copied before ``dead_letter_remove`` was set. Not in clusters whose nodes do not
-        compare the ticks: a message that is parked again at this moment would be removed without a copy."""
+        """Remove the dead letters that were copied before ``dead_letter_remove`` was enabled.
+
+        This is skipped at cluster versions whose nodes do not compare the time of parking, because a message that is
+        parked again at this moment would be removed without a copy.
+        """
         if self._view.controller.image.cluster_version < PARKINGS_NAMED:
             return
         while copied := leader.routed(REMOVE_STEP):
@@ -221,7 +224,7 @@ class DeadLetters:
     async def _send(
         self, group: QueueGroupRecord, copies: Copies, name: str, run: Sequence[DeadLetter]
     ) -> RaftmqError | None:
-        """Send one run to a topic. Return the error, or None if all of it was acknowledged."""
+        """Send one run of dead-letter copies to a topic. Return the error, or None if all were acknowledged."""
         for request in copies.requests(name, self._view.controller.image.topics.get(name), run):
             try:
                 await self._dispatcher.call(PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
@@ -239,7 +242,10 @@ class DeadLetters:
 
 
 def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
-    """Yield `runs` in order, up to `most` at a time. With `by_key`, no step has two runs that share a key."""
+    """Yield the runs of dead letters in order, up to `most` at a time.
+
+    With `by_key`, runs yielded together share no key.
+    """
     step: list[list[DeadLetter]] = []
     keys: set[bytes] = set()
     for run in runs:

@@ -31,7 +31,7 @@ class QueueGroupMethods:
     # -- finding -----------------------------------------------------------------------------------------------------
 
     def group(self, topic: str, name: str) -> QueueGroupRecord:
-        """Return a queue group that this node knows.
+        """Look up a queue group in this node's metadata.
 
         Raises InvalidArgument, UnknownTopic, UnknownQueueGroup, or NotReady while this node's metadata may be outdated.
         """

@@ -108,7 +108,7 @@ class MoveBackMethod:
 
 
 class _Move:
-    """The state of one call."""
+    """The progress of one MoveBack call, which returns dead letters to their source queues."""
 
     def __init__(
         self, view: MetadataView, dispatcher: CallDispatcher, request: queue_pb2.MoveBackRequest, context: CallContext
@@ -178,7 +178,10 @@ class _Move:
     def _by_destination(
         self, messages: Sequence[queue_pb2.QueueMessage]
     ) -> Mapping[tuple[str, int], Sequence[queue_pb2.QueueMessage]]:
-        """Group messages by topic and partition, and count those without a known origin. A retry groups them alike."""
+        """Group messages by destination topic and partition, and count those without a known origin.
+
+        A retry produces the same grouping.
+        """
         found = defaultdict[tuple[str, int], list[queue_pb2.QueueMessage]](list)
         for message in messages:
             if (destination := self._destination(message)) is None:
@@ -226,7 +229,9 @@ def _partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: st
 
 
 def _restored(record: types_pb2.Record) -> types_pb2.Record:
-    """Return a dead letter without its dead-letter headers, delay and expiry. The sender's seals stay valid."""
+    """Return a dead letter without its dead-letter headers, delay and expiry. Signed sender headers (seals)
+    stay valid.
+    """
     return types_pb2.Record(
         key=record.key if record.HasField("key") else None,
         value=record.value if record.HasField("value") else None,

@@ -151,7 +151,10 @@ class ReceiveMethod:
         return None
 
     async def receive(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> queue_pb2.ReceiveResponse:
-        """Lease messages of a partition that is led here, or of any; `target` has passed."""
+        """Lease messages from the requested partition, which this node leads, or from any partition if none is named.
+
+        The request has already passed `target`.
+        """
         topic = self._view.topic(request.topic)
         if not request.HasField("partition"):
             context = context.narrowed(_limit_ms(request))
@@ -253,7 +256,10 @@ class ReceiveMethod:
         response: queue_pb2.ReceiveResponse,
         context: CallContext,
     ) -> None:
-        """Add messages to `response`, which has some. A partition that fails or is slow adds none."""
+        """Top up a non-empty `response` with messages from other partitions.
+
+        A partition that fails or is slow is skipped.
+        """
         room = (request.max_messages or 1) - len(response.messages)
         shares = self._shares(topic, request.group, response.messages[0].partition, room)
         size = ((request.max_bytes or BYTES_DEFAULT) - response.ByteSize()) // max(1, len(shares))
@@ -285,7 +291,9 @@ class ReceiveMethod:
                 response.lease.FromMilliseconds(min(response.lease.ToMilliseconds(), answer.lease.ToMilliseconds()))
 
     def _shares(self, topic: TopicRecord, name: str, first: int, room: int) -> dict[int, int]:
-        """Divide `room` messages among the partitions led here by their ready counts, starting after `first`."""
+        """Divide `room` messages among the partitions that this node leads, by their ready counts, starting after
+        `first`.
+        """
         group, shares = self._view.controller.queue_groups.known(topic.name, name), dict[int, int]()
         for partition in (*topic.partitions[first + 1 :], *topic.partitions[:first]):
             if group is not None and room > 0 and (ready := self._view.queues.ready(partition.group, group)):
@@ -308,7 +316,10 @@ class ReceiveMethod:
     async def _first(
         self, request: queue_pb2.ReceiveRequest, order: list[int], wait_ms: int, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
-        """Wait at all partitions. Messages that a second one has leased by then are released."""
+        """Long-poll all partitions, and return the first response with messages.
+
+        Messages leased by the others are released.
+        """
         dispatcher = self._dispatcher
         parts = [SubRequest(self._request_for(request, number, wait_ms)) for number in order]
         unanswered = {part.request.partition: part.request for part in parts}
@@ -348,7 +359,9 @@ _background: set[asyncio.Task[None]] = set()
 
 
 def in_background(work: Callable[[], Awaitable[object]]) -> None:
-    """Run `work` in the background and ignore its errors. A timeout would have the same effect later anyway."""
+    """Run `work` in the background and ignore its errors, because a timeout will have the same effect later if it
+    fails.
+    """
 
     async def attempt() -> None:
         with suppress(RaftmqError):

@@ -148,7 +148,7 @@ class SettleMethods:
         tokens: Sequence[DeliveryToken],
         context: CallContext,
     ) -> list[Status]:
-        """Acknowledge within a transaction, first enlisting the partition with the coordinator if needed."""
+        """Acknowledge messages within a transaction, first adding the partition to that transaction if needed."""
         local_partitions, producer_id = self._view.local_partitions, ProducerId(transaction.producer_id)
         epoch = transaction.producer_epoch
         reserve = ReserveRequest(tokens, producer_id, epoch, context.within(LIMIT_MS))

@@ -1,5 +1,6 @@
-"""Work: Receive and all ways to settle messages in one stream. Each request is routed separately, so any node serves
-it.
+"""The Work stream, on which a worker both receives and settles messages.
+
+Each request is routed separately, so any node can serve the stream.
 
     reader ──> credit ──> pull: Receive in a loop ──────────────┐
        └─────> a task for each request that settles ── result ──┴──> client
@@ -49,7 +50,7 @@ _METHODS = {
 
 
 async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
-    """Serve one stream. Raises InvalidArgument, and what Receive raises."""
+    """Serve one Work stream until it ends. Raises InvalidArgument, or any error that Receive can raise."""
     requests = stream.requests()
     first = await stream.unless_ended(anext(requests, None))
     if first is None:
@@ -75,7 +76,7 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
 
 
 class _Worker:
-    """One stream: its credit, and its requests in flight."""
+    """The state of one worker's stream: its flow-control credit and its in-flight requests."""
 
     def __init__(self, dispatcher: CallDispatcher, stream: Stream, subscription: queue_pb2.ReceiveRequest) -> None:
         self._dispatcher = dispatcher
@@ -212,7 +213,7 @@ class _Worker:
 
 @contextmanager
 def _subscription_blamed() -> Iterator[None]:
-    """Attribute an invalid field to the stream's first message."""
+    """Rewrite a validation error so that its field path points into the subscription, the stream's first message."""
     try:
         yield
     except RaftmqError as error:

@@ -1,4 +1,6 @@
-"""ACL dry run: records what ``permissions:`` would deny on a node that requires certificates but has no ACLs yet.
+"""ACL dry run, which records the calls that ``permissions:`` would deny if it were enabled.
+
+It runs on a node that requires client certificates but has no ACLs yet.
 
 Each call is checked as ``authorizer`` would check it, and then proceeds regardless. Missing permissions are stored per
 user and resource, not per call, so the check takes as long as real enforcement and memory is bounded by `MISSING_MAX`.

@@ -37,8 +37,10 @@ class Admission:
     def __init__(
         self, authorizer: Authorizer | None = None, *, is_closed: bool = False, acl_dry_run: AclDryRun | None = None
     ) -> None:
-        """Without an `authorizer`, admitted callers may do everything, and `is_closed` says whether admission needs a
-        certificate. `acl_dry_run` records what an authorizer would deny.
+        """Create the admission policy. Without an `authorizer`, admitted callers may do everything.
+
+        In that case `is_closed` says whether callers need a certificate, and `acl_dry_run` records what an authorizer
+        would deny.
         """
         self.authorizer = authorizer
         self._is_closed = is_closed
@@ -49,13 +51,16 @@ class Admission:
             self.check = authorizer.check
 
     def admits(self, caller: Caller) -> bool:
-        """Whether `caller` may do anything but sign in."""
+        """Return whether `caller` may call methods other than login."""
         if self.authorizer is not None:
             return caller.kind in (CallerKind.USER, CallerKind.NODE)
         return not self._is_closed or caller.kind is not CallerKind.ANONYMOUS
 
     def trusts(self, stream: str, caller: Caller) -> bool:
-        """Return whether `caller` could use `stream` on any resource. If not, it gets no memory through that stream."""
+        """Return whether `caller` is authorized to use the streaming method `stream` on at least one resource.
+
+        If not, the caller cannot reserve memory through that stream.
+        """
         if stream in UNAUTHENTICATED_METHODS:
             return False
         use = _STREAMS.get(stream)

@@ -47,7 +47,7 @@ NAME_SHOWN = 100
 
 @frozen
 class Need:
-    """An operation that the caller must be allowed to do."""
+    """A permission that a method requires: an operation on a resource that the request names."""
 
     operation: Operation
     resource: Resource
@@ -94,7 +94,7 @@ def _is_about_caller(request: Any, caller: Caller, _image: MetadataImage) -> boo
 
 
 def _names_a_thing(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
-    """Return whether the subject is a named resource, which has its own ACLs."""
+    """Return whether the request refers to a named resource, which has its own ACLs."""
     return request.WhichOneof("subject") in ("partition", "group", "queue")
 
 
@@ -117,7 +117,9 @@ def _topic(operation: Operation, field: str = "topic") -> Need:
 
 
 def _removal(unless: Callable[[Any, Caller, MetadataImage], bool], field: str = "topic") -> Need:
-    """Require DELETE on the topic for any request that removes records. `unless` says that it removes none."""
+    """Build the rule that a request needs DELETE permission on the topic, except when `unless` finds that it removes no
+    records.
+    """
     return Need(DELETE, TOPIC, field, UnknownTopic, unless, "this request would remove records")
 
 
@@ -409,7 +411,7 @@ class Authorizer:
             self.audit.refused(AuditEvent(caller, _short(method), resources, reason))
 
     def notes(self, method: str, *, forwarded: bool) -> bool:
-        """Return whether this node audits the call.
+        """Return whether this node writes the call to the audit log.
 
         Normally the node that the client called does. Changes to users and rules are also audited where they are
         decided, because the forwarding node may keep no audit log or may not belong to the cluster.
@@ -463,7 +465,7 @@ class Authorizer:
         return response
 
     def sees(self, caller: Caller) -> Sees:
-        """Whether `caller` may describe a thing, by its kind and name."""
+        """Return whether `caller` has DESCRIBE permission on the resource with this type and name."""
         return everything if caller.kind is CallerKind.NODE else partial(self.permissions.may_describe, caller)
 
     async def serve_stream(self, method: str, caller: Caller, serving: Awaitable[None]) -> None:
@@ -484,7 +486,7 @@ class Authorizer:
             raise PermissionDenied(f"{caller} no longer has permission to continue this call") from None
 
     def rules_changed(self) -> None:
-        """End the waiting calls whose callers no longer have permission."""
+        """Recheck long-running calls after an ACL change, and end those whose callers no longer have permission."""
         for waiting, check in list(self._waiting.items()):
             try:
                 check()
@@ -494,7 +496,10 @@ class Authorizer:
 
 
 def _trim(message: Any, path: str, names: Mapping[str, Resource], sees: Sees) -> None:
-    """Leave out the rows at `path` that name what may not be seen. An empty name names nothing."""
+    """Remove the response rows at `path` that name a resource which the caller may not see.
+
+    Rows with an empty name are kept.
+    """
     field, _, below = path.partition("[].")
     rows = getattr(message, field)
     if below:
@@ -513,7 +518,10 @@ def _is_seen(row: Any, field: str, resource: Resource, sees: Sees) -> bool:
 
 
 def _denial(caller: Caller, need: Need, field: str, name: str, *, is_known: bool) -> RaftmqError:
-    """Build the denial. `is_known` says that the caller may know, or once knew, whether `name` exists."""
+    """Build the error for a denied call. Unless `is_known` is true, the error does not reveal whether `name` exists.
+
+    `is_known` means that the caller may know that, or once knew it.
+    """
     resource, shown = need.resource.name.lower(), name[:NAME_SHOWN]
     if need.missing is not None and not is_known:
         return need.missing(f"there is no {resource} {shown!r} that {caller} may see", field=field)
@@ -527,7 +535,9 @@ def _denial(caller: Caller, need: Need, field: str, name: str, *, is_known: bool
 
 
 def _changes(needs: tuple[Need, ...] | None) -> bool:
-    """Whether a method that needs this changes more than records and positions."""
+    """Return whether a method that requires these permissions is administrative: it changes more than records and
+    offsets.
+    """
     return any(
         need.operation in (CREATE, ALTER, DELETE) or (need.resource is CLUSTER and need.operation is WRITE)
         for need in needs or ()
@@ -563,7 +573,9 @@ Check = tuple[Need, int, Names]
 
 
 def checks_by_method() -> dict[str, list[Check] | None]:
-    """Compile ``NEEDS`` by gRPC path. A value of None means that anyone may call the method."""
+    """Return the permissions that each method requires, keyed by gRPC path. None means that anyone may call
+    the method.
+    """
     return {
         full_name(name): None if needs is None else [(need, need.operation.value, _names(need)) for need in needs]
         for name, needs in NEEDS.items()

@@ -70,7 +70,7 @@ class Bucket:
 
     @property
     def balance(self) -> float:
-        """The tokens as of the last ``wait_s``, less those taken since."""
+        """The number of tokens at the last call of ``wait_s``, minus those taken since."""
         return self._tokens
 
     def take(self, amount: float) -> None:
@@ -97,7 +97,7 @@ class Quotas:
         return bool(self._controller.image.quotas)
 
     def admit(self, client: str, method: str, size: int) -> None:
-        """Take a request of `size` bytes. Raises QuotaExceeded."""
+        """Charge a request of `size` bytes to the client's quotas. Raises QuotaExceeded."""
         quota, wait_s = self._worst(client, method, _asked_of_request(method))
         if wait_s > 0:
             self.refused[quota] += 1
@@ -127,7 +127,7 @@ class Quotas:
         return 0 if bucket.wait_s(quota.fetch_bytes_per_s * self._share(), self._now()) else bucket.balance
 
     async def wait_for_quota(self, client: str, method: str) -> None:
-        """Return when `client` may be sent more of what `method` answers."""
+        """Wait until the quota of `client` allows another response of `method` to be sent."""
         if method in FETCHING:
             await self._wait_for_quota(client, method, ("fetch_bytes_per_s",))
 
@@ -167,7 +167,7 @@ class Quotas:
             self._charge(client, "produce_bytes_per_s", size)
 
     def _worst(self, client: str, method: str, names: Sequence[str]) -> tuple[str, float]:
-        """Return the (quota name, seconds) of the debt that takes longest to repay."""
+        """Return the name of the client's most exceeded quota, and the seconds until it recovers."""
         quota = self._quota_of(client)
         if quota is None or method.startswith(FREE):
             return "", 0.0
@@ -210,7 +210,7 @@ class Quotas:
 
 
 class Allowance:
-    """Quota and memory accounting for a stream that rejects excess requests; see ``StreamHandler.refuses``."""
+    """Tracks the quota and memory use of a stream that rejects excess requests; see ``StreamHandler.refuses``."""
 
     def __init__(self, quotas: Quotas, budget: MemoryBudget, client: str, method: str) -> None:
         self._quotas = quotas
@@ -266,7 +266,10 @@ def _other_names(client: str) -> tuple[str, ...]:
 
 
 def _asked_of_request(method: str) -> tuple[str, ...]:
-    """Return the quotas that gate `method`. Settlements ignore fetch debt, or their leases would expire meanwhile."""
+    """Return the quotas that are checked before a call of `method`.
+
+    Acknowledgements and other settlements skip the fetch quota, because their leases would expire while they wait.
+    """
     if method in PRODUCING:
         return "requests_per_s", "produce_bytes_per_s"
     if method in FETCHING:

@@ -33,7 +33,7 @@ def _groups(error: QueueFull) -> Iterator[tuple[str, str]]:
 
 
 def retelling(settle: Respond, sees: Sees) -> Respond:
-    """Wrap `settle` so that its errors are `redacted`."""
+    """Wrap the response callback `settle` so that its errors omit the names of groups that the caller may not see."""
 
     def outcome(made: Callable[[], Any]) -> Any:
         try:

@@ -58,7 +58,7 @@ def _limits(settings: TopicSettings) -> tuple[float, ...]:
 
 
 def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:
-    """Whether records or messages beyond a limit are dropped that stayed before."""
+    """Return whether the new settings drop records or messages beyond a depth limit that the old settings kept."""
     if not wanted or wanted.holds_back:
         return False
     before = NO_LIMIT if present.holds_back else present
@@ -81,7 +81,9 @@ def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
 
 
 def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
-    """Return whether `wanted` discards unprocessed messages sooner than `present`, or drops instead of parking."""
+    """Return whether the `wanted` settings discard unprocessed messages sooner than `present`, or drop their dead
+    letters.
+    """
     if any(
         getattr(wanted, name) == "drop" != getattr(present, name) for name in ("at_end", "at_expiry", "at_overflow")
     ):
@@ -93,12 +95,16 @@ def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
 
 
 def passes_nothing_over(request: Any, _caller: Caller, image: MetadataImage) -> bool:
-    """Return whether the log keeps the messages that a queue group of the request's topic skips."""
+    """Return whether messages that a queue group skips stay in the log, because no group of the topic deletes
+    records.
+    """
     return all(group.settings.retention == KEEPS_LOG for group in _groups(image, request.topic))
 
 
 def resets_nothing_kept(request: Any, _caller: Caller, image: MetadataImage) -> bool:
-    """Return whether moving or deleting a consumer group's offsets cannot cause queue retention to remove records."""
+    """Return whether a consumer group's offsets can be reset or deleted without queue retention deleting records as a
+    result.
+    """
     return all(group.settings.retention != "all_groups" for group in _groups(image, request.topic.topic))
 
 
