@@ -88,7 +88,7 @@ class AccessService:
             if not limit.expired():
                 raise
             raise DeadlineExceeded(
-                f"the login was not finished within {LOGIN_TIMEOUT_S:g} s", outcome=Outcome.NOT_APPLIED
+                f"the client did not finish the login within {LOGIN_TIMEOUT_S:g} s", outcome=Outcome.NOT_APPLIED
             ) from None
 
     async def _login(self, stream: Stream) -> None:
@@ -112,7 +112,7 @@ class AccessService:
 
         authorities = self._authorities()
         if not authorities:
-            raise Unauthenticated("this node has no TLS, and trusts no certificates")
+            raise Unauthenticated("this node does not use TLS, so it has no trusted CA certificates")
         challenge = secrets.token_urlsafe(24)
         await stream.send(access_pb2.LoginResponse(data=challenge.encode()))
         shown = (await _next(requests)).data
@@ -203,7 +203,7 @@ class AccessService:
         return rules_pb2.RemoveRulesResponse(header=self._view.controller_header(), rules=self._present(rules))
 
     def _present(self, wanted: Sequence[Rule]) -> list[rules_pb2.AccessRule]:
-        """Return the current rules for the same users and resource names as `wanted`."""
+        """Return the existing ACL rules that have the same users and resource names as the rules in `wanted`."""
         users = self._view.controller.image.rules
         keys = dict.fromkeys(rule.key for rule in wanted)
         found = (users[user].by_name.get((resource, name)) for user, resource, name in keys if user in users)
@@ -223,7 +223,10 @@ class AccessService:
 
 
 def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
-    """Describe an access key. `seeds` lists the names of this node's seeds in order."""
+    """Convert an access key to its API description.
+
+    `seeds` lists the names of this node's key derivation seeds in order.
+    """
     info = access_pb2.AccessKey(key_id=key.key_id, user=key.user)
     info.seed = seeds.index(key.seed) + 1 if key.seed in seeds else 0
     info.created_at.FromMilliseconds(key.wall_ms)
@@ -233,7 +236,9 @@ def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
 def _rules_of(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> list[Rule]:
     """Validate and convert the rules of a request."""
     if not 1 <= len(request.rules) <= RULES_MAX:
-        raise InvalidArgument(f"{len(request.rules)} of them, not 1 to {RULES_MAX}", field="rules")
+        raise InvalidArgument(
+            f"a request must have 1 to {RULES_MAX} rules, but has {len(request.rules)}", field="rules"
+        )
     return [rule_from_proto(rule, f"rules[{position}]") for position, rule in enumerate(request.rules)]
 
 
@@ -246,4 +251,4 @@ async def _next(requests: AsyncIterator[Any]) -> Any:
     try:
         return await anext(requests)
     except StopAsyncIteration:
-        raise InvalidArgument("the client has ended the login before it was over") from None
+        raise InvalidArgument("the client closed the stream before the login was complete") from None

@@ -1,4 +1,7 @@
-"""Creates, changes and deletes queue groups. The controller leader decides, and each node reads its own image."""
+"""Creates, changes and deletes queue groups.
+
+The controller leader commits changes, and each node reads its local metadata.
+"""
 
 from __future__ import annotations
 
@@ -88,5 +91,7 @@ def _found(image: MetadataImage, request: SetQueueGroup) -> QueueGroupRecord:
     topic = image.topics.get(request.topic)
     found = None if topic is None else find(image, topic.topic_id, request.name)
     if found is None:
-        raise UnknownQueueGroup(f"group {request.name} was set, and deleted at once", outcome=Outcome.APPLIED)
+        raise UnknownQueueGroup(
+            f"group {request.name} was saved, but another request deleted it immediately", outcome=Outcome.APPLIED
+        )
     return found

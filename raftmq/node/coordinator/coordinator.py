@@ -111,9 +111,9 @@ class Coordinator:
     # -- what the applied state says -------------------------------------------------------------------------------
 
     def machine(self, at: GroupId) -> GroupsMachine:
-        """Return the applied state of the consumer groups in `at`. Raises NotLeader or NoLeader."""
+        """Return the consumer group state machine of the Raft group `at`. Raises NotLeader or NoLeader."""
         machine = self.proposals.led(at).machine
-        assert isinstance(machine, GroupsMachine), f"group {at} coordinates no consumer groups"
+        assert isinstance(machine, GroupsMachine), f"Raft group {at} is not a consumer group coordinator"
         return machine
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
@@ -182,7 +182,7 @@ class Coordinator:
             await self._wait(at, name, left_s)
 
     def _wanted(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
-        """Return the command that `heartbeat` requires, if any."""
+        """Return the state machine command that a member's `heartbeat` requires, or None if it changes nothing."""
         group = self.machine(at).groups.get(name)
         member = heartbeat.member
         if heartbeat.epoch == 0:
@@ -190,7 +190,9 @@ class Coordinator:
         known = self._member(at, name, heartbeat)
         assert group is not None
         if heartbeat.epoch > group.epoch:
-            raise StaleMember(f"{heartbeat.epoch} is no epoch of group {name} yet", field="member_epoch")
+            raise StaleMember(
+                f"member epoch {heartbeat.epoch} is ahead of the epoch of group {name}", field="member_epoch"
+            )
         if member.topics and tuple(sorted(set(member.topics))) != known.topics:
             return commands.Join(replace(known, topics=member.topics), None, self._facts(member.topics, group))
         given_up = tuple(
@@ -203,7 +205,7 @@ class Coordinator:
     def _expect_trusted(self, at: GroupId, name: str, member_id: str) -> None:
         if self._session(at).is_expiring(name, member_id):
             raise NotReady(
-                "the member's session is over, and it is being removed from the group: call again shortly",
+                "the member's session has expired, and it is being removed from the group: call again shortly",
                 field="member_id",
                 retry_after_ms=EXPIRING_RETRY_MS,
             )
@@ -240,7 +242,7 @@ class Coordinator:
             await enlist()
             self._enlistments_of(at)  # voids the enlistment if the term has changed
             if enlistment.is_void:
-                raise NotReady("a transaction of this producer may have ended here just now: try again")
+                raise NotReady("a transaction of this producer may have just ended on this coordinator: try again")
             return await self.change(at, name, commit, timeout_ms)
         finally:
             enlistments.end(enlistment)
@@ -253,7 +255,10 @@ class Coordinator:
         await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
 
     def _enlistments_of(self, at: GroupId) -> Enlistments:
-        """Return the enlistments of this term, and void those of earlier terms. Raises NotLeader or NoLeader."""
+        """Return the transactional offset commits that are being added to their transactions in the current Raft term.
+
+        Those of earlier terms are invalidated. Raises NotLeader or NoLeader.
+        """
         term = self.proposals.led(at).node.term
         known_term, enlistments = self._enlistments.get(at, (term, None))
         if enlistments is None or known_term != term:
@@ -292,7 +297,8 @@ class Coordinator:
                 task.cancel()
 
     def look(self) -> None:
-        """Expire members, follow changed topics, and wake the callers that wait for groups no longer led here.
+        """Run periodic maintenance: expire members, apply topic changes, and wake callers whose group has a new
+        coordinator.
 
         Each Raft group gets its own task, so that one without a quorum does not delay the others.
         """
@@ -321,7 +327,7 @@ class Coordinator:
         return due + self._changed_topics(at) + self._added_partitions(at) + self._resting(at, now)
 
     async def _tend(self, at: GroupId, due: list[tuple[str, Change]]) -> None:
-        """Propose the commands in `due`. Those that are rejected or time out become due again."""
+        """Propose the maintenance commands in `due`. Commands that are rejected or time out are retried later."""
         sessions = self._sessions.get(at)
         answers = await asyncio.gather(
             *(self.change(at, name, change, COMMAND_TIMEOUT_MS) for name, change in due), return_exceptions=True
@@ -339,7 +345,7 @@ class Coordinator:
         return sorted(at for at, replica in led if isinstance(replica.machine, GroupsMachine) and replica.can_serve())
 
     def _session(self, at: GroupId) -> Sessions:
-        """Return the sessions of this term. They restart with each new term."""
+        """Return the member sessions of the current Raft term. All sessions restart when the term changes."""
         group = self.proposals.led(at)
         known = self._sessions.get(at)
         if known is None or known.term != group.node.term:
@@ -347,8 +353,12 @@ class Coordinator:
         return known
 
     def _resting(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
-        """Return MarkEmpty, and eventually ExpireGroup, for groups without members. Retention uses log time, which
-        advances only with entries, so an entry is written occasionally while a group is empty."""
+        """Return the commands that mark consumer groups without members as empty, and that expire them after the
+        retention time.
+
+        Retention uses log time, which advances only with entries, so an entry is written occasionally while a group is
+        empty.
+        """
         if now < self._next_rest.get(at, Tick(0)) or self._image().cluster_version < OFFSETS_EXPIRE:
             return []
         self._next_rest[at] = Tick(now + REST_LOOK_MS)
@@ -367,11 +377,12 @@ class Coordinator:
         return due
 
     def expect_followed(self, at: GroupId, topic_ids: Iterable[int]) -> None:
-        """Raise NotReady while a member may subscribe to one of these topics and its group does not know the topic
-        yet."""
+        """Raise NotReady if a consumer group may subscribe to one of these topics but does not have its
+        metadata yet.
+        """
         has_heard = all(map(self._image().has_heard_of, topic_ids)) and self._is_current()
         if not has_heard or self._changed_topics(at):
-            raise NotReady("not all consumer groups have heard of the topic yet")
+            raise NotReady("some consumer groups have not received the topic's metadata yet")
 
     def _added_partitions(self, at: GroupId) -> list[tuple[str, Change]]:
         """Return the initial commits for partitions that were added to topics. See ``added_partitions``."""
@@ -384,7 +395,9 @@ class Coordinator:
         return changes
 
     def _changed_topics(self, at: GroupId) -> list[tuple[str, Change]]:
-        """Return updates for groups whose topic metadata is outdated, unless this node's own metadata may be."""
+        """Return commands that refresh outdated topic metadata in consumer groups, or none if this node's metadata may
+        be stale.
+        """
         image, machine = self._image(), self.machine(at)
         epochs = sum(group.epoch for group in machine.groups.values())
         checked, checked_epochs = self._checked.get(at, (None, 0))

@@ -52,7 +52,9 @@ class Sessions:
             session.heard, session.deadline = now, Tick(max(session.deadline, now + timeout_ms))
 
     def is_expiring(self, name: str, member_id: str) -> bool:
-        """Return whether the member's session has ended, and its expiry is not known to be decided yet."""
+        """Return whether the member's session has timed out, but its removal from the group is not known to be
+        committed yet.
+        """
         return (name, member_id) in self._expiring
 
     def decided(self, name: str, member_id: str) -> None:
@@ -89,9 +91,9 @@ class Sessions:
             if session.revoking_since is not None:
                 ends.append(session.revoking_since + wait_timeout_ms)
                 if ends[-1] <= now:
-                    expiring.setdefault(key, f"did not give up partitions for {wait_timeout_ms} ms")
+                    expiring.setdefault(key, f"did not release its partitions within {wait_timeout_ms} ms")
             if session.deadline <= now:
-                expiring.setdefault(key, f"not heard for {now - session.heard} ms")
+                expiring.setdefault(key, f"sent no heartbeat for {now - session.heard} ms")
                 found.append((name, member_id, expiring[key]))
         for gone in self._of.keys() - present:
             del self._of[gone]

@@ -43,17 +43,17 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
         self._ended = asyncio.Event()
 
     def leave(self) -> None:
-        """Report NOT_SERVING from now on. This is idempotent."""
+        """Answer all further health checks with NOT_SERVING. This is idempotent."""
         self._leaving.set()
 
     def end(self) -> None:
-        """End the streams of all watchers, which would never end by themselves. Idempotent."""
+        """Close all health Watch streams, which would otherwise stay open forever. This is idempotent."""
         self._leaving.set()
         self._ended.set()
 
     async def Check(self, request: health_pb2.HealthCheckRequest, context: Context) -> health_pb2.HealthCheckResponse:
         if request.service not in self._services:
-            await context.abort(grpc.StatusCode.NOT_FOUND, "there is no such service here")
+            await context.abort(grpc.StatusCode.NOT_FOUND, "this node has no such service")
         return health_pb2.HealthCheckResponse(status=_NOT_SERVING if self._leaving.is_set() else _SERVING)
 
     async def Watch(

@@ -48,7 +48,9 @@ def route(
     forwarded: bool,
     leaderless: Callable[[], NoLeader] = lambda: NoLeader("no leader is known"),
 ) -> NodeId:
-    """Choose a node by the table above, or raise NotLeader or NoLeader.
+    """Return the node that must handle a call: this node if it is the leader, and otherwise the known leader.
+
+    Raises NoLeader if no leader is known, and NotLeader if the call must not be forwarded or was forwarded already.
 
     `leader` is the leader known to this node, and ``leaderless`` builds the error that explains why there is none.
     """
@@ -58,7 +60,10 @@ def route(
         raise leaderless()
     if no_forward or forwarded:
         node, term = leader
-        raise NotLeader(f"node {node} leads", metadata={"leader_node": str(node), "leader_epoch": str(term)})
+        raise NotLeader(
+            f"this node is not the leader: node {node} is",
+            metadata={"leader_node": str(node), "leader_epoch": str(term)},
+        )
     return leader[0]
 
 
@@ -91,7 +96,7 @@ class Forwarder:
             if error.field != REMOVED_FIELD:
                 raise
             # That error is meant for this node's operator. The client should fail over to another node.
-            raise NotReady(f"this node can ask no other one: {error.message}") from None
+            raise NotReady(f"this node cannot forward calls to other nodes: {error.message}") from None
 
     async def _ask(self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
         try:

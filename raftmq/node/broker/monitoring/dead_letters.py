@@ -1,4 +1,4 @@
-"""CountDeadLetters and ListMessages: the messages of a queue group, over all its partitions.
+"""CountDeadLetters and ListMessages, which count and list a queue group's messages across all its partitions.
 
 Each leader counts from its group's state, without reading a record. Lists read the records of one page, and no others.
 """
@@ -62,7 +62,7 @@ class DeadLetterMethods:
         timestamp_ms(request.filter, "parked_after", "filter.")
         timestamp_ms(request.filter, "parked_before", "filter.")
         if request.filter.offsets and not request.HasField("partition"):
-            raise InvalidArgument("is required where offsets are given", field="partition")
+            raise InvalidArgument("a partition is required when the filter has offsets", field="partition")
         self._groups.group(request.topic, request.group)
         if request.HasField("partition"):
             return [self._view.partition(topic, request.partition)]
@@ -118,7 +118,7 @@ class DeadLetterMethods:
 
     def _list_target(self, request: Listing) -> Responders:
         if request.state not in STATES:
-            raise InvalidArgument(f"{request.state} is not a state that can be listed", field="state")
+            raise InvalidArgument(f"messages in state {request.state} cannot be listed", field="state")
         expect_at_most(LIMIT_MAX, request.limit, "limit")
         expect_at_most(OFFSET_MAX, request.start.offset, "start.offset")
         partitions = self._partitions(request)
@@ -230,7 +230,7 @@ class _Cause:
 
 
 def _add_causes(response: Counted, causes: dict[tuple[str, str], _Cause]) -> None:
-    """Add the most frequent `causes` to the response, and count the rest of its total as `others`."""
+    """Add the most frequent dead-letter causes to the response, and count all remaining dead letters as `others`."""
     for (reason, error), cause in sorted(causes.items(), key=lambda item: (-item[1].count, item[0]))[:CAUSES_MAX]:
         row = response.causes.add(reason=reason, error=error, count=cause.count, attempts=cause.attempts)
         row.first_parked.FromMilliseconds(cause.first_ms)

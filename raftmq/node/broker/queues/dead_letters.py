@@ -83,7 +83,7 @@ class DeadLetters:
         self._woken.setdefault((partition, queue), asyncio.Event()).set()
 
     async def run(self) -> None:
-        """Run until cancelled. An unresponsive topic does not delay other groups."""
+        """Forward dead letters until cancelled. An unresponsive destination topic does not delay other queue groups."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 partition, queue = await self._new.get()
@@ -139,7 +139,9 @@ class DeadLetters:
         found, following = await leader.peek(PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck))
         letters = [_letter(partition, group, parked) for parked in found if parked.record is not None]
         if unreadable := len(found) - len(letters):
-            self._failed(group, DataLoss(f"{unreadable} of partition {partition.partition} cannot be read"))
+            self._failed(
+                group, DataLoss(f"{unreadable} dead letters of partition {partition.partition} cannot be read")
+            )
         safe = await self._carry(topic, group, letters) if letters else ()
         copied = [letter for letter, is_safe in zip(letters, safe, strict=True) if is_safe]
         offsets = [letter.offset for letter in copied]
@@ -157,8 +159,11 @@ class DeadLetters:
         return following is not None
 
     async def _remove_copied(self, leader: QueueGroupLeader) -> None:
-        """Remove messages that were copied before ``dead_letter_remove`` was set. Not in clusters whose nodes do not
-        compare the ticks: a message that is parked again at this moment would be removed without a copy."""
+        """Remove the dead letters that were copied before ``dead_letter_remove`` was enabled.
+
+        This is skipped at cluster versions whose nodes do not compare the time of parking, because a message that is
+        parked again at this moment would be removed without a copy.
+        """
         if self._view.controller.image.cluster_version < PARKINGS_NAMED:
             return
         while copied := leader.routed(REMOVE_STEP):
@@ -176,7 +181,9 @@ class DeadLetters:
             self._failed(group, error)
             return [False] * len(letters)
         if not all(safe):
-            self._failed(group, Unroutable(f"{len(safe) - sum(safe)} of {len(safe)} could not be delivered"))
+            self._failed(
+                group, Unroutable(f"{len(safe) - sum(safe)} of {len(safe)} dead letters could not be delivered")
+            )
         return safe
 
     async def _produce(self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]) -> list[bool]:
@@ -217,7 +224,7 @@ class DeadLetters:
     async def _send(
         self, group: QueueGroupRecord, copies: Copies, name: str, run: Sequence[DeadLetter]
     ) -> RaftmqError | None:
-        """Send one run to a topic. Return the error, or None if all of it was acknowledged."""
+        """Send one run of dead-letter copies to a topic. Return the error, or None if all were acknowledged."""
         for request in copies.requests(name, self._view.controller.image.topics.get(name), run):
             try:
                 await self._dispatcher.call(PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
@@ -235,7 +242,10 @@ class DeadLetters:
 
 
 def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
-    """Yield `runs` in order, up to `most` at a time. With `by_key`, no step has two runs that share a key."""
+    """Yield the runs of dead letters in order, up to `most` at a time.
+
+    With `by_key`, runs yielded together share no key.
+    """
     step: list[list[DeadLetter]] = []
     keys: set[bytes] = set()
     for run in runs:

@@ -1,5 +1,6 @@
-"""Work: Receive and all ways to settle messages in one stream. Each request is routed separately, so any node serves
-it.
+"""The Work stream, on which a worker both receives and settles messages.
+
+Each request is routed separately, so any node can serve the stream.
 
     reader ──> credit ──> pull: Receive in a loop ──────────────┐
        └─────> a task for each request that settles ── result ──┴──> client
@@ -49,13 +50,13 @@ _METHODS = {
 
 
 async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
-    """Serve one stream. Raises InvalidArgument, and what Receive raises."""
+    """Serve one Work stream until it ends. Raises InvalidArgument, or any error that Receive can raise."""
     requests = stream.requests()
     first = await stream.unless_ended(anext(requests, None))
     if first is None:
         return
     if not first.HasField("subscription"):
-        raise InvalidArgument("is required in the first message", field="subscription")
+        raise InvalidArgument("the first message of a stream must have a subscription", field="subscription")
     worker = _Worker(dispatcher, stream, first.subscription)
     await worker.check()
     pulling = asyncio.create_task(worker.pull(), name="queue-work")
@@ -75,7 +76,7 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
 
 
 class _Worker:
-    """One stream: its credit, and its requests in flight."""
+    """The state of one worker's stream: its flow-control credit and its in-flight requests."""
 
     def __init__(self, dispatcher: CallDispatcher, stream: Stream, subscription: queue_pb2.ReceiveRequest) -> None:
         self._dispatcher = dispatcher
@@ -93,7 +94,9 @@ class _Worker:
         """Validate the subscription."""
         for field in ("attempt_id", "acks", "leave"):
             if getattr(self._subscription, field):
-                raise InvalidArgument("is for one call, and this is many", field=f"subscription.{field}")
+                raise InvalidArgument(
+                    "applies only to a single Receive call, not to a stream", field=f"subscription.{field}"
+                )
         with _subscription_blamed():
             await self._dispatcher.target(
                 receive.METHOD, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
@@ -114,13 +117,15 @@ class _Worker:
                 self._settling.add(task)
                 task.add_done_callback(self._settling.discard)
             else:
-                raise InvalidArgument("only the first message subscribes", field="subscription")
+                raise InvalidArgument(
+                    "only the first message of a stream may have a subscription", field="subscription"
+                )
         await self.settled()
 
     async def _publish(self, request: queue_pb2.WorkRequest) -> None:
         size, taken = request.ByteSize(), sum(self._published.values())
         if self._published and (len(self._published) >= PUBLISHED_MAX or taken + size > PUBLISHED_BYTES_MAX):
-            detail = f"{len(self._published)} of this stream are in flight, with {taken} bytes"
+            detail = f"{len(self._published)} publishes of this stream are in flight, with {taken} bytes"
             result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
             result.error.CopyFrom(
                 grpc_status.to_message(Overloaded(detail, field=_PUBLISHING, retry_after_ms=RETRY_MS))
@@ -208,7 +213,7 @@ class _Worker:
 
 @contextmanager
 def _subscription_blamed() -> Iterator[None]:
-    """Attribute an invalid field to the stream's first message."""
+    """Rewrite a validation error so that its field path points into the subscription, the stream's first message."""
     try:
         yield
     except RaftmqError as error:
