@@ -208,7 +208,7 @@ async def test_a_failed_write_ends_the_process_and_nothing_acknowledged_is_lost(
 
 @pytest.mark.parametrize(
     ("error", "said"),
-    [(ValueError("a bug"), "a bug"), (asyncio.CancelledError(), "the upkeep of this node has ended")],
+    [(ValueError("a bug"), "a bug"), (asyncio.CancelledError(), "a background task of this node ended unexpectedly")],
 )
 async def test_a_node_does_not_go_on_without_its_upkeep(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException, said: str

@@ -12,5 +12,7 @@ def parse_plain(message: bytes) -> tuple[bytes, bytes]:
     another user."""
     fields = message.split(b"\0")
     if len(fields) != 3 or fields[0] not in (b"", fields[1]):
-        raise Unauthenticated("PLAIN sends a name and a password, each behind a zero byte")
+        raise Unauthenticated(
+            "a SASL PLAIN message must have a user name and a password, each after a NUL byte, and no other identity"
+        )
     return fields[1], fields[2]

@@ -152,7 +152,7 @@ class Node:
         if lost_history(store) is not None:
             self._has_lost_history = True
             await regain(config, self._formation, self._me, store, self._identify, self._waiting)
-            raise HistoryLost("it is suspect now")
+            raise HistoryLost("the disk has lost data and is now marked as suspect")
         observed.formation = self._formation
         peers.cluster_id = self._formation.cluster_id
         node_core = await self._assemble(store, info, self._formation)
@@ -363,7 +363,7 @@ class Node:
         or expire anything again."""
         if not self._observed.is_stopping:
             error = None if upkeep.cancelled() else upkeep.exception()
-            self._failed(error or RuntimeError("the upkeep of this node has ended"))
+            self._failed(error or RuntimeError("a background task of this node ended unexpectedly"))
 
     async def _identify(
         self, host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float

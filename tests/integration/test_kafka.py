@@ -118,7 +118,7 @@ async def test_topics_are_administered_by_kafkas_names(cluster: LocalCluster) ->
     assert (configs["retention.ms"], configs["cleanup.policy"]) == ("-1", "delete")
     assert configs.items() >= KEPT.items()
     strange = NewTopic("strange", 1, 3, config={"unclean.leader.election.enable": "true"})
-    with pytest.raises(KafkaException, match=r"never leads"):
+    with pytest.raises(KafkaException, match=r"never elected leader"):
         await asyncio.to_thread(lambda: admin.create_topics([strange])["strange"].result(WAIT_S))
     await asyncio.to_thread(_grow, admin)
     deleted = admin.delete_topics(["limited"])

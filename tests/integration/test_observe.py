@@ -260,7 +260,7 @@ async def test_a_node_without_its_cluster_is_alive_and_not_ready(cluster: LocalC
 
     async def alone() -> bool:
         status, text = await page(port, "/readyz")
-        return status == 503 and "[-] controller: this node knows no leader of it\n" in text
+        return status == 503 and "[-] controller: no leader is known\n" in text
 
     await until(alone)
     assert (await page(port, "/healthz"))[0] == 200

@@ -148,16 +148,16 @@ async def test_what_is_not_offered_or_not_there_is_refused_by_name(amazon: Amazo
     topic = await amazon.topic("shop")
     await amazon.subscribed(topic, "work")
     for call, words in [
-        (amazon.subscribe(TopicArn=topic, Protocol="email", Endpoint="somebody"), "email is not offered"),
+        (amazon.subscribe(TopicArn=topic, Protocol="email", Endpoint="somebody"), "email is not supported"),
         (amazon.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=queue_arn("none")), "no such queue"),
         (amazon.subscribed(topic, "line.fifo"), "standard topic"),
         (amazon.subscribed(topic, "work", **RAW), "already exists"),
-        (amazon.subscribed(topic, "other", RedrivePolicy="{}"), "RedrivePolicy is not offered"),
+        (amazon.subscribed(topic, "other", RedrivePolicy="{}"), "RedrivePolicy is not supported"),
         (amazon.subscribed(topic, "other", FilterPolicy='{"a": [{"like": 1}]}'), "InvalidParameter: .*like"),
         (amazon.subscribed(topic, "other", FilterPolicy=json.dumps({"a": ["a" * 40_000]})), "at most 32768 bytes"),
         (amazon.topic("shop", DisplayName="another"), "already exists"),
-        (amazon.topic("locked", KmsMasterKeyId="key"), "KmsMasterKeyId is not offered"),
-        (amazon.list_platform_applications(), "InvalidAction: ListPlatformApplications is not offered"),
+        (amazon.topic("locked", KmsMasterKeyId="key"), "KmsMasterKeyId is not supported"),
+        (amazon.list_platform_applications(), "InvalidAction: ListPlatformApplications is not supported"),
         (amazon.publish(TopicArn=topic + "s", Message="x"), "NotFound: "),
         (amazon.publish(TopicArn=topic, Message="x" * (256 * 1024 + 1)), "too long"),
         (amazon.publish_batch(TopicArn=topic, PublishBatchRequestEntries=[]), "^EmptyBatchRequest: "),

@@ -93,7 +93,7 @@ async def move_tasks_have_the_rights_of_who_started_them(ann: Speaker, admin: Sp
     forged = label.moves[0].model_copy(update={"id": "forged", "status": "RUNNING", "user": "admin", "seal": "ä"})
     await client.admin.alter_topic("anns-dead", sqs_settings=label.model_copy(update={"moves": (forged,)}).text)
     await comes_to(status_of, ann, "anns-dead", value="FAILED")
-    assert "no user has started" in (await ann.task("anns-dead"))["FailureReason"]
+    assert "no valid signature" in (await ann.task("anns-dead"))["FailureReason"]
 
 
 async def a_sender_cannot_be_claimed(ann: Speaker, client: raftmq.Client) -> None:

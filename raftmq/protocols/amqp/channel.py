@@ -80,7 +80,9 @@ class Channel(BaseChannel):
     def _on_method(self, payload: bytes) -> Waiting:
         code = self._code = payload[:4]
         if self.publisher.is_arriving:
-            raise AmqpError(Code.UNEXPECTED_FRAME, "expected the content of a message, got a method")
+            raise AmqpError(
+                Code.UNEXPECTED_FRAME, "expected a content frame for the message being published, got a method"
+            )
         if code == PUBLISH:
             self.publisher.on_method(payload)
             return None
@@ -90,7 +92,7 @@ class Channel(BaseChannel):
         self.subscriber.pass_on()
         name, request = methods.decode(payload)
         if (handler := self._HANDLERS.get(name)) is None:
-            raise AmqpError(Code.COMMAND_INVALID, f"a client does not send {name} on a channel")
+            raise AmqpError(Code.COMMAND_INVALID, f"{name} is not a method that a client may send on a channel")
         waiting = handler(self, request)
         return waiting and _in_time(waiting)
 

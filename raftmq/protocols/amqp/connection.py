@@ -62,7 +62,7 @@ _SERVER = {
     "product": "RabbitMQ",
     "version": "3.13.0",
     "platform": f"raftmq {__version__}",
-    "information": "This is raftmq. Clients choose what basic.qos means by product and version, so those are theirs.",
+    "information": "This is raftmq. It reports RabbitMQ's product and version, as clients use them for basic.qos.",
     "capabilities": dict.fromkeys(_CAPABILITIES, True),
 }
 _HEARTBEAT = methods.frame(HEARTBEAT, 0, b"")
@@ -165,14 +165,16 @@ class Connection(BaseConnection):
         while length - at >= FRAME_HEAD.size:
             kind, number, size = unpack(data, at)
             if size > self.frame_bytes:  # some clients do not count the frame overhead
-                raise AmqpError(Code.FRAME_ERROR, f"a frame has {size + FRAME_OVERHEAD} bytes, not {self.frame_bytes}")
+                raise AmqpError(
+                    Code.FRAME_ERROR, f"frame size {size + FRAME_OVERHEAD} exceeds frame_max ({self.frame_bytes})"
+                )
             end = at + 7 + size
             if end >= length:
                 break
             if kind == HEARTBEAT and number:
-                raise AmqpError(Code.UNEXPECTED_FRAME, f"a heartbeat on channel {number}")
+                raise AmqpError(Code.UNEXPECTED_FRAME, f"heartbeats must use channel 0, not channel {number}")
             if data[end] != FRAME_END or not (METHOD <= kind <= BODY or kind == HEARTBEAT):
-                raise AmqpError(Code.FRAME_ERROR, f"a frame of type {kind} ends with {data[end]}")
+                raise AmqpError(Code.FRAME_ERROR, f"invalid frame type or end marker: type {kind}, end {data[end]}")
             if self._is_open and (channel := channels.get(number)) is not None:
                 channel.on_frame(kind, data[at + 7 : end])
             elif kind != HEARTBEAT:
@@ -202,7 +204,7 @@ class Connection(BaseConnection):
             self.channels[number].on_frame(kind, payload)
         elif kind == METHOD and payload[:4] == _CHANNEL_OPEN:
             if number > self._channels_max:
-                raise AmqpError(Code.NOT_ALLOWED, f"channel {number} is beyond channel_max ({self._channels_max})")
+                raise AmqpError(Code.NOT_ALLOWED, f"channel {number} exceeds channel_max ({self._channels_max})")
             channel = self.channels[number] = Channel(self, number)
             channel.send("channel.open_ok")
         elif kind != METHOD or payload[:4] != _CHANNEL_CLOSE_OK:
@@ -228,7 +230,7 @@ class Connection(BaseConnection):
         elif name == "connection.update_secret" and self._is_open:
             self.spawn(self._step(self._update_secret(request)))
         elif name != self._expected:
-            raise AmqpError(Code.COMMAND_INVALID, f"{name} was not expected")
+            raise AmqpError(Code.COMMAND_INVALID, f"method {name} is not allowed in the connection's current state")
         elif name == "connection.tune_ok":
             self._tune(request)
         else:
@@ -267,7 +269,8 @@ class Connection(BaseConnection):
     def _tune(self, request: requests.ConnectionTuneOk) -> None:
         if request.frame_bytes and not FRAME_BYTES_MIN <= request.frame_bytes <= FRAME_BYTES:
             raise AmqpError(
-                Code.NOT_ALLOWED, f"frame_max is {FRAME_BYTES_MIN} to {FRAME_BYTES}, not {request.frame_bytes}"
+                Code.NOT_ALLOWED,
+                f"frame_max must be from {FRAME_BYTES_MIN} to {FRAME_BYTES}, not {request.frame_bytes}",
             )
         self.frame_bytes = request.frame_bytes or FRAME_BYTES
         self._channels_max = min(request.channels or CHANNELS_MAX, CHANNELS_MAX)
@@ -279,7 +282,7 @@ class Connection(BaseConnection):
                 Code.NOT_ALLOWED, f"connection refused: node connection limit ({self._registry.limit}) is reached"
             )
         if request.vhost not in ("/", ""):
-            raise AmqpError(Code.NOT_ALLOWED, f"vhost {request.vhost} not found: raftmq has the virtual host '/' alone")
+            raise AmqpError(Code.NOT_ALLOWED, f"vhost {request.vhost} not found: raftmq has only the virtual host '/'")
         self.vhost.require_cluster_version("AMQP", features.AMQP, Code.NOT_ALLOWED)
         if self.ending is None:
             self._is_open = True
@@ -309,12 +312,14 @@ class Connection(BaseConnection):
             self.log_error(AmqpError(Code.CONNECTION_FORCED, "missed heartbeats from the client"))
             self._transport.abort()
         elif any(now - (one.publisher.arriving_since_s or now) > ARRIVAL_S for one in self.channels.values()):
-            self.close_with(AmqpError(Code.RESOURCE_ERROR, f"a message has not arrived within {ARRIVAL_S:.0f} s"))
+            self.close_with(
+                AmqpError(Code.RESOURCE_ERROR, f"a message was not fully received within {ARRIVAL_S:.0f} s")
+            )
 
     def reauthorize(self) -> None:
         """Close what is no longer allowed after users or ACLs have changed."""
         if self._is_open and self.session.has_ended:
-            self.close_with(AmqpError(Code.CONNECTION_FORCED, "the user was deleted, or has another password"))
+            self.close_with(AmqpError(Code.CONNECTION_FORCED, "the user was deleted, or its password was changed"))
         for channel in list(self.channels.values()):
             try:
                 channel.subscriber.reauthorize()
@@ -358,7 +363,7 @@ class Connection(BaseConnection):
 
     def failed(self, error: Exception) -> None:
         _log.error("the amqp port failed with a bug", exc_info=error)
-        self.close_with(AmqpError(Code.INTERNAL_ERROR, "a bug in raftmq: the node's log has more"))
+        self.close_with(AmqpError(Code.INTERNAL_ERROR, "internal error in raftmq: see the node's log for details"))
 
     def close_with(self, error: AmqpError, method: bytes = b"") -> None:
         if self._is_closing:

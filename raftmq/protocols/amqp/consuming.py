@@ -131,7 +131,7 @@ class ChannelSubscriber:
         if request.tag in self.consumers:
             raise AmqpError(Code.NOT_ALLOWED, f"attempt to reuse consumer tag '{request.tag}'")
         if len(self.consumers) >= CONSUMERS_MAX:
-            raise AmqpError(Code.NOT_ALLOWED, f"a channel has at most {CONSUMERS_MAX} consumers")
+            raise AmqpError(Code.NOT_ALLOWED, f"a channel can have at most {CONSUMERS_MAX} consumers")
         queue = None if request.name == REPLIES else await self._readable(request.name)
         priority, queues = consumer_priority(request.arguments, request.name), self._vhost.queues
         queue = queue or self._reply_queue(request)
@@ -207,7 +207,7 @@ class ChannelSubscriber:
         if self._vhost.context.calls.quotas.active:
             await self.connection.session.wait_for_quota()
         if len(self._unacknowledged) >= UNACKNOWLEDGED_MAX:
-            raise precondition_failed(f"a channel has at most {UNACKNOWLEDGED_MAX} messages without acknowledgement")
+            raise precondition_failed(f"a channel can have at most {UNACKNOWLEDGED_MAX} unacknowledged messages")
         message, ready = await queue.get()
         if message is None:
             self._channel.send("basic.get_empty")
@@ -325,7 +325,7 @@ class ChannelSubscriber:
         Clients reconnect automatically.
         """
         self.connection.close_with(
-            AmqpError(Code.CONNECTION_FORCED, "an acknowledgement came too late: the message comes again")
+            AmqpError(Code.CONNECTION_FORCED, "an acknowledgement came too late: the message will be redelivered")
         )
 
     def resume_all(self) -> None:

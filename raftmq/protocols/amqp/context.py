@@ -105,7 +105,7 @@ class AmqpContext:
     def shortage(self, size: int) -> str:
         """Return why a message of `size` bytes cannot be accepted now, or an empty string if it can."""
         if self.bytes_in_flight and self.bytes_in_flight + size > self.limits.produce_memory_bytes:
-            return self.stall_reason or "messages wait for the disks"
+            return self.stall_reason or "messages are waiting to be written to disk"
         try:
             self.calls.budget.check(size)
         except MemoryPressure:

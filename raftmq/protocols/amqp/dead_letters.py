@@ -99,7 +99,7 @@ class DeadLetterRoutes:
                 outcomes.append(asyncio.get_running_loop().create_future())
                 self._put(route, envelope, dead_letter.record.value, Receipt(partial(_resolve, outcomes[-1])))
         if not outcomes and exchange and own_name(exchange) not in self._context.cluster.image.exchanges:
-            raise UnknownExchange(f"there is no exchange {exchange!r}")
+            raise UnknownExchange(f"dead-letter exchange {exchange!r} does not exist")
         return [await outcome for outcome in outcomes] + [False] * (len(dead_letters) - len(outcomes))
 
 

@@ -199,10 +199,12 @@ def declared_queue(name: str, durable: bool, exclusive: bool, auto_delete: bool,
     given = _checked(arguments, _OF_QUEUES, queue)
     declared = Declaration(name, durable, exclusive, auto_delete, arguments=given)
     if "x-dead-letter-routing-key" in given and "x-dead-letter-exchange" not in given:
-        raise precondition_failed(f"invalid arg 'x-dead-letter-routing-key' for {queue}: there is no exchange for it")
+        raise precondition_failed(
+            f"invalid arg 'x-dead-letter-routing-key' for {queue}: x-dead-letter-exchange is not set"
+        )
     if given.get("x-queue-type") == "quorum" and not declared.is_durable:
         raise precondition_failed(
-            f"invalid property for {queue}: a quorum queue is durable, not exclusive or auto-delete"
+            f"invalid property for {queue}: a quorum queue must be durable, and not exclusive or auto-delete"
         )
     return declared
 
@@ -308,7 +310,9 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
     if kind is ExchangeKind.HEADERS:
         match = arguments.get("x-match", "all")
         if match not in ("all", "any", "all-with-x", "any-with-x"):
-            raise precondition_failed(f"invalid arg 'x-match': {match!r} is none of all, any, all-with-x, any-with-x")
+            raise precondition_failed(
+                f"invalid arg 'x-match': must be all, any, all-with-x or any-with-x, not {match!r}"
+            )
         names = [name for name in arguments if not name.startswith("x-match" if "-" in match else "x-")]
         headers = tuple(sorted(BindingHeader(printable(name), comparable(arguments[name])) for name in names))
         if not headers and match.startswith("any"):

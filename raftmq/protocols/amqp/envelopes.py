@@ -47,7 +47,7 @@ def read_properties(written: bytes) -> Properties:
             at, size = at + 4, int.from_bytes(written[at : at + 4], "big")
         found[name] = written[at : (at := at + size)]
     if at != len(written) or flags & 3:
-        raise malformed("the properties of a message are not what their flags say")
+        raise malformed("the message's properties do not match its property flags")
     return found
 
 
@@ -60,7 +60,7 @@ def small_table(table: bytes) -> Table:
 def _ttl_ms(expiration: bytes) -> int:
     if not expiration.isdigit() or int(expiration) > TTL_MS_MAX:
         shown = expiration.decode(errors="replace")
-        raise precondition_failed(f"invalid expiration '{shown}': milliseconds, from 0 to {TTL_MS_MAX}")
+        raise precondition_failed(f"invalid expiration '{shown}': must be from 0 to {TTL_MS_MAX} milliseconds")
     return int(expiration)
 
 
@@ -127,7 +127,7 @@ class Envelope:
         """Return the additional routing keys in the named headers, CC and BCC."""
         lists = [self.headers.get(name, []) for name in names]
         if not all(isinstance(keys, list) for keys in lists):
-            raise precondition_failed("invalid message: the headers CC and BCC are lists of routing keys")
+            raise precondition_failed("invalid message: the headers CC and BCC must be lists of routing keys")
         return [key for keys in lists for key in keys if isinstance(key, str)]
 
     def changed(

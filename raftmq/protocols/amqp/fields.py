@@ -28,7 +28,7 @@ NUMBERS = {
 _TEXT, _BYTES, _TABLE, _LIST, _TIME, _DECIMAL, _VOID = b"SxFATDV"
 _SIZES = {kind: number.size for kind, number in NUMBERS.items()} | {_TIME: 8, _DECIMAL: 5, _VOID: 0}
 _WITH_LENGTH = frozenset((_TEXT, _BYTES, _TABLE, _LIST))
-_CUT = "a field is longer than what holds it"
+_CUT = "a field extends past the end of its frame, table or array"
 
 
 class Timestamp(int):
@@ -77,7 +77,7 @@ def value_of(written: bytes, depth: int = 0) -> Any:
         return number.unpack_from(written, 1)[0]
     if kind in (_TABLE, _LIST):
         if depth >= DEPTH_MAX:
-            raise malformed(f"tables and lists are more than {DEPTH_MAX} deep")
+            raise malformed(f"field tables and arrays are nested more than {DEPTH_MAX} levels deep")
         if kind == _TABLE:
             return table_of(written[5:], depth + 1)
         return [value_of(item, depth + 1) for item in items_of(written)]
@@ -106,7 +106,7 @@ def _end_of_value(data: bytes, at: int) -> int:
     elif (size := _SIZES.get(kind)) is not None:
         end = at + 1 + size
     else:
-        raise malformed(f"a table has a value of the unknown type {chr(kind)!r}")
+        raise malformed(f"a field table has a value of the unknown type {chr(kind)!r}")
     if end > len(data):
         raise malformed(_CUT)
     return end

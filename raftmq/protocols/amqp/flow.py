@@ -59,7 +59,8 @@ class FlowControl(asyncio.Protocol):
         self.context.add_in_flight(size)
         if size > 0 and self._reserved > RESERVED_BYTES_MAX:
             raise AmqpError(
-                Code.RESOURCE_ERROR, f"unfinished messages and transactions exceed {RESERVED_BYTES_MAX} bytes"
+                Code.RESOURCE_ERROR,
+                f"partly received messages and uncommitted transactions exceed {RESERVED_BYTES_MAX} bytes",
             )
 
     def send_on(self, size: int) -> None:
@@ -115,7 +116,7 @@ class FlowControl(asyncio.Protocol):
     def _still_blocked(self) -> None:
         self._has_notified_blocked = True
         self.notify_blocked(
-            self._block_reason or self.context.stall_reason or "messages come faster than they are stored"
+            self._block_reason or self.context.stall_reason or "messages are arriving faster than they can be stored"
         )
 
     # -- out ---------------------------------------------------------------------------------------------------------

@@ -36,7 +36,7 @@ class AmqpFrontEnd(FrontEnd):
         connections = list(self.connections)
         for connection in connections:
             connection.close_with(
-                AmqpError(Code.CONNECTION_FORCED, "this node is shutting down: go on through another one")
+                AmqpError(Code.CONNECTION_FORCED, "this node is shutting down: reconnect to another node")
             )
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):

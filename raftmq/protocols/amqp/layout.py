@@ -98,11 +98,11 @@ _cached_layout = lru_cache(256)(_layout)
 
 def _short(text: str) -> bytes:
     if len(value := text.encode(errors="surrogateescape")) > fields.SHORT_BYTES_MAX:
-        raise ValueError("a short string is too long")
+        raise ValueError("an AMQP short string must not be longer than 255 bytes")
     return value
 
 
 def _position(number: int) -> int:
     if not 0 <= int(number) < 2**31:
-        raise ValueError("a position is out of range")
+        raise ValueError("a header position in the stored AMQP properties is out of range")
     return int(number)

@@ -131,7 +131,7 @@ def decode(payload: bytes) -> tuple[str, SimpleNamespace]:
     """Return a method's name and fields. Raise AmqpError if it is unknown or malformed."""
     method = _BY_CODE.get(payload[:4])
     if method is None:
-        raise AmqpError(Code.NOT_IMPLEMENTED, f"there is no method 0x{payload[:4].hex()}")
+        raise AmqpError(Code.NOT_IMPLEMENTED, f"unknown AMQP class and method id 0x{payload[:4].hex()}")
     values: dict[str, Any] = {}
     at, bit = 4, 0
     try:
@@ -142,9 +142,9 @@ def decode(payload: bytes) -> tuple[str, SimpleNamespace]:
             else:
                 (values[name], at), bit = _read(kind, payload, at), 0
     except (IndexError, struct.error):
-        raise malformed(f"{method.name} is cut short") from None
+        raise malformed(f"the {method.name} frame is truncated") from None
     except UnicodeDecodeError:
-        raise malformed(f"{name} of {method.name} is no UTF-8") from None
+        raise malformed(f"field {name} of {method.name} is not valid UTF-8") from None
     return method.name, SimpleNamespace(**values)
 
 

@@ -77,9 +77,9 @@ class ChannelPublisher:
 
     def on_header(self, payload: bytes) -> Waiting:
         if not self._is_arriving or self._left is not None or payload[:2] != PUBLISH[:2]:
-            raise AmqpError(Code.UNEXPECTED_FRAME, "a content header of basic was not expected")
+            raise AmqpError(Code.UNEXPECTED_FRAME, "a content header must have class basic and follow basic.publish")
         if len(payload) < 14:
-            raise malformed("a content header is cut short")
+            raise malformed("the content header frame is truncated")
         size = self._left = int.from_bytes(payload[4:12], "big")
         if (written := payload[12:]) != self._header:
             self._read_envelope(written)
@@ -132,10 +132,10 @@ class ChannelPublisher:
 
     def on_body(self, payload: bytes) -> Waiting:
         if not self._is_arriving or self._left is None:
-            raise AmqpError(Code.UNEXPECTED_FRAME, "a content body was not expected")
+            raise AmqpError(Code.UNEXPECTED_FRAME, "a content body frame must follow a content header")
         self._left -= len(payload)
         if self._left < 0:
-            raise AmqpError(Code.FRAME_ERROR, "a body is longer than its header says")
+            raise AmqpError(Code.FRAME_ERROR, "the message body is longer than the size in its content header")
         if self._left:
             if payload:
                 self._body.append(payload)
@@ -186,7 +186,7 @@ class ChannelPublisher:
 
     async def _wait_for_room(self, route: Route) -> None:
         if route.fills_memory and self._context.is_memory_full:
-            with self._connection.blocked("the queues in this node's memory are full"):
+            with self._connection.blocked("this node's transient queues have reached their memory limit"):
                 while self._context.is_memory_full:  # noqa: ASYNC110  as above
                     await asyncio.sleep(PAUSE_S)
 

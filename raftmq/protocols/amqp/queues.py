@@ -230,7 +230,7 @@ class Queues:
     def _require_capacity(self, has_capacity: bool) -> None:
         if not has_capacity or len(self._directory.own) >= FACTS_MAX:
             raise PreconditionFailed(
-                f"a node has at most {QUEUES_MAX} transient queues, and {FACTS_MAX} with their bindings"
+                f"a node can have at most {QUEUES_MAX} transient queues, and {FACTS_MAX} queues and bindings in total"
             )
 
     async def delete(self, *queues: MemoryQueue) -> None:

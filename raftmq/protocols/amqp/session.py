@@ -54,14 +54,14 @@ class Session(ClientContext):
         default).
         """
         if mechanism not in self.mechanisms:
-            raise Unauthenticated(f"the mechanisms are {', '.join(self.mechanisms)}")
+            raise Unauthenticated(f"the SASL mechanism must be one of {', '.join(self.mechanisms)}")
         self.login = self._certified.name
         if mechanism != EXTERNAL:
             name, password = _credentials(mechanism, response)
             self.login = name.decode(errors="replace")
             await self.use_password(password)
         if not self.is_admitted:
-            raise Unauthenticated("this cluster asks who is calling: sign in, or show a client certificate")
+            raise Unauthenticated("authentication is required: use a password or a client certificate")
 
     async def use_password(self, password: bytes) -> None:
         """Check the user's password, and raise RaftmqError if it is wrong."""
@@ -99,10 +99,10 @@ class Session(ClientContext):
                 self.authorize(permission.method, permission.request)
 
     def require_any_permission(self) -> None:
-        """Raise PermissionDenied if the user may neither read nor write anything. Such a user gets no memory here."""
+        """Raise PermissionDenied if the user has no read or write permission. Such a user must not use up memory."""
         authorizer = self.calls.authorizer
         if authorizer is not None and not any(authorizer.permissions.may_with_any(self.caller, *use) for use in _USES):
-            raise PermissionDenied(f"{self.caller} may neither read nor write anything")
+            raise PermissionDenied(f"{self.caller} has no read or write permission on any resource")
 
     def sees(self, resource: Resource, name: str) -> bool:
         return self.is_secret_name(name) or super().sees(resource, name)
@@ -144,5 +144,5 @@ def _credentials(mechanism: str, response: bytes) -> tuple[bytes, bytes]:
     given = fields.table_of(response)
     name, password = given.get("LOGIN"), given.get("PASSWORD")
     if not isinstance(name, str) or not isinstance(password, str):
-        raise Unauthenticated("AMQPLAIN sends a table with LOGIN and PASSWORD")
+        raise Unauthenticated("an AMQPLAIN response must be a table with LOGIN and PASSWORD")
     return name.encode(), password.encode()

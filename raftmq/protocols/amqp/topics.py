@@ -177,7 +177,7 @@ class Topic(Outbox[_Item]):
                 return [*first, *[error] * len(rest)]
             return [*first, *(await self._send_to(partition, rest) or [None] * len(rest))]
         except MessageTooLarge:
-            text = f"message size is larger than what queue {self.declared.name!r} takes"
+            text = f"message size is larger than the limit of queue {self.declared.name!r}"
             return [MessageTooLarge(text)] * len(items)
         except RaftmqError as error:
             return [error] * len(items)

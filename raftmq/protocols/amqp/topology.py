@@ -447,5 +447,5 @@ def _require_unlocked(queue: Queue, session: Session, wanted: Declaration | None
         raise AmqpError(
             Code.RESOURCE_LOCKED,
             f"cannot obtain exclusive access to locked {resource_name('queue', queue.declared.name)}: "
-            "it belongs to another connection, or was not declared as exclusive as this",
+            "it belongs to another connection, or was declared with a different exclusive flag",
         )

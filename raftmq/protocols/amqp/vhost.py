@@ -77,7 +77,8 @@ class VirtualHost:
         version = self.context.cluster.image.cluster_version
         if features.NEW_CLUSTER < version < needed:
             raise AmqpError(
-                code, f"{feature} needs cluster version {needed}, not {version}: 'raftmq cluster upgrade' raises it"
+                code,
+                f"{feature} needs cluster version {needed}, but it is {version}: run 'raftmq cluster upgrade'",
             )
 
     def _follow(self) -> None:
@@ -103,4 +104,4 @@ class VirtualHost:
                 return self._remote_server.put(request)
             return await self._remote_server.answer(request)
         except (DecodeError, AmqpError, ValueError):
-            raise InvalidArgument(f"the bytes are no request of {method}") from None
+            raise InvalidArgument(f"the payload is not a valid {method} request") from None

@@ -115,7 +115,7 @@ class AdminHandlers:
         if request.endpoint_type != BROKER_ENDPOINTS:
             return {
                 "error_code": ErrorCode.UNSUPPORTED_ENDPOINT_TYPE,
-                "error_message": "every node takes requests of all kinds: ask for brokers",
+                "error_message": "raftmq has no separate controller endpoints: request the broker endpoints",
                 "endpoint_type": request.endpoint_type,
             }
         known = await metadata_of(session)

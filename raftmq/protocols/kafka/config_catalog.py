@@ -84,7 +84,7 @@ STORED = {
 """The configs that are kept in `TopicSettings.kafka_settings`. Only `TIMESTAMP_TYPE` and `TIMESTAMP_AHEAD` have an
 effect."""
 ALWAYS_FALSE = {
-    "remote.storage.enable": "records stay on the nodes' disks",
-    "unclean.leader.election.enable": "a replica that lacks acknowledged records never leads",
+    "remote.storage.enable": "raftmq has no tiered storage",
+    "unclean.leader.election.enable": "a replica that lacks acknowledged records is never elected leader",
 }
 """The stored configs that cannot be enabled, each with the reason."""

@@ -71,7 +71,9 @@ class ConfigHandlers:
             raise InvalidArgument("only topics and brokers have configs")
         session.authorize(rpc.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
         if resource.resource_name not in ("", self._configs["node.id"]):
-            raise InvalidArgument(f"this is node {self._configs['node.id']}: ask node {resource.resource_name}")
+            raise InvalidArgument(
+                f"the request is for node {resource.resource_name}, but it reached node {self._configs['node.id']}"
+            )
         host, port = self._address_of(self._node) or ("", 0)
         listener = {"advertised.listeners": f"{self._protocol}://{host}:{port}"}
         return [topic_configs.fixed(name, value) for name, value in {**self._configs, **listener}.items()]
@@ -106,7 +108,7 @@ def _changed(config: requests.IncrementalAlterConfigsResourceConfig, present: st
     if operation in (ConfigOperation.SET, ConfigOperation.DELETE):
         return config.value if operation == ConfigOperation.SET else None
     if operation not in (ConfigOperation.APPEND, ConfigOperation.SUBTRACT) or not topic_configs.is_list(config.name):
-        raise InvalidArgument(f"set {config.name} as a whole, or delete it to have the default")
+        raise InvalidArgument(f"unsupported operation on {config.name}: use SET, or DELETE to restore the default")
     items, named = topic_configs.list_items(present), topic_configs.list_items(config.value or "")
     if operation == ConfigOperation.APPEND:
         return ",".join(dict.fromkeys([*items, *named]))
@@ -138,7 +140,7 @@ async def _alter_each(
 
     async def alter(resource: requests.AlterConfigsResource | requests.IncrementalAlterConfigsResource) -> Response:
         if resource.resource_type != TOPIC:
-            raise InvalidArgument("only topics have settings that can be altered; nodes have cluster.yml")
+            raise InvalidArgument("only topic configs can be altered; configure nodes in cluster.yml")
         for _ in range(ALTER_ATTEMPTS - 1):
             try:
                 return await attempt(resource)

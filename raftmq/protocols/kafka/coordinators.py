@@ -98,7 +98,7 @@ class FindCoordinatorHandler:
     async def _find(self, number: int, name: str, session: Session) -> Response:
         kind = self._kinds.get(number)
         if kind is None:
-            return _none(ErrorCode.INVALID_REQUEST, f"coordinators of kind {number} are not known here")
+            return _none(ErrorCode.INVALID_REQUEST, f"coordinator key type {number} is not supported")
         if not is_group_name(name):
             return _none(kind.bad_name, f"a name {GROUP_NAMES}")
         try:

@@ -158,7 +158,7 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << 7 * position
         if byte < 0x80:
             return value, at + position + 1
-    raise Malformed("a number is longer than 32 bits")
+    raise Malformed("a varint is longer than 32 bits")
 
 
 _read_int16, _read_int32 = _number_reader(">h"), _number_reader(">i")
@@ -181,7 +181,7 @@ def _bytes_reader(read_size: Read) -> Read:
         if size < 0:
             return None, at
         if end > len(data):
-            raise Malformed(f"{size} bytes are announced, {len(data) - at} are there")
+            raise Malformed(f"a field declares a length of {size} bytes, but only {len(data) - at} remain")
         return data[at:end], end
 
     return read
@@ -195,7 +195,7 @@ def _string_reader(read_size: Read) -> Read:
         try:
             return None if value is None else value.decode(), at
         except UnicodeDecodeError:
-            raise Malformed("a text is not UTF-8") from None
+            raise Malformed("a string field is not valid UTF-8") from None
 
     return read
 
@@ -229,10 +229,10 @@ def _array_reader(read_item: Read, flexible: bool) -> Read:
         if count < 0:
             return None, at
         if count > len(data) - at:  # each item has a byte at least
-            raise Malformed(f"{count} items are announced in {len(data) - at} bytes")
+            raise Malformed(f"an array declares {count} items, but only {len(data) - at} bytes remain")
         _items.left -= count
         if _items.left < 0:
-            raise Malformed(f"a request has more than {ITEMS_MAX} items in its lists")
+            raise Malformed(f"the request has more than {ITEMS_MAX} array items in total")
         items = []
         for _ in range(count):
             item, at = read_item(data, at)
@@ -244,7 +244,7 @@ def _array_reader(read_item: Read, flexible: bool) -> Read:
 
 def _read_uuid(data: bytes, at: int) -> tuple[UUID, int]:
     if at + 16 > len(data):
-        raise Malformed("an id is cut short")
+        raise Malformed("a UUID field is truncated")
     return UUID(bytes=data[at : at + 16]), at + 16
 
 
@@ -252,13 +252,13 @@ def skip_tags(data: bytes, at: int) -> int:
     """Return the position after the tagged fields at `at`."""
     count, at = read_varint(data, at)
     if count > TAGS_MAX:
-        raise Malformed(f"{count} tagged fields, at most {TAGS_MAX}")
+        raise Malformed(f"a structure has {count} tagged fields, but at most {TAGS_MAX} are allowed")
     for _ in range(count):
         _, at = read_varint(data, at)
         size, at = read_varint(data, at)
         at += size
     if at > len(data):
-        raise Malformed("a tagged field is cut short")
+        raise Malformed("a tagged field is truncated")
     return at
 
 

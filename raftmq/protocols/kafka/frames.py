@@ -50,7 +50,7 @@ class FrameReader:
         begin = self._at + _SIZE_BYTES
         size = int.from_bytes(self._arrived[self._at : begin], "big", signed=True)
         if not 0 <= size <= (most := self._most()):
-            raise Malformed(f"a request has {size} bytes, not 0 to {most}")
+            raise Malformed(f"the request size must be from 0 to {most} bytes, not {size}")
         share = Share(self._budget, size)
         self._at = begin + size
         if self._at <= len(self._arrived):

@@ -204,7 +204,7 @@ def _translated(
     )
     if request.server_assignor:
         if request.server_assignor not in ASSIGNORS:
-            raise InvalidArgument(f"there is {', '.join(ASSIGNORS)}", field="assignor")
+            raise InvalidArgument(f"must be one of the supported assignors: {', '.join(ASSIGNORS)}", field="assignor")
         beat.assignor = ASSIGNORS[request.server_assignor]
     beat.session_timeout.FromMilliseconds(SESSION_MS)
     if request.rebalance_timeout_ms > 0:
@@ -232,7 +232,7 @@ def _owned(
             for at, numbers in numbers_by_topic(keys).items()
         ]
     except ValueError:
-        raise InvalidArgument("names a topic or a partition that cannot be", field="topic_partitions") from None
+        raise InvalidArgument("contains an invalid topic id or partition number", field="topic_partitions") from None
 
 
 def _error_response(code: ErrorCode, message: str | None = None) -> Response:

@@ -85,7 +85,7 @@ class RecordHandlers:
         try:
             batches = kafka.split_batches(partition.records or b"")
             if len(batches) != 1:
-                return _failed(index, ErrorCode.INVALID_RECORD, f"a partition gets one batch, not {len(batches)}")
+                return _failed(index, ErrorCode.INVALID_RECORD, f"expected one batch per partition, not {len(batches)}")
             batch = kafka.read_batch(batches[0])
             if batch.header.flags & FLAG_TRANSACTIONAL:
                 enlisted = version < PRODUCE_ENLISTS_FROM
@@ -107,7 +107,9 @@ class RecordHandlers:
             return _failed(index, code_of(error), error.message)
         if appended.base_offset is None:
             return _failed(
-                index, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, "appended before, at an offset that is forgotten"
+                index,
+                ErrorCode.DUPLICATE_SEQUENCE_NUMBER,
+                "the batch is a duplicate, and its offset is no longer known",
             )
         response = {"index": index, "base_offset": appended.base_offset}
         known = self._view.controller.image.topics.get(topic)
@@ -202,7 +204,7 @@ class RecordHandlers:
                 index, ahead_ms = self._indexes.of(group), timestamp_ahead_ms(found.settings.kafka_settings)
                 return await first_since(read, start, end, at_ms, by_log=by_log, index=index, ahead_ms=ahead_ms)
         except TimeoutError:
-            raise DeadlineExceeded("the record was not found in time") from None
+            raise DeadlineExceeded("the search for an offset by timestamp timed out") from None
 
     async def offset_for_leader_epoch(
         self, request: requests.OffsetForLeaderEpoch, _version: int, session: Session

@@ -66,17 +66,17 @@ class RequestHandler:
             at = _HEADER.size + max(size, 0)
             api = APIS.get(key)
             if api is None or (not api.offers(version) and key != ApiKey.API_VERSIONS) or at > len(frame):
-                raise Malformed(f"request {key} of version {version} is not offered")
+                raise Malformed(f"version {version} of API key {key} is not supported")
             if not api.offers(version):
                 # Clients try their newest version first, and then one that this response offers.
                 return _framed(api, 0, correlation, _api_versions(ErrorCode.UNSUPPORTED_VERSION))
             if key not in SIGNING_IN and key != ApiKey.API_VERSIONS:
                 await self._check(session)
                 if not session.is_admitted:
-                    raise Unauthenticated(f"the client asks for {api.key.name} before it has signed in")
+                    raise Unauthenticated(f"the client sent {api.key.name} before authenticating")
             request = await self._read(api, version, frame, at)
         except (struct.error, IndexError) as error:
-            raise Malformed(f"the request ends too early: {error}") from None
+            raise Malformed(f"the request is truncated: {error}") from None
         # The client id is logged. Set it only now, because the bytes of another protocol could be a password.
         session.client_id = frame[_HEADER.size : at].decode("utf-8", "replace")
         if key == ApiKey.API_VERSIONS:
@@ -86,7 +86,7 @@ class RequestHandler:
         except ValueError as error:
             if OUT_OF_RANGE not in str(error):
                 raise
-            raise Malformed(f"a number in the request is none that it can be: {error}") from None
+            raise Malformed(f"a number in the request is out of range: {error}") from None
         return None if response is None else _framed(api, version, correlation, response)
 
     async def _read(self, api: Api, version: int, frame: bytes, at: int) -> SimpleNamespace:

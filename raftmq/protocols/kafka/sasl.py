@@ -44,7 +44,9 @@ class SaslHandlers:
         """Process the client's next message in the exchange that the handshake has begun."""
         try:
             if not session.mechanism:
-                return _error_response("the handshake comes first", ErrorCode.ILLEGAL_SASL_STATE)
+                return _error_response(
+                    "SaslHandshake must be sent before SaslAuthenticate", ErrorCode.ILLEGAL_SASL_STATE
+                )
             if session.mechanism == PLAIN:
                 response, login = b"", await self._by_password(request.auth_bytes, session)
             elif session.login is None:

@@ -136,9 +136,9 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
 def _checked(name: str, text: str) -> str:
     """Validate and return the value of a stored config."""
     if not re.fullmatch(STORED[name].pattern, text):
-        raise InvalidArgument(f"{name} cannot be {text[:50]!r}")
+        raise InvalidArgument(f"{text[:50]!r} is not a valid value for the topic config {name}")
     if name in ALWAYS_FALSE and text.lower() != "false":
-        raise InvalidArgument(f"{name} is always false: {ALWAYS_FALSE[name]}")
+        raise InvalidArgument(f"{name} must be false: {ALWAYS_FALSE[name]}")
     return text.lower() if STORED[name].type is ConfigType.BOOLEAN else text
 
 
@@ -151,7 +151,7 @@ def _setting(name: str) -> Setting:
         return TOPIC_SETTINGS[NAMES[name]]
     if name not in _OWN:
         known = ", ".join([*NAMES, *_OWN])
-        raise InvalidArgument(f"{name} means nothing here; a topic has {known}, and what Kafka's topics have")
+        raise InvalidArgument(f"unknown topic config {name}; use one of Kafka's topic configs, or one of {known}")
     return _OWN[name]
 
 
@@ -167,12 +167,12 @@ def _value(name: str, text: str, replicas: int) -> Value:
             return setting.parse(text)
         number = int(text)
     except ValueError as error:
-        problem = f"{name} is a whole number, not {text[:50]!r}" if name in NAMES else str(error)
+        problem = f"{name} must be an integer, not {text[:50]!r}" if name in NAMES else str(error)
         raise InvalidArgument(problem) from None
     if name in (RETENTION_MS, RETENTION_BYTES):
         return max(number, 1) if 0 <= number <= setting.high else 0
     if number < (least := 1 if name == LONGEST_LAG else 0):
-        raise InvalidArgument(f"{name} is at least {least}, not {number}")
+        raise InvalidArgument(f"{name} must be at least {least}, not {number}")
     if name == MIN_IN_SYNC:  # Raft needs a majority anyway, and Kafka too asks for no more replicas than there are
         return min(max(number, majority(replicas)), replicas)
     if name == LONGEST_LAG and number > AGE_MAX_MS:
@@ -183,7 +183,7 @@ def _value(name: str, text: str, replicas: int) -> Value:
 def _policy(text: str) -> str:
     policy = _POLICIES.get(",".join(sorted(list_items(text))))
     if policy is None:
-        raise InvalidArgument(f"{CLEANUP} is delete, compact or both, not {text[:50]!r}")
+        raise InvalidArgument(f"{CLEANUP} must be delete, compact or both, not {text[:50]!r}")
     return policy
 
 
@@ -193,7 +193,7 @@ def _percent(text: str) -> int:
     except ValueError:
         share = -1
     if not 0 <= share <= 1:
-        raise InvalidArgument(f"{DIRTY_RATIO} is a number from 0 to 1, not {text[:50]!r}")
+        raise InvalidArgument(f"{DIRTY_RATIO} must be a number from 0 to 1, not {text[:50]!r}")
     return round(share * 100)
 
 

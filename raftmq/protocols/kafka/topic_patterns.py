@@ -40,7 +40,7 @@ class TopicPattern:
 
     def __init__(self, text: str, characters: frozenset[str] = _EVERY) -> None:
         if len(text) > TEXT_MAX:
-            raise ValueError(f"it has {len(text)} characters, at most {TEXT_MAX}")
+            raise ValueError(f"the pattern has {len(text)} characters, but at most {TEXT_MAX} are allowed")
         self._every = characters
         self._reads: list[tuple[frozenset[str], int]] = []
         """For each state, the characters that it reads and the next state."""
@@ -55,7 +55,7 @@ class TopicPattern:
         self._end = self._state()
         expression = self._alternatives()
         if self._at < len(text):
-            raise ValueError("it has a ')' too many")
+            raise ValueError("the pattern has an unmatched ')'")
         self._start = expression(self._end)
 
     def matches(self, name: str) -> bool:
@@ -84,7 +84,7 @@ class TopicPattern:
 
     def _state(self, chars: frozenset[str] = frozenset(), after: int = 0, skips: tuple[int, ...] = ()) -> int:
         if len(self._reads) >= STATES_MAX:
-            raise ValueError("it is too long, or repeats too much")
+            raise ValueError("the pattern is too long, or has too many repetitions")
         self._reads.append((chars, after))
         self._skips.append(skips)
         return len(self._reads) - 1
@@ -94,7 +94,7 @@ class TopicPattern:
 
     def _take(self) -> str:
         if self._at >= len(self._text):
-            raise ValueError("it ends too early")
+            raise ValueError("the pattern ends unexpectedly")
         self._at += 1
         return self._text[self._at - 1]
 
@@ -124,20 +124,20 @@ class TopicPattern:
         if char == "(":
             if self._peek() == "?":
                 if not self._text.startswith("?:", self._at):
-                    raise ValueError("of groups that begin with '(?' only '(?:' is understood")
+                    raise ValueError("groups that begin with '(?' are not supported, except for '(?:'")
                 self._at += 2
             self._depth += 1
             if self._depth > DEPTH_MAX:
-                raise ValueError(f"more than {DEPTH_MAX} groups are in each other")
+                raise ValueError(f"the pattern nests groups more than {DEPTH_MAX} levels deep")
             inner = self._alternatives()
             self._depth -= 1
             if self._take() != ")":
-                raise ValueError("a ')' is missing")
+                raise ValueError("the pattern is missing a ')'")
             return inner
         if char in "^$":
             return lambda after: self._anchor(char, after)
         if char in "*+?{":
-            raise ValueError(f"there is nothing that {char!r} could repeat")
+            raise ValueError(f"the quantifier {char!r} has nothing to repeat")
         chars = self._every if char == "." else self._class() if char == "[" else self._chars(char)
         return lambda after: self._state(chars, after)
 
@@ -155,7 +155,7 @@ class TopicPattern:
             found = _CLASSES[escaped.lower()]
             return found if escaped.islower() else self._every - found
         if escaped.isalnum():
-            raise ValueError(f"'\\{escaped}' is not understood")
+            raise ValueError(f"the escape sequence '\\{escaped}' is not supported")
         return frozenset(escaped)
 
     def _class(self) -> frozenset[str]:
@@ -170,7 +170,9 @@ class TopicPattern:
                 self._at += 1
                 high = self._chars(self._take())
                 if len(low) != 1 or len(high) != 1 or min(low) > min(high):
-                    raise ValueError("a range in brackets goes from a character to a later one")
+                    raise ValueError(
+                        "a character range must be two single characters in ascending order, such as [a-z]"
+                    )
                 found |= {char for char in self._every if min(low) <= char <= min(high)}
             else:
                 found |= low
@@ -190,11 +192,13 @@ class TopicPattern:
         text, closed, _ = self._text[self._at :].partition("}")
         first, comma, last = text.partition(",")
         if not closed or not first.isdecimal() or (last and not last.isdecimal()):
-            raise ValueError("a repetition is written {2}, {2,} or {2,5}")
+            raise ValueError("a repetition must have the form {2}, {2,} or {2,5}")
         self._at += len(text) + 1
         low, high = int(first), int(last) if last else None if comma else int(first)
         if low > REPEAT_MAX or (high is not None and not low <= high <= REPEAT_MAX):
-            raise ValueError(f"something repeats up to {REPEAT_MAX} times, and not less often than at least")
+            raise ValueError(
+                f"a repetition count must be at most {REPEAT_MAX}, and the minimum must not exceed the maximum"
+            )
         return low, high
 
     def _repetition(self, part: Build, low: int, high: int | None) -> Build:
@@ -210,7 +214,7 @@ class TopicPattern:
             for _ in range(low):
                 self._copies += 1
                 if self._copies > STATES_MAX:  # what repeats may be empty, and make no state
-                    raise ValueError("it repeats too much")
+                    raise ValueError("the pattern has too many repetitions")
                 after = part(after)
             return after
 

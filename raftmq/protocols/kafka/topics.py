@@ -155,7 +155,7 @@ class TopicHandlers:
             describe = admin_pb2.DescribeTopicRequest(name=topic.name)
             present = len((await session.call(rpc.DESCRIBE_TOPIC, describe)).topic.partitions)
             if topic.count == present:  # the broker would succeed, but Kafka tools expect an error
-                raise InvalidArgument(f"topic {topic.name} has {present} partitions already", field="partitions")
+                raise InvalidArgument(f"topic {topic.name} already has {present} partitions", field="partitions")
             alter = admin_pb2.AlterTopicRequest(
                 name=topic.name, partitions=max(topic.count, 0), validate_only=request.validate_only
             )

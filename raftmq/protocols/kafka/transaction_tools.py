@@ -163,7 +163,7 @@ async def _abort_known(marker: requests.WriteTxnMarkersMarker, session: Session)
     try:
         session.authorize(rpc.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest())
         if marker.transaction_result:
-            raise InvalidArgument("only coordinators commit transactions")
+            raise InvalidArgument("WriteTxnMarkers can only abort a transaction; only its coordinator can commit it")
         query = transactions_pb2.ListTransactionsRequest(states=[OPEN, *ENDING])
         for known in (await session.call(rpc.LIST_TRANSACTIONS, query)).transactions:
             if known.producer_id != marker.producer_id:

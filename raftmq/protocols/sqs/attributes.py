@@ -196,7 +196,7 @@ def changed(
             texts = label.texts | {name: _text(name, value, is_fifo=settings.ordered_by_key)}
             label = label.model_copy(update={"texts": {name: text for name, text in texts.items() if text}})
     if label.partitions > 1 and "DeduplicationScope" not in label.texts:
-        raise _bad("DeduplicationScope", "This queue spreads its message groups over several partitions.")
+        raise _bad("DeduplicationScope", "It must be messageGroup, because this queue has several partitions.")
     return supported(settings, cluster_version), label
 
 
@@ -229,7 +229,7 @@ def _text(name: str, value: str, *, is_fifo: bool) -> str:
     word = value.lower() if value.lower() in ("true", "false") else value
     if name == "FifoQueue":
         if word != str(is_fifo).lower():
-            raise _bad(name, "It is true or false, and cannot be changed.")
+            raise _bad(name, "It must be true or false, and cannot be changed after the queue is created.")
         return ""
     if name in _OF_FIFO and (is_fifo or word == _OF_FIFO[name][0]):
         if word not in _OF_FIFO[name]:
@@ -237,7 +237,7 @@ def _text(name: str, value: str, *, is_fifo: bool) -> str:
         return "" if word == _OF_FIFO[name][0] else word
     if name in _NOT_ENCRYPTED:
         if word != _NOT_ENCRYPTED[name]:
-            raise _bad(name, "raftmq does not encrypt what it stores: put its data on encrypted disks.")
+            raise _bad(name, "raftmq does not encrypt data at rest. Use encrypted disks instead.")
         return ""
     if name == "KmsDataKeyReusePeriodSeconds":
         return str(_number(name, value))
@@ -248,7 +248,7 @@ def _text(name: str, value: str, *, is_fifo: bool) -> str:
     return value
 
 
-CANNOT_DENY = "A policy has no effect here, so it cannot deny anything: see 'raftmq acl'."
+CANNOT_DENY = "raftmq does not enforce policies, so they cannot deny access. Use 'raftmq acl' instead."
 
 
 def only_allows(policy: Mapping[str, object]) -> bool:
@@ -261,7 +261,7 @@ def only_allows(policy: Mapping[str, object]) -> bool:
 def _check_policy(name: str, value: str) -> None:
     policy = json_object(value) if len(value) <= POLICY_MAX else None
     if policy is None:
-        raise _bad(name, f"It is a JSON object of at most {POLICY_MAX} characters.")
+        raise _bad(name, f"It must be a JSON object of at most {POLICY_MAX} characters.")
     if name == "Policy":
         if not only_allows(policy):
             raise _bad(name, CANNOT_DENY)
@@ -273,7 +273,7 @@ def _check_policy(name: str, value: str) -> None:
         or not is_listed
         or bool(sources) != (permission == "byQueue")
     ):
-        raise _bad(name, "redrivePermission is allowAll, denyAll, or byQueue with sourceQueueArns.")
+        raise _bad(name, "redrivePermission must be allowAll, denyAll, or byQueue with sourceQueueArns.")
 
 
 def _with_redrive(settings: QueueSettings, value: str) -> QueueSettings:

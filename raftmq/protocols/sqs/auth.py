@@ -62,7 +62,7 @@ class RequestAuthenticator:
                 signed = _signed(request)
             signed = signed if signed is not None and signed.claim.key_id in keys else None
         if signed is None and not self._calls.admits(connection.certified):
-            problem = "This cluster asks who is calling: sign by an access key that 'raftmq user add-key' has made."
+            problem = "Authentication is required. Sign the request with an access key from 'raftmq user add-key'."
             raise SqsError("MissingAuthenticationToken", problem, 403)
         return signed
 
@@ -74,7 +74,7 @@ class RequestAuthenticator:
                 async with asyncio.timeout(2 * CATCH_UP_MS / 1000), self._catching_up:
                     await cluster.catch_up(CATCH_UP_MS)
             if not cluster.was_current():  # the key may have been revoked without this node knowing
-                raise NotReady("this node has yet to learn from the controller which access keys there are")
+                raise NotReady("this node has not yet received the current access keys from the controller")
         if key_id not in cluster.image.users.keys:
             self._calls.authenticator.note_failure("", address)
             raise _unknown_key()
@@ -92,7 +92,7 @@ class RequestAuthenticator:
         except UnknownKey:
             raise _unknown_key() from None
         except Unauthenticated:
-            raise mismatch("The secret is wrong, or the request was changed on its way.") from None
+            raise mismatch("The secret access key is wrong, or the request was modified in transit.") from None
 
     async def while_known(self, signed: SignedRequest | None, operation: Awaitable[T]) -> T:
         """Await `operation`. If the request's access key is revoked meanwhile, cancel it and raise SqsError."""
@@ -142,4 +142,4 @@ def target_of(request: web.BaseRequest) -> tuple[bytes, bytes]:
 
 
 def _unknown_key() -> SqsError:
-    return SqsError("InvalidClientTokenId", "There is no access key of this id: it may have been withdrawn.", 403)
+    return SqsError("InvalidClientTokenId", "The access key id does not exist. It may have been revoked.", 403)

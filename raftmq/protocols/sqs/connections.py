@@ -107,9 +107,11 @@ class Connection(web.RequestHandler):
                 self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             return await self._read_slowly(request)
         except TimeoutError:
-            raise SqsError("RequestTimeout", f"The request's body has not come within {BODY_S:.0f} s.", 408) from None
+            raise SqsError("RequestTimeout", f"The request body was not received within {BODY_S:.0f} s.", 408) from None
         except (HttpProcessingError, web.RequestPayloadError):
-            raise SqsError("MalformedInput", "The request's body is not what its headers say.") from None
+            raise SqsError(
+                "MalformedInput", "The request body does not match the length or encoding in its headers."
+            ) from None
 
     async def _read_slowly(self, request: web.BaseRequest) -> bytes:
         data = bytearray()
@@ -131,7 +133,7 @@ class Connection(web.RequestHandler):
         context = self._context
         if context.bytes_in_flight > self._held:
             if context.bytes_in_flight + size > context.config.limits.produce_memory_bytes:
-                raise Overloaded("this node holds as many large requests and answers as it may")
+                raise Overloaded("this node has reached its memory limit for large requests and responses")
             context.calls.budget.check(size)
 
     async def write(self, request: web.BaseRequest, response: web.Response) -> None:

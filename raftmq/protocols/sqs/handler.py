@@ -92,7 +92,7 @@ def _reject_browsers(request: web.BaseRequest) -> None:
     Any web page could otherwise reach an unsecured cluster on the same machine.
     """
     if "Origin" in request.headers or "Sec-Fetch-Site" in request.headers:
-        raise SqsError("AccessDenied", "This port does not answer browsers.", 403)
+        raise SqsError("AccessDenied", "This endpoint does not accept requests from web browsers.", 403)
 
 
 def _parse_query_request(request: web.BaseRequest, body: bytes) -> tuple[query.Service, str, Json]:
@@ -101,7 +101,7 @@ def _parse_query_request(request: web.BaseRequest, body: bytes) -> tuple[query.S
     params = query.read(parameters, body)
     if request.method not in ("GET", "POST") or not (name := text(params, "Action")):
         raise SqsError(
-            "MissingAction", "This port speaks Amazon SQS and SNS: a request has X-Amz-Target, or an Action."
+            "MissingAction", "An SQS or SNS request must have an X-Amz-Target header or an Action parameter."
         )
     if name in sns.OPERATIONS:
         return query.SNS, name, params
@@ -116,12 +116,12 @@ def _parse_json_request(request: web.BaseRequest, body: bytes) -> tuple[str, Jso
     """Return the operation and parameters of a JSON request. Raise SqsError if it is unknown or malformed."""
     target = request.headers.get("X-Amz-Target", "")
     if request.method != "POST" or not target:
-        raise SqsError("MissingAction", "This port speaks Amazon SQS: a POST with the header X-Amz-Target.")
+        raise SqsError("MissingAction", "An SQS JSON request must be a POST with an X-Amz-Target header.")
     name = target.removeprefix(TARGET)
     if name == target or name not in OPERATIONS:
         raise SqsError("InvalidAction", f"The action {shown(target)} is not valid for this endpoint.")
     if (params := json_object(body or b"{}")) is None:
-        raise SqsError("SerializationException", "The request's body is no JSON object, or has far too many values.")
+        raise SqsError("SerializationException", "The request body is not a JSON object, or has too many values.")
     return name, params
 
 
@@ -155,7 +155,7 @@ def _error_of(error: Exception) -> SqsError:
         return to_sqs_error(error)
     if not isinstance(error, ConnectionError):
         _log.error("the sqs port failed with a bug", exc_info=error)
-    return SqsError("InternalFailure", "This request failed; the node's log says why.", 500)
+    return SqsError("InternalFailure", "The request failed. See the node's log for the cause.", 500)
 
 
 def _response(result: Json, status: int = 200) -> web.Response:

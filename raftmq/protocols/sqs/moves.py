@@ -66,7 +66,11 @@ async def start_message_move_task(session: Session, params: Json) -> Json:
     if fields.text(params, "DestinationArn"):
         target = await _named(session, params, "DestinationArn")
         if target.name == source.name or target.is_fifo != source.is_fifo:
-            raise invalid("DestinationArn", params["DestinationArn"], "It must be another queue of the source's type.")
+            raise invalid(
+                "DestinationArn",
+                params["DestinationArn"],
+                "It must be a different queue of the same type (standard or FIFO) as the source.",
+            )
         destination = target.name
         session.authorize(rpc.PRODUCE, broker_pb2.ProduceRequest(topic=destination))
     counts = await counts_of(session, source)
@@ -129,7 +133,7 @@ async def cancel_message_move_task(session: Session, params: Json) -> Json:
     except ValueError:
         named = {}
     if not name_in_arn(named.get("sourceArn")):
-        raise invalid("TaskHandle", handle, "It is no handle of a task.")
+        raise invalid("TaskHandle", handle, "It is not the handle of a message move task.")
     source = await _named(session, named, "sourceArn")
     session.authorize(rpc.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=source.name))
     if (move := source.label.running) is None or move.id != named.get("taskId"):
@@ -140,7 +144,7 @@ async def cancel_message_move_task(session: Session, params: Json) -> Json:
 async def _named(session: Session, params: Json, parameter: str) -> Queue:
     arn = fields.required(params, parameter)
     if not (name := name_in_arn(arn)):
-        raise invalid(parameter, arn, "It is no ARN of a queue.")
+        raise invalid(parameter, arn, "It is not a queue ARN.")
     try:
         return await session.queue_named(name, fresh=True)
     except (SqsError, RaftmqError) as error:
@@ -271,7 +275,7 @@ class _Run:
             return Session(self._context).elevated(grants.SQS_MOVE_WITHOUT_ACLS)
         image = self._context.cluster.image
         if not image.users.secret or not hmac.compare_digest(move.seal.encode(), _seal(image, source, move).encode()):
-            raise PermissionDenied("no user has started this task")
+            raise PermissionDenied("the move task has no valid signature of the user who started it")
         return Session(self._context, Caller.user(move.user))
 
     async def _move_some(self, session: Session, source: Queue, move: Move) -> bool:
@@ -316,12 +320,14 @@ class _Run:
         self, session: Session, source: Queue, move: Move, name: str, messages: Sequence[queue_pb2.QueueMessage]
     ) -> None:
         if not name:
-            raise SqsError("CouldNotDetermineMessageSource", "A message is no dead letter: name a DestinationArn.")
+            raise SqsError(
+                "CouldNotDetermineMessageSource", "A message has no source queue, so DestinationArn is required."
+            )
         destination = await session.queue_named(name)
         if not move.destination and other_groups(self._context.cluster.image, destination.topic, GROUP):
             raise SqsError(
                 "UnsupportedOperation",
-                f"Other consumers of {name} would get these messages twice. Name it as DestinationArn to accept that.",
+                f"Other consumers of {name} would get these messages twice. Set it as DestinationArn to move anyway.",
             )
         origin = records.origin_of(self._context.cluster.cluster_id, source.topic.topic_id)
         copies, ids = [], []

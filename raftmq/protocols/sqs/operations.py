@@ -16,7 +16,7 @@ Operation = Callable[[Session, Json], Awaitable[Json]]
 
 
 async def _no_permissions(_session: Session, _params: Json) -> Json:
-    problem = "AddPermission and RemovePermission are not offered: 'raftmq acl' says who may do what with a queue."
+    problem = "AddPermission and RemovePermission are not supported. Use 'raftmq acl' to control access to a queue."
     raise SqsError("UnsupportedOperation", problem)
 
 

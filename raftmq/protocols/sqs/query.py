@@ -78,7 +78,7 @@ def pairs(form: bytes) -> Iterator[tuple[bytes, bytes]]:
     """
     for parameter in filter(None, form.replace(b"+", b" ").split(b"&", PARAMETERS_MAX)):
         if b"&" in parameter:
-            raise _malformed(f"It has more than {PARAMETERS_MAX} parameters.")
+            raise _malformed(f"The request has more than {PARAMETERS_MAX} parameters.")
         name, _, value = parameter.partition(b"=")
         yield unquote_to_bytes(name), unquote_to_bytes(value)
 
@@ -93,7 +93,7 @@ def read(*forms: bytes) -> Json:
         try:
             _put(tree, name.decode(), value.decode())
         except UnicodeDecodeError:
-            raise _malformed("It is not in UTF-8.") from None
+            raise _malformed("The request is not valid UTF-8.") from None
     params: Json = _shaped(tree)
     if params.get("Action") == "CreateQueue" and "Tags" in params:
         params["tags"] = params.pop("Tags")
@@ -107,7 +107,7 @@ def _put(tree: Json, name: str, value: str) -> None:
         if not isinstance(tree, dict):
             break
     if not isinstance(tree, dict) or last in tree:
-        raise _malformed(f"It has the parameter {shown(name)} twice.")
+        raise _malformed(f"The parameter {shown(name)} appears more than once.")
     tree[last] = value
 
 
@@ -139,7 +139,7 @@ def _elements(name: str, tree: Json | str) -> list[Json | str]:
         return [tree] if tree else []
     numbered = sorted((int(position), position) for position in tree if _POSITION.fullmatch(position))
     if numbered and len(numbered) < len(tree):
-        raise _malformed(f"Some parts of {name} have a number, and some have none.")
+        raise _malformed(f"The list parameter {name} mixes numbered and unnumbered items.")
     return [tree[position] for _, position in numbered] or [tree]
 
 
@@ -148,11 +148,11 @@ def _entry(name: str, element: Json | str) -> tuple[str, Any]:
         key = element.get("Name", element.get("Key", element.get("key")))
         if isinstance(key, str):
             return key, _shaped(element.get("Value") or element.get("value", ""))
-    raise _malformed(f"An entry of {name} has no name.")
+    raise _malformed(f"An entry of the map parameter {name} has no name.")
 
 
 def _malformed(problem: str) -> SqsError:
-    return SqsError("MalformedQueryString", f"The request's form cannot be read. {problem}")
+    return SqsError("MalformedQueryString", f"The form parameters cannot be parsed. {problem}")
 
 
 # -- responses ---------------------------------------------------------------------------------------------------------

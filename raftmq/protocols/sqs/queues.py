@@ -61,7 +61,7 @@ async def create_queue(session: Session, params: Json) -> Json:
             return {"QueueUrl": session.url(name)}
         await session.catch_up()
         if (topic := session.context.cluster.image.topics.get(name)) is None:
-            raise NotReady("this node has yet to learn of a queue of this name")
+            raise NotReady("this node has not yet received the queue's metadata from the controller")
     if (queue := queue_in(session.context.cluster.image, name)) is None:
         await _adopt(session, topic, given, tags)
     else:
@@ -92,7 +92,10 @@ async def _create(session: Session, name: str, given: Mapping[str, str], tags: M
     still runs an older release.
     """
     if _is_fifo(given) != name.endswith(FIFO_SUFFIX):
-        raise SqsError("InvalidParameterValue", f"The name of a FIFO queue, and of no other, ends with {FIFO_SUFFIX}.")
+        raise SqsError(
+            "InvalidParameterValue",
+            f"A queue name must end with {FIFO_SUFFIX} if and only if the queue is a FIFO queue.",
+        )
     settings, label = _first(
         session, name, given, tags, attributes.first_settings(is_fifo=_is_fifo(given), is_own=True)
     )
@@ -130,14 +133,14 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
     if topic.settings.unused_ms:
         raise SqsError(
             "QueueNameExists",
-            "A queue or topic of this name already exists, and is deleted with its messages when it is unused.",
+            "A queue or topic with this name already exists, and is set to be deleted with its messages when unused.",
         )
     window_ms, ids = topic.settings.message_id_window_ms, topic.settings.message_id_window_count
     if settings.ordered_by_key and (window_ms, ids) != (DEDUPLICATION_MS, DEDUPLICATION_IDS):
         # The window is not changed implicitly, because the topic's other producers may rely on it.
         raise SqsError(
             "InvalidParameterValue",
-            f"There is a topic of this name. To become a FIFO queue it has to remember ids as one does: give it "
+            f"A topic with this name already exists. To use it as a FIFO queue, enable deduplication by setting "
             f"message_id_window_ms={DEDUPLICATION_MS} and message_id_window_count={DEDUPLICATION_IDS} first.",
         )
     if "DeduplicationScope" in label.texts and _version(session) >= DUE_TIMES:
@@ -215,7 +218,7 @@ async def list_queues(session: Session, params: Json) -> Json:
     session.authorize(rpc.LIST_TOPICS, admin_pb2.ListTopicsRequest())
     await session.catch_up()
     if not session.context.cluster.was_current():
-        raise NotReady("this node has yet to learn from the controller which queues there are")
+        raise NotReady("this node has not yet received the current list of queues from the controller")
     page = _page(session, params, (name for name, _ in _all(session) if name.startswith(prefix)), "QueueUrls")
     return page if page["QueueUrls"] else {}
 
@@ -249,7 +252,7 @@ def _page(session: Session, params: Json, names: Iterable[str], field: str) -> J
     try:
         after = base64.b64decode(token, validate=True).decode()
     except ValueError:
-        raise invalid("NextToken", token, "It is no token of this operation.") from None
+        raise invalid("NextToken", token, "It is not a pagination token that this operation returned.") from None
     found = sorted(name for name in names if name > after)
     page: Json = {field: [session.url(name) for name in found[: size or PAGE_MAX]]}
     if size and len(found) > size:

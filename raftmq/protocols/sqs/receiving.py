@@ -83,7 +83,7 @@ async def _poll(
     """
     context = session.context
     if context.is_closing:
-        raise ShuttingDown("this node is shutting down: go on through another one")
+        raise ShuttingDown("this node is shutting down: retry on another node")
     try:
         async with asyncio.timeout(None) as poll:
             context.polls.add(poll)

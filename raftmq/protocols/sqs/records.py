@@ -89,7 +89,9 @@ def attributes_of(params: Json, count_max: int = ATTRIBUTES_MAX) -> Attributes:
                 "underscore (_), hyphen (-), and period (.) characters."
             )
         if _RESERVED.match(name):
-            raise _bad(f"The message attribute name '{name}' is reserved, or has a period where none may be.")
+            raise _bad(
+                f"The message attribute name '{name}' is reserved, or has a leading, trailing or repeated period."
+            )
     return {name: _attribute(name, fields.mapping(given, name)) for name in given}
 
 
@@ -115,11 +117,11 @@ def _attribute(name: str, given: Json) -> tuple[str, bytes]:
         try:
             value = base64.b64decode(fields.text(given, "BinaryValue"), validate=True)
         except ValueError:
-            raise _bad(f"{about} has a value that is not in base64.") from None
+            raise _bad(f"{about} has a value that is not valid base64.") from None
     else:
         text = fields.text(given, "StringValue")
         if kind[0] == "N" and not _NUMBER.fullmatch(text):
-            raise _bad(f"{about} has a value that is no number.")
+            raise _bad(f"{about} has a value that is not a number.")
         value = text.encode()
     if not value:
         raise _bad(f"{about} must contain a non-empty value of type '{kind.partition('.')[0]}'.")

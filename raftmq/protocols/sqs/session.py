@@ -99,7 +99,7 @@ class Session(ClientContext):
             found = queue_in(cluster.image, name)
         if found is None:
             if not cluster.is_current():
-                raise NotReady("this node has yet to learn from the controller which queues there are")
+                raise NotReady("this node has not yet received the current list of queues from the controller")
             raise no_such_queue()
         return found
 
@@ -126,7 +126,7 @@ class Session(ClientContext):
         if found.group.id != queue.group.id:
             raise no_such_queue()
         if found == queue:
-            raise NotReady("this node has yet to learn from the controller how the queue was changed")
+            raise NotReady("this node has not yet received the queue's latest change from the controller")
         return found
 
 

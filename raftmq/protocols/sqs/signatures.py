@@ -83,17 +83,19 @@ def claim_of(head: Head, now_s: float) -> Claim | None:
     credential = _CREDENTIAL.fullmatch(parts.get("Credential", ""))
     time, names, signature = (parts.get(name, "") for name in ("Date", "SignedHeaders", "Signature"))
     if parts.get("Algorithm") != ALGORITHM or credential is None or not _SIGNATURE.fullmatch(signature):
-        raise _incomplete(f"A signature has the algorithm {ALGORITHM}, a Credential, SignedHeaders and a Signature.")
+        raise _incomplete(
+            f"The request must be signed with {ALGORITHM}, and include Credential, SignedHeaders and Signature."
+        )
     _check_time(time, valid_s, now_s)
     if credential[3] != time[:8] or credential[4] not in ("sqs", "sns"):
         raise mismatch("The Credential must be scoped to the day of the request, and to the service sqs or sns.")
     if len(signed := set(names.split(";"))) <= names.count(";"):
-        raise _incomplete("SignedHeaders names each header once.")  # else a short request takes long to check
+        raise _incomplete("SignedHeaders must not repeat a header.")  # else a short request takes long to check
     for name in ("host", "x-amz-target"):
         if (name == "host" or name in head.headers) and name not in signed:
             raise _incomplete(f"The header {name} must be signed.")
     if head.header("x-amz-content-sha256").startswith(("UNSIGNED", "STREAMING")):
-        raise _incomplete("The body must be signed, as a whole.")
+        raise _incomplete("The whole body must be signed. Unsigned and streaming payloads are not supported.")
     return Claim(credential[1], credential[2], time, names, signature, is_presigned=not authorization)
 
 
@@ -109,10 +111,12 @@ def _check_time(time: str, valid_s: int, now_s: float) -> None:
     with suppress(ValueError):
         signed_s = datetime.fromisoformat(time).timestamp() if _TIME.fullmatch(time) else None
     if signed_s is None:
-        raise _incomplete("A signed request has an X-Amz-Date such as 20260131T235959Z.")
+        raise _incomplete("A signed request must have an X-Amz-Date such as 20260131T235959Z.")
     if not signed_s - SKEW_S <= now_s <= signed_s + valid_s:
         now = f"{datetime.fromtimestamp(now_s, UTC):%Y%m%dT%H%M%SZ}"
-        raise SqsError("RequestExpired", f"A signature of {time} does not hold at {now}: look at both clocks.")
+        raise SqsError(
+            "RequestExpired", f"A signature made at {time} is not valid at {now}. Check the client and server clocks."
+        )
 
 
 def _incomplete(problem: str) -> SqsError:

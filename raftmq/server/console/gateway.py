@@ -90,7 +90,7 @@ class Gateway:
         calls, full = self.calls(), full_name(name)
         method = calls.methods.get(full)
         if method is None:
-            kind = "has streams: use gRPC" if full in calls.streams else "does not exist"
+            kind = "is a streaming method: use gRPC" if full in calls.streams else "does not exist"
             raise Unimplemented(f"{name[:100]} {kind}")
         client = self.client(request, await caller_of(request, self._observed))
         if not client.is_admitted:
@@ -126,20 +126,20 @@ class Gateway:
         for that name, so a same-origin HTTPS request cannot come from DNS rebinding.
         """
         if request.method == "POST" and request.content_type != JSON:
-            raise InvalidArgument(f"send {JSON}", field="Content-Type")
+            raise InvalidArgument(f"must be {JSON}", field="Content-Type")
         origin, site = urlsplit(request.headers.get("Origin", "")), request.headers.get("Sec-Fetch-Site", "none")
         if site not in ("same-origin", "none"):
-            raise PermissionDenied("another site's page may not do this")
+            raise PermissionDenied("cross-site requests are not allowed")
         if site == "same-origin" and origin.scheme == "https":
             return
         if origin.geturl() and origin.netloc != request.host:
             raise PermissionDenied(
-                "another site's page may not do this. Where the console is behind a proxy, have people call it by "
-                "https, or hand on the name that they ask for (nginx: proxy_set_header Host $http_host)"
+                "cross-site requests are not allowed. If the console is behind a proxy, serve it over "
+                "https, or forward the original Host header (nginx: proxy_set_header Host $http_host)"
             )
         if self._observed.config.cluster.permissions is None and not self._is_own_name(request.host):
             raise PermissionDenied(
-                f"this node does not go by the name {request.host[:100]!r}: use its address, or https if it is a proxy"
+                f"{request.host[:100]!r} is not a host name of this node: use its address, or https through a proxy"
             )
 
     def _is_own_name(self, host: str) -> bool:
@@ -157,7 +157,7 @@ def _parse(body: bytes, message: Message) -> Message:
     try:
         return json_format.Parse(body.decode() or "{}", message, max_recursion_depth=DEPTH_MAX)
     except (json_format.ParseError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidArgument(f"the body is no such request: {error}") from None
+        raise InvalidArgument(f"the body is not a valid request for this method: {error}") from None
 
 
 def error_response(error: RaftmqError) -> web.Response:

@@ -93,7 +93,7 @@ class Logins:
             pass  # there is none, or it has ended
         except RaftmqError as error:
             error.message = (
-                f"this browser is logged out; a copy of its session counts until it expires: {error.message}"
+                f"this browser is logged out; any copy of its session stays valid until it expires: {error.message}"
             )
             response = error_response(error)
         _forget(response, name, request)
@@ -113,7 +113,7 @@ async def _credentials(request: web.Request) -> tuple[str, str]:
         fields = json.loads(await read_body(request, LOGIN_BYTES_MAX))
         user, password = fields["user"], fields["password"]
     except (ValueError, KeyError, TypeError, RecursionError):
-        raise InvalidArgument("a login has a user and a password") from None
+        raise InvalidArgument("a login request must be a JSON object with a user and a password") from None
     if not isinstance(user, str) or not isinstance(password, str) or ":" in user:
-        raise InvalidArgument("a login has a user and a password, as text")
+        raise InvalidArgument("the user and the password must be strings, and the user must not contain ':'")
     return user, password

@@ -97,7 +97,9 @@ def _in_order(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
     try:
         return [name for name in TopologicalSorter(dependencies).static_order() if name in dependencies]
     except CycleError as error:
-        raise ConfigError(str(file), [f"these refer to each other in a cycle: {' -> '.join(error.args[1])}"]) from None
+        raise ConfigError(
+            str(file), [f"these resources refer to each other in a cycle: {' -> '.join(error.args[1])}"]
+        ) from None
 
 
 def _user(name: str, user: UserDefinition) -> Iterator[Resource]:

@@ -44,7 +44,7 @@ async def caller_of(request: web.Request, observed: NodeParts) -> Caller:
     node starts."""
     node_core = observed.node_core
     if node_core is None:
-        raise NotReady("this node is still starting, and knows no users yet")
+        raise NotReady("this node is still starting, and cannot authenticate users yet")
     address = request.remote or ""
     client_address.set(address)
     if observed.config.cluster.permissions is None:

@@ -17,9 +17,9 @@ HALTED_NAMED = 3
 """A report names at most this many halted replicas."""
 
 _ROOM = {
-    DiskLevel.AMPLE: "enough on the disk",
-    DiskLevel.LOW: "LOW: no records are taken here until there is more",
-    DiskLevel.FULL: "NONE: records are neither taken nor replicated here until there is some",
+    DiskLevel.AMPLE: "enough free disk space",
+    DiskLevel.LOW: "LOW: this node accepts no records until disk space is freed",
+    DiskLevel.FULL: "NONE: this node neither accepts nor replicates records until disk space is freed",
 }
 
 
@@ -94,11 +94,11 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
     else:
         yield "replicas", state.replicas_open, "open" if state.replicas_open else "not open yet"
     known = state.controller is not None
-    unknown = f"this node knows no leader of it{': ' if state.missing else ''}{state.missing}"
+    unknown = f"no leader is known{': ' if state.missing else ''}{state.missing}"
     yield "controller", known, f"led by node {state.controller}" if known else unknown
     hangs = state.busy_s > SYNC_TIMEOUT_S
     waits = f"are held back: {state.stalled}," if state.stalled else "the disk has not answered"
-    yield "writes", not hangs, f"{waits} for {state.busy_s:.0f} s" if hangs else "come through"
+    yield "writes", not hangs, f"{waits} for {state.busy_s:.0f} s" if hangs else "completing normally"
     # A full disk is no reason to send clients away: they can still read, which may free space, and other nodes may be
     # just as full.
     yield "room", True, _ROOM[state.disk]

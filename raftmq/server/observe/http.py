@@ -141,16 +141,16 @@ class HttpServer:
         self._answering += 1
         try:
             if self._answering > REQUESTS_MAX:
-                return web.Response(status=503, text="this node answers enough others: try again\n")
+                return web.Response(status=503, text="this node is handling too many requests: try again\n")
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 return await handler(request)
         except web.HTTPException:
             raise
         except TimeoutError:
-            return web.Response(status=504, text="this took too long\n")
+            return web.Response(status=504, text="the request timed out\n")
         except Exception as error:  # noqa: BLE001  a failing page must not affect other pages or the node
             _log.error("a page failed with a bug", path=request.path, exc_info=error)
-            return web.Response(status=500, text="this page failed; the node's log says why\n")
+            return web.Response(status=500, text="the request failed; see the node's log for the cause\n")
         finally:
             self._answering -= 1
             self._silent[connection] = None

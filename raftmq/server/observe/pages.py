@@ -100,7 +100,7 @@ class Pages:
         if permissions is None:
             if caller is not ANONYMOUS or not request.secure:
                 return None
-            return PermissionDenied("this page is for those who show a certificate that the cluster accepts")
+            return PermissionDenied("this page requires a client certificate that the cluster accepts")
         if caller.name in permissions.administrators or shows_own_certificate(request, self._observed):
             return None
         node_core = self._observed.node_core
@@ -115,7 +115,7 @@ class Pages:
             return None
         if caller.kind is not CallerKind.USER:
             return Unauthenticated(
-                "this page is for users who may describe the cluster: show a certificate, a password or a token"
+                "this page requires permission to describe the cluster: use a certificate, a password or a token"
             )
         return PermissionDenied(f"{caller} may not describe the cluster")
 
@@ -127,7 +127,7 @@ class Pages:
         report = health.ready(self._observed.state())
         if await self._rejection(request) is None:
             return _response(report)
-        text = "ok\n" if report.is_well else "not ok: the reasons are for those who may see /metrics\n"
+        text = "ok\n" if report.is_well else "not ok: the details require the same access as /metrics\n"
         return web.Response(status=200 if report.is_well else 503, text=text, headers=NO_STORE)
 
     async def _metrics(self, _request: web.Request) -> web.Response:

@@ -33,8 +33,8 @@ async def _queues(amazon: Amazon) -> None:
     await amazon.list_queue_tags(**queue)
     await amazon.untag_queue(**queue, TagKeys=["team"])
     permission = queue | {"Label": "all"}
-    assert "not offered" in await refused(amazon.add_permission(**permission, AWSAccountIds=["0"], Actions=["*"]))
-    assert "not offered" in await refused(amazon.remove_permission(**permission))
+    assert "not supported" in await refused(amazon.add_permission(**permission, AWSAccountIds=["0"], Actions=["*"]))
+    assert "not supported" in await refused(amazon.remove_permission(**permission))
 
     await amazon.send_message(**queue, MessageBody="first")
     await amazon.send_message_batch(**queue, Entries=[{"Id": "a", "MessageBody": "second"}])

@@ -68,7 +68,7 @@ async def test_what_others_have_set_stays_beside_a_change(handlers: ConfigHandle
         (alteration(config("segment.bytes", "1 GB")), "segment.bytes"),
         (alteration(config("cleanup.policy", "compacted")), "cleanup.policy"),
         (alteration(config("retention.ms", "soon")), "retention.ms"),
-        (alteration(config("retention.ms", "1", APPEND)), "as a whole"),
+        (alteration(config("retention.ms", "1", APPEND)), "use SET"),
         (alteration(config("log.retention.ms", "1"), kind=BROKER), "cluster.yml"),
     ],
 )

@@ -55,7 +55,7 @@ def test_a_form_gets_the_shape_of_json(form: str, ask: Any) -> None:
     ids=range(8),
 )  # fmt: skip
 def test_a_form_that_could_mean_two_things_or_none_is_refused(form: bytes) -> None:
-    with pytest.raises(SqsError, match="cannot be read"):
+    with pytest.raises(SqsError, match="cannot be parsed"):
         query.read(form)
 
 

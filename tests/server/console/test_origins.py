@@ -36,14 +36,14 @@ async def answered(host: str, headers: dict[str, str]) -> str:
         ("10.0.0.1:3", {}, ""),  # a program
         ("127.0.0.1:3", SAME | {"Origin": "https://mq.example"}, ""),  # a proxy that asks by the node's address
         ("mq.example", SAME | {"Origin": "https://mq.example"}, ""),  # one that hands on the browser's name
-        ("mq1:3", CROSS | {"Origin": "https://mq.example"}, "another site's page"),
-        ("mq1:3", {"Sec-Fetch-Site": "same-site", "Origin": "https://mq1:3"}, "another site's page"),
+        ("mq1:3", CROSS | {"Origin": "https://mq.example"}, "cross-site requests"),
+        ("mq1:3", {"Sec-Fetch-Site": "same-site", "Origin": "https://mq1:3"}, "cross-site requests"),
         ("mq1:3", {"Origin": "https://mq.example"}, "proxy_set_header"),  # nobody says that it is the same site
         ("mq1:3", SAME | {"Origin": "http://evil.example"}, "proxy_set_header"),  # its name may lead to the proxy
         ("mq1:3", SAME | {"Origin": "null"}, "proxy_set_header"),
-        ("evil.example", SAME | {"Origin": "http://evil.example"}, "does not go by the name"),
-        ("evil.example", SAME, "does not go by the name"),
-        ("mq1:3", {"Content-Type": "text/plain"}, "send application/json"),
+        ("evil.example", SAME | {"Origin": "http://evil.example"}, "is not a host name of this node"),
+        ("evil.example", SAME, "is not a host name of this node"),
+        ("mq1:3", {"Content-Type": "text/plain"}, "must be application/json"),
     ],
 )
 async def test_only_the_consoles_own_pages_are_let_in(host: str, headers: dict[str, str], refused: str) -> None:

@@ -21,7 +21,7 @@ def test_a_node_that_serves_is_live_and_ready() -> None:
     assert ready(WELL).is_well
     assert str(ready(WELL)) == (
         "[+] process: runs\n[+] disk: open\n[+] cluster: formed\n[+] replicas: open\n[+] controller: led by node 2\n"
-        "[+] writes: come through\n[+] room: enough on the disk\n[+] clients: served\nok\n"
+        "[+] writes: completing normally\n[+] room: enough free disk space\n[+] clients: served\nok\n"
     )
 
 
@@ -31,7 +31,7 @@ def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
         "disk: not open yet",
         "cluster: not in a cluster yet",
         "replicas: not open yet",
-        "controller: this node knows no leader of it",
+        "controller: no leader is known",
         "clients: not served yet",
     ]
 
@@ -46,10 +46,10 @@ def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
         ),
         (replace(WELL, trouble="this node is refused: upgrade it"), "cluster: this node is refused: upgrade it"),
         (replace(WELL, replicas_open=False), "replicas: not open yet"),
-        (replace(WELL, controller=None), "controller: this node knows no leader of it"),
+        (replace(WELL, controller=None), "controller: no leader is known"),
         (
             replace(WELL, controller=None, missing="node 2 is down"),
-            "controller: this node knows no leader of it: node 2 is down",
+            "controller: no leader is known: node 2 is down",
         ),
         (replace(WELL, serving=False), "clients: not served yet"),
         (replace(WELL, stopping=True), "clients: the node is stopping"),

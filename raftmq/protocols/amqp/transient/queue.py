@@ -99,7 +99,7 @@ class MemoryQueue(Queue):
         if self._rejects:
             self._expire()
             if len(self._ready) >= self._length_max or self._ready_bytes + len(body) > self._bytes_max:
-                receipt.error = QueueFull(f"queue {self.declared.name!r} is as long as it may be")
+                receipt.error = QueueFull(f"queue {self.declared.name!r} has reached its length limit")
                 return
         message = Message(envelope, body)
         self._context.bytes_in_memory += _size(message)

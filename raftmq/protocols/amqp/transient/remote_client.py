@@ -64,9 +64,9 @@ class RemoteNode(Outbox[amqp_pb2.QueuedMessage]):
             except Exhausted as error:
                 await self._pause(error, tries)
             except RaftmqError as error:
-                return [Unavailable(f"the node that has the queue does not answer: {error.message}")] * len(items)
+                return [Unavailable(f"the node that hosts the queue is not responding: {error.message}")] * len(items)
         refused = set(amqp_pb2.PutMessagesResponse.FromString(response).refused)
-        full = QueueFull("the queue is as long as it may be")
+        full = QueueFull("the queue has reached its length limit")
         return [full if position in refused else None for position in range(len(items))] if refused else ()
 
     async def call(self, method: str, request: bytes, within_ms: int) -> bytes:

@@ -136,7 +136,7 @@ class RemoteQueueServer:
 
     def put(self, data: bytes) -> bytes:
         if self._context.is_memory_full:
-            raise MemoryPressure(f"the queues in the memory of node {self._context.cluster.node_id} are full")
+            raise MemoryPressure(f"node {self._context.cluster.node_id} has no memory left for transient queues")
         response = amqp_pb2.PutMessagesResponse()
         envelope, whole = NO_ENVELOPE, None
         for position, message in enumerate(amqp_pb2.PutMessagesRequest.FromString(data).messages):
@@ -172,7 +172,7 @@ class RemoteQueueServer:
         if queue is not None:
             await queue.claimed.wait()
         if queue is None or queue.is_gone or call.born not in (0, queue.born):
-            raise NotFound(f"no queue {call.queue!r}")
+            raise NotFound(f"transient queue {call.queue!r} does not exist on this node")
         return queue
 
     async def _run_operation(
@@ -202,7 +202,7 @@ class RemoteQueueServer:
             case QueueOperation.BIND | QueueOperation.UNBIND:
                 await self._queues.bind(queue, call.binding, is_bound=call.call == QueueOperation.BIND)
             case _:
-                raise Unimplemented(f"call {call.call} of a queue is not known here")
+                raise Unimplemented(f"this node does not support queue operation {call.call}")
 
     def _settle(self, settlement: Settlement, tokens: list[bytes]) -> int:
         """Settle messages, and return how many of their leases had expired."""

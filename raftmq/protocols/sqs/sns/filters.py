@@ -138,12 +138,12 @@ def compiled(text: str, *, may_nest: bool) -> Policy | None:
     """
     document = of_body(text) if text else {}
     if not isinstance(document, dict):
-        raise BadPolicy("it is no JSON object")
+        raise BadPolicy("the filter policy must be a JSON object")
     if not document:
         return None
     policy = _policy(document, 1, DEPTH_MAX, may_nest)
     if policy.leaves > KEYS_MAX:
-        raise BadPolicy(f"it has {policy.leaves} keys, at most {KEYS_MAX}")
+        raise BadPolicy(f"the filter policy has {policy.leaves} keys, but at most {KEYS_MAX} are allowed")
     return policy
 
 
@@ -153,16 +153,16 @@ def _policy(document: Any, level: int, depth_left: int, may_nest: bool) -> Polic
     `level` is the depth of its keys in a message, from 1, and `depth_left` limits further nesting.
     """
     if not isinstance(document, dict) or not document:
-        raise BadPolicy("an object with at least one key is expected")
+        raise BadPolicy("each level of the filter policy must be an object with at least one key")
     if not depth_left:
-        raise BadPolicy(f"it is nested more than {DEPTH_MAX} deep")
+        raise BadPolicy(f"the filter policy is nested more than {DEPTH_MAX} levels deep")
     keys: list[tuple[str, _Leaf | Policy]] = []
     branches: tuple[Policy, ...] = ()
     combinations, leaves = 1, 0
     for key, value in document.items():
         if key == OR and isinstance(value, list):
             if len(value) < 2:
-                raise BadPolicy(f"{OR} has at least two objects")
+                raise BadPolicy(f"{OR} must list at least two objects")
             branches = tuple(_policy(branch, level, depth_left - 1, may_nest) for branch in value)
             combinations *= sum(branch.combinations for branch in branches)
             leaves += max(branch.leaves for branch in branches)
@@ -177,7 +177,7 @@ def _policy(document: Any, level: int, depth_left: int, may_nest: bool) -> Polic
             combinations *= len(value) * level
             leaves += 1
         if combinations > COMBINATIONS_MAX:
-            raise BadPolicy(f"it is too complex: more than {COMBINATIONS_MAX} combinations")
+            raise BadPolicy(f"the filter policy is too complex: it has more than {COMBINATIONS_MAX} combinations")
     return Policy(tuple(keys), branches, combinations, leaves)
 
 
@@ -192,7 +192,7 @@ def _path(key: str, below: _Leaf | Policy) -> tuple[str, _Leaf | Policy]:
 
 def _leaf(key: str, conditions: Any) -> _Leaf:
     if not isinstance(conditions, list) or not conditions:
-        raise BadPolicy(f"{key[:100]!r} has neither a list of conditions nor an object")
+        raise BadPolicy(f"the value of {key[:100]!r} must be a non-empty list of conditions or an object")
     tests, exists = [], set[bool]()
     for condition in conditions:
         if not isinstance(condition, dict):
@@ -204,13 +204,15 @@ def _leaf(key: str, conditions: Any) -> _Leaf:
         elif isinstance(given, bool):
             exists.add(given)
         else:
-            raise BadPolicy("exists is true or false")
+            raise BadPolicy('"exists" must be true or false')
     return _Leaf(tuple(tests), True in exists, False in exists)
 
 
 def _operator(condition: Mapping[str, Any], known: Sequence[str]) -> tuple[str, Any]:
     if len(condition) != 1 or next(iter(condition)) not in known:
-        raise BadPolicy(f"a condition has one of {', '.join(known)}, not {', '.join(condition)[:100]!r}")
+        raise BadPolicy(
+            f"a condition must have exactly one of the operators {', '.join(known)}, not {', '.join(condition)[:100]!r}"
+        )
     return next(iter(condition.items()))
 
 
@@ -229,13 +231,13 @@ def _rounded(number: float) -> float:
 
 def _number(given: Any) -> float:
     if not _is_number(given) or not -NUMBER_MAX <= given <= NUMBER_MAX:
-        raise BadPolicy(f"a number from -{NUMBER_MAX} to {NUMBER_MAX} is expected, not {str(given)[:100]!r}")
+        raise BadPolicy(f"a numeric operand must be from -{NUMBER_MAX} to {NUMBER_MAX}, not {str(given)[:100]!r}")
     return _rounded(given)
 
 
 def _text(given: Any) -> str:
     if not isinstance(given, str) or not given:
-        raise BadPolicy(f"a text is expected, not {str(given)[:100]!r}")
+        raise BadPolicy(f"the operand must be a non-empty string, not {str(given)[:100]!r}")
     return given
 
 
@@ -246,7 +248,7 @@ def _one_of(given: Iterable[Any]) -> Test:
     wanted = set()
     for one in given:
         if isinstance(one, list | dict):
-            raise BadPolicy("a value to match is a text, a number, true, false or null")
+            raise BadPolicy("a value to match must be a string, a number, true, false or null")
         wanted.add(_comparable(_number(one) if _is_number(one) else one))
     return lambda value: _comparable(value) in wanted
 
@@ -265,7 +267,7 @@ def _wildcard(given: Any) -> Test:
         else:
             parts[-1] += next(characters, "\\") if character == "\\" else character
     if len(parts) > STARS_MAX + 1 or "" in parts[1:-1]:
-        raise BadPolicy(f"a wildcard has at most {STARS_MAX} stars, and no two in a row")
+        raise BadPolicy(f"a wildcard pattern must have at most {STARS_MAX} '*' characters, and no two in a row")
     return lambda value: isinstance(value, str) and _has_parts(value, parts)
 
 
@@ -289,7 +291,7 @@ def _anything_but(given: Any) -> Test:
     else:
         tests = [_one_of(given if isinstance(given, list) else [given])] if given != [] else []
     if not 1 <= len(tests) <= PATTERNS_MAX:
-        raise BadPolicy(f"anything-but has at least one value, and at most {PATTERNS_MAX} patterns")
+        raise BadPolicy(f'"anything-but" must have at least one value, and at most {PATTERNS_MAX} patterns')
     return lambda value: not any(test(value) for test in tests)
 
 
@@ -297,10 +299,12 @@ def _numeric(given: Any) -> Test:
     signs = given[::2] if isinstance(given, list) and len(given) in (2, 4) else [None]
     is_range = len(signs) == 2 and signs[0] in (">", ">=") and signs[1] in ("<", "<=")
     if not is_range and (len(signs) != 1 or signs[0] not in tuple(_COMPARISONS)):
-        raise BadPolicy('numeric has a comparison and a number, or a range such as [">", 0, "<=", 100]')
+        raise BadPolicy(
+            '"numeric" must be followed by an operator and a number, or a range such as [">", 0, "<=", 100]'
+        )
     bounds = [(_COMPARISONS[sign], _number(bound)) for sign, bound in zip(given[::2], given[1::2], strict=True)]
     if is_range and bounds[0][1] >= bounds[1][1]:
-        raise BadPolicy("a range begins below its end")
+        raise BadPolicy("the lower bound of a numeric range must be less than its upper bound")
     return lambda value: _is_number(value) and all(compare(_rounded(value), bound) for compare, bound in bounds)
 
 
@@ -308,7 +312,7 @@ def _cidr(given: Any) -> Test:
     try:
         network = ipaddress.ip_network(_text(given), strict=False)
     except ValueError:
-        raise BadPolicy("cidr has a network such as 10.0.0.0/24") from None
+        raise BadPolicy('"cidr" must be followed by a network such as 10.0.0.0/24') from None
 
     def contains(value: Any) -> bool:
         try:

@@ -51,14 +51,14 @@ def bad(problem: str) -> SqsError:
 
 def _flag(name: str, value: str) -> bool:
     if value.lower() not in ("true", "false"):
-        raise bad(f"{name}: is true or false, not {shown(value)}")
+        raise bad(f"{name}: must be true or false, not {shown(value)}")
     return value.lower() == "true"
 
 
 def _require_empty(name: str, value: str) -> None:
     """Reject an unsupported attribute unless it is empty or 0, as tools set those that they do not use."""
     if value not in ("", "0"):
-        raise bad(f"Attributes: {shown(name)} is not offered")
+        raise bad(f"Attributes: {shown(name)} is not supported")
 
 
 # -- topics ------------------------------------------------------------------------------------------------------------
@@ -105,16 +105,18 @@ class TopicLabel(_Stored):
         for name, value in attributes.items():
             if name == "DisplayName":
                 if len(value) > DISPLAY_NAME_MAX:
-                    raise bad(f"DisplayName: has at most {DISPLAY_NAME_MAX} characters")
+                    raise bad(f"DisplayName: must have at most {DISPLAY_NAME_MAX} characters")
                 changes["display_name"] = value
             elif name == "FifoTopic":
                 if _flag(name, value) != self.is_fifo:
-                    raise bad(f"FifoTopic: is true for topics whose names end with {FIFO_SUFFIX}, and cannot change")
+                    raise bad(
+                        f"FifoTopic: must be true if and only if the name ends with {FIFO_SUFFIX}, and cannot change"
+                    )
             elif name == "ContentBasedDeduplication":
                 changes["deduplicates_by_content"] = _flag(name, value)
             elif name == "FifoThroughputScope":
                 if value not in ("Topic", "MessageGroup"):
-                    raise bad("FifoThroughputScope: is Topic or MessageGroup")
+                    raise bad("FifoThroughputScope: must be Topic or MessageGroup")
                 changes["deduplicates_in_group"] = value != "Topic"
             elif name == "MaximumMessageSize":
                 changes["message_bytes"] = _message_bytes(value)
@@ -127,15 +129,15 @@ class TopicLabel(_Stored):
                 _require_empty(name, value)
         label = self.model_copy(update=changes)
         if not label.is_fifo and (label.deduplicates_by_content or label.deduplicates_in_group):
-            raise bad("Attributes: only FIFO topics deduplicate")
+            raise bad("Attributes: deduplication attributes are valid only for FIFO topics")
         return label
 
     def with_tags(self, tags: Mapping[str, str]) -> TopicLabel:
         """Return a copy with exactly these tags. Raise SqsError if they exceed the limits."""
         if len(tags) > TAGS_MAX:
-            raise SqsError("TagLimitExceeded", f"A topic has at most {TAGS_MAX} tags.")
+            raise SqsError("TagLimitExceeded", f"A topic can have at most {TAGS_MAX} tags.")
         if any(not 1 <= len(key) <= TAG_KEY_MAX or len(value) > TAG_VALUE_MAX for key, value in tags.items()):
-            raise bad(f"Tags: a key has 1 to {TAG_KEY_MAX} characters, and a value at most {TAG_VALUE_MAX}")
+            raise bad(f"Tags: a key must have 1 to {TAG_KEY_MAX} characters, and a value at most {TAG_VALUE_MAX}")
         return self.model_copy(update={"tags": dict(tags)})
 
 
@@ -183,7 +185,7 @@ def topic_label(label: str) -> TopicLabel:
 def check_name(name: str) -> None:
     """Raise SqsError unless `name` is a valid topic name."""
     if not _NAME.fullmatch(name):
-        raise bad(f"Name: has 1 to 249 letters, digits, '_' and '-', and that of a FIFO topic ends with {FIFO_SUFFIX}")
+        raise bad(f"Name: must have 1 to 249 letters, digits, '_' or '-', and end with {FIFO_SUFFIX} for a FIFO topic")
 
 
 def is_topic(exchange: ExchangeRecord) -> bool:
@@ -218,7 +220,7 @@ class SubscriptionLabel(_Stored):
                 policy = value
             elif name == "FilterPolicyScope":
                 if (scope := value) not in (ATTRIBUTES, BODY):
-                    raise bad(f"FilterPolicyScope: is {ATTRIBUTES} or {BODY}")
+                    raise bad(f"FilterPolicyScope: must be {ATTRIBUTES} or {BODY}")
             else:
                 _require_empty(name, value)
         try:
@@ -244,7 +246,7 @@ def subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
         return found, compiled(found.policy, may_nest=found.scope == BODY)
     except ValueError:
         raise SqsError(
-            "InvalidState", "The label of a subscription's binding cannot be read: unsubscribe it."
+            "InvalidState", "The stored attributes of a subscription cannot be parsed. Unsubscribe it."
         ) from None
 
 
@@ -270,5 +272,5 @@ def names_in(arn: str, parameter: str, count: int = 1) -> list[str]:
     """
     parts = arn.split(":", 7)
     if len(parts) != 5 + count or (parts[0], parts[2]) != ("arn", "sns") or not all(parts[5:]):
-        raise bad(f"{parameter}: {shown(arn)} is no ARN of a {'topic' if count == 1 else 'subscription'}")
+        raise bad(f"{parameter}: {shown(arn)} is not the ARN of a {'topic' if count == 1 else 'subscription'}")
     return parts[5:]

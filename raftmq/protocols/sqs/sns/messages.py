@@ -82,18 +82,18 @@ def message_of(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -
     if not given:
         raise bad("Empty message")
     if len(subject) > SUBJECT_MAX or any(character < " " for character in subject):
-        raise bad(f"Subject: has at most {SUBJECT_MAX} characters, in one line")
+        raise bad(f"Subject: must be a single line of at most {SUBJECT_MAX} characters")
     attributes = records.attributes_of(params, ATTRIBUTES_MAX)
     if (size := len(given.encode()) + records.size_of(attributes)) > topic.bytes_max:
         raise bad("Message too long")
     group, deduplication_id = (_token(params, name) for name in ("MessageGroupId", "MessageDeduplicationId"))
     if not topic.is_fifo and deduplication_id:
-        raise bad("MessageDeduplicationId: is for FIFO topics only")
+        raise bad("MessageDeduplicationId: is valid only for FIFO topics")
     if topic.is_fifo and not group:
         raise bad("The MessageGroupId parameter is required for FIFO topics")
     if topic.is_fifo and not deduplication_id:
         if not topic.deduplicates_by_content:
-            raise bad("MessageDeduplicationId: is required where a FIFO topic has no ContentBasedDeduplication")
+            raise bad("MessageDeduplicationId: is required unless the FIFO topic has ContentBasedDeduplication enabled")
         deduplication_id = sha256(given.encode()).hexdigest()
     text = _for_queues(given, fields.text(params, "MessageStructure"))
     return Message(
@@ -103,7 +103,7 @@ def message_of(params: Json, topic: TopicLabel, message_id: str, time_ns: int) -
 
 def _token(params: Json, name: str) -> str:
     if not _TOKEN.fullmatch(value := fields.text(params, name)):
-        raise bad(f"{name}: has 1 to 128 letters, digits and punctuation marks")
+        raise bad(f"{name}: must have 1 to 128 letters, digits or punctuation marks")
     return value
 
 
@@ -112,8 +112,8 @@ def _for_queues(given: str, structure: str) -> str:
     if not structure:
         return given
     if structure != "json":
-        raise bad("MessageStructure: is json, or absent")
+        raise bad("MessageStructure: must be 'json' or omitted")
     by_protocol = fields.json_object(given) or {}
     if not isinstance(by_protocol.get("default"), str):
-        raise bad("MessageStructure: the message must be a JSON object with a text under the key 'default'")
+        raise bad("MessageStructure: the message must be a JSON object with a string under the key 'default'")
     return fields.required(by_protocol, "sqs" if isinstance(by_protocol.get("sqs"), str) else "default")

@@ -40,7 +40,9 @@ _NAMES = {
 
 
 def not_offered(action: str) -> SqsError:
-    return SqsError("InvalidAction", f"{shown(action)} is not offered: SNS has topics here, and queues that subscribe.")
+    return SqsError(
+        "InvalidAction", f"{shown(action)} is not supported. raftmq's SNS has only topics and SQS subscriptions."
+    )
 
 
 def to_sns_error(error: SqsError | RaftmqError, action: str) -> SqsError:

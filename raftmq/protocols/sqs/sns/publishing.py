@@ -63,7 +63,7 @@ class Delivery:
 
 async def publish(session: Session, params: Json) -> Json:
     if fields.text(params, "PhoneNumber"):
-        raise bad("PhoneNumber: SMS is not offered")
+        raise bad("PhoneNumber: SMS is not supported")
     topic = await _topic(session, name_at(params, "TargetArn" if "TargetArn" in params else "TopicArn"))
     message = _message(session, topic, params)
     await _send(session, topic, [message])
@@ -83,7 +83,7 @@ async def publish_batch(session: Session, params: Json) -> Json:
                 raise  # those behind it would overtake it
             outcomes.append(SqsError("InvalidParameter", sqs_error.text))
     if sum(message.size for message in messages) > (bytes_max := topic_label(topic.label).bytes_max):
-        raise SqsError("BatchRequestTooLong", f"The messages of a batch have at most {bytes_max} bytes together.")
+        raise SqsError("BatchRequestTooLong", f"The messages of a batch must not exceed {bytes_max} bytes in total.")
     await _send(session, topic, messages)
     return fields.results(entries, outcomes)
 
@@ -117,7 +117,7 @@ async def _send(session: Session, topic: ExchangeRecord, messages: Sequence[Mess
     is_light = sum(message.size * len(its) for message, its in ways) <= FILTERED_AT_ONCE
     chosen = deliveries(ways) if is_light else await asyncio.to_thread(deliveries, ways)
     if len(chosen) > TOPICS_MAX:
-        raise PreconditionFailed(f"it would go to {len(chosen)} queues, at most {TOPICS_MAX}")
+        raise PreconditionFailed(f"the message would go to {len(chosen)} queues, but the limit is {TOPICS_MAX}")
     slots = asyncio.Semaphore(BYTES_AT_ONCE // max(1, size))
     limited = {name for name in chosen if _can_be_full(image, name)}
     deduplicates = bool(transient) or (bool(limited) and len(chosen) > 1)
@@ -203,7 +203,7 @@ async def _deliver(
     except RaftmqError as error:
         sqs_error = to_sqs_error(error)
         return SqsError(
-            sqs_error.name, f"{error.reason}: a subscribed queue has not taken the message.", sqs_error.status
+            sqs_error.name, f"{error.reason}: a subscribed queue did not accept the message.", sqs_error.status
         )
     return None
 

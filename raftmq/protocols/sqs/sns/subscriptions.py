@@ -70,7 +70,7 @@ async def subscribe(session: Session, params: Json) -> Json:
     """
     name, given = name_at(params), fields.text_mapping(params, "Attributes")
     if (protocol := fields.required(params, "Protocol")) != "sqs":
-        raise bad(f"Protocol: {shown(protocol)} is not offered, only sqs")
+        raise bad(f"Protocol: {shown(protocol)} is not supported; use sqs")
     topic = await topic_named(session, name)
     if not (queue := name_in_arn(fields.text(params, "Endpoint"))):
         raise bad("SQS endpoint ARN")
@@ -79,7 +79,7 @@ async def subscribe(session: Session, params: Json) -> Json:
         await _bind(session, topic, own := Binding(topic=queue, label=SubscriptionLabel().changed(given).label))
         topic = await topic_named(session, name)
     if (present := _counting(topic, queue)) is None:
-        raise NotReady("the subscription has ended at once, or this node has yet to learn of it")
+        raise NotReady("the new subscription was already removed, or has not yet reached this node")
     result = {"SubscriptionArn": _describe(session, name, queue)["SubscriptionArn"]}
     if own is not None and own != present:  # another request came first
         await _unbind(session, name, [own])
@@ -132,7 +132,7 @@ async def set_subscription_attributes(session: Session, params: Json) -> Json:
     while True:
         name, (binding, *others) = await _bindings(session, params)
         if binding == refused:
-            raise NotReady("this node has yet to learn how the subscription was changed")
+            raise NotReady("this node has not yet received the subscription's latest change from the controller")
         label = subscription_label(binding.label)[0].changed(given).label
         request = exchanges_pb2.BindRequest(
             exchange=name,

@@ -34,7 +34,7 @@ async def topic_named(session: Session, name: str, *, fresh: bool = True) -> Exc
         await session.catch_up()
     found = cluster.image.exchanges.get(name)
     if not cluster.was_current() or (found is None and not cluster.is_current()):
-        raise NotReady("this node has yet to learn from the controller which topics there are")
+        raise NotReady("this node has not yet received the current list of topics from the controller")
     if found is None or not is_topic(found):
         raise UnknownExchange("there is no such topic")
     return found
@@ -49,7 +49,7 @@ async def all_topics(session: Session) -> list[ExchangeRecord]:
     session.authorize(rpc.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())
     await session.catch_up()
     if not session.context.cluster.was_current():
-        raise NotReady("this node has yet to learn from the controller which topics there are")
+        raise NotReady("this node has not yet received the current list of topics from the controller")
     sees, exchanges = session.calls.sees(session.caller), session.context.cluster.image.exchanges
     return [one for one in exchanges.values() if is_topic(one) and sees(Resource.EXCHANGE, one.name)]
 
@@ -73,7 +73,7 @@ async def create_topic(session: Session, params: Json) -> Json:
     """
     name, given = fields.text(params, "Name"), fields.text_mapping(params, "Attributes")
     if fields.text(params, "DataProtectionPolicy"):
-        raise bad("DataProtectionPolicy is not offered")
+        raise bad("DataProtectionPolicy is not supported")
     tags = fields.text_mapping(params, "Tags")
     wanted = TopicLabel(is_fifo=name.endswith(FIFO_SUFFIX)).changed({"FifoTopic": "false"} | given).with_tags(tags)
     await session.catch_up()
@@ -87,9 +87,9 @@ async def create_topic(session: Session, params: Json) -> Json:
             await session.call(rpc.DECLARE_EXCHANGE, request, retry=True)
         await session.catch_up()
     if (exchange := session.context.cluster.image.exchanges.get(name)) is None:
-        raise NotReady("this node has yet to learn of a topic of this name")
+        raise NotReady("this node has not yet received the topic's metadata from the controller")
     if not is_topic(exchange):
-        raise bad(f"Name: there is an exchange of kind {exchange.kind.name.lower()} of this name")
+        raise bad(f"Name: is already used by an exchange of type {exchange.kind.name.lower()}")
     present = topic_label(exchange.label)
     if present.changed(given) != present or not tags.items() <= present.tags.items():
         raise bad("Attributes: Topic already exists with different attributes or tags")
@@ -142,7 +142,9 @@ async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], T
     topic = await topic_named(session, name)
     while True:
         if topic.label and not topic.label.startswith(SNS):
-            raise bad("the exchange of this name has the label of another program, and no room for attributes")
+            raise bad(
+                "SNS attributes cannot be stored, because another program uses the label of this topic's exchange"
+            )
         request.replaced_label, request.label = topic.label, _stored(session, change(topic_label(topic.label)))
         try:
             await session.call(rpc.DECLARE_EXCHANGE, request, retry=True)
@@ -150,7 +152,7 @@ async def _relabel(session: Session, name: str, change: Callable[[TopicLabel], T
             if error.field != "replaced_label":
                 raise
             if (topic := await topic_named(session, name)).label == request.replaced_label:
-                raise NotReady("this node has yet to learn how the topic was changed") from None
+                raise NotReady("this node has not yet received the topic's latest change from the controller") from None
         else:
             await session.catch_up()
             return {}
