@@ -1,4 +1,4 @@
-"""The activity of a front end's connection, as ``raftmq.v1.Connections`` reports it."""
+"""Reports the activity of a Kafka, AMQP or SQS connection to the ``raftmq.v1.Connections`` service."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftmq.node.net.tls_sniffing import origin, port_of
 
 
 class TransportActivity(ClientActivity):
-    """The activity of the client at the other end of `transport`.
+    """The activity record of a client that is connected through the asyncio transport `transport`.
 
     `identity` returns its user and name, if the connection keeps them itself.
     """

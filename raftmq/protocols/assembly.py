@@ -1,4 +1,4 @@
-"""Builds the front ends that a node's configuration asks for, without any socket.
+"""Builds the Kafka, AMQP and SQS front ends that a node's configuration enables, without opening any socket.
 
 ``server.main`` serves them on TCP ports, and the simulator on simulated connections. A protocol's code is imported only
 by the nodes that need it.
@@ -61,7 +61,7 @@ class FrontEnds:
 
     @property
     def by_port(self) -> dict[int, FrontEnd]:
-        """The front ends behind the node's own ports, without those of named listeners."""
+        """The front ends that are served on the node's default ports, excluding the ports of named listeners."""
         ports = self._config.entry.own_ports
         return {ports[key]: front_end for key, front_end in self.by_key.items() if key in ports}
 

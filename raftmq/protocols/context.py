@@ -141,7 +141,8 @@ class ClientContext:
 
     @property
     def is_closing(self) -> bool:
-        """Whether the node is waiting for this client's calls in order to stop. They are not retried then."""
+        """Whether the node is shutting down and waits for this client's calls to finish. Failed calls are then not
+        retried."""
         return False
 
     async def call(

@@ -23,7 +23,8 @@ from raftmq.node.broker.rpc import Rpc
 
 
 class Grant:
-    """The methods that a front end may call as the node for one purpose."""
+    """The broker methods that a front end may call with the node's permissions, instead of the client's, for one
+    purpose."""
 
     def __init__(self, *methods: Rpc[Any, Any]) -> None:
         self.methods = frozenset(method.name for method in methods)

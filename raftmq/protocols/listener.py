@@ -36,7 +36,7 @@ UNAUTHENTICATED_BYTES = 8 * 1024
 
 @frozen
 class Peer:
-    """The client at the other end of a connection, as far as the transport identifies it."""
+    """The client at the other end of a connection, as identified by its address and TLS certificate."""
 
     host: str
     caller: Caller
@@ -60,7 +60,7 @@ def peer_of(transport: asyncio.BaseTransport) -> Peer:
 
 
 class Abortable(Protocol):
-    """A connection, as the registry needs it."""
+    """A connection that the connection registry can close at once."""
 
     def abort(self) -> None:
         """Close the connection at once, without waiting for the client."""
@@ -141,7 +141,8 @@ class FrontEnd(ABC):
         """Start the background work that the listener needs. This is called before the port opens."""
 
     async def load(self) -> None:  # noqa: B027  optional
-        """Import and build what only clients need. This is called when the first one connects, before ``accept``."""
+        """Lazily import and build the parts that serve clients. This is called when the first one connects, before
+        ``accept``."""
 
     @abstractmethod
     def accept(self) -> asyncio.BaseProtocol:
@@ -153,7 +154,7 @@ class FrontEnd(ABC):
 
 
 class Listener:
-    """Serves a front end on TCP ports. While the cluster accepts both TLS and plain text, so do they."""
+    """Serves a front end on TCP ports. The ports accept both TLS and plain text while the cluster is configured to."""
 
     def __init__(
         self, front_end: FrontEnd, security: ListenerSecurity, plain_text: PlainTextClients | None = None
@@ -210,7 +211,7 @@ class Listener:
 
 @frozen
 class _Site:
-    """A front end behind the port of one listener."""
+    """Pairs a front end with the listener on whose port it is served."""
 
     front_end: FrontEnd
     profile: ListenerProfile

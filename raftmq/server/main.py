@@ -92,7 +92,7 @@ CLIENT_GRACE_S = 2.0
 
 
 class Node:
-    """One running node. It receives the peer listener's traffic, because that listener is up before the `NodeCore`.
+    """One running broker node. It also receives peer traffic, because the peer listener starts before the `NodeCore`.
 
     ``failed`` is set when the disk fails, or when the pump or a background task breaks an invariant. The process must
     then end at once.
@@ -449,9 +449,9 @@ async def _main(config: NodeConfig, sink: LogSink) -> int:
 
 
 def _spare_the_collector() -> None:
-    """Give the garbage collector less to do. Objects that exist by now stay, and need not be checked again. Handling
-    records creates no reference cycles, so other objects can be checked more seldom than by Python's default: with many
-    partitions a collection takes tens of milliseconds."""
+    """Tune Python's garbage collector to run less often, because with many partitions a collection takes tens of
+    milliseconds. Objects that exist by now are permanent and need not be checked again, and handling records creates no
+    reference cycles."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
@@ -466,8 +466,7 @@ def _end_failed(error: BaseException, sink: LogSink) -> None:
 
 
 def _fail_stop(error: BaseException, sink: LogSink) -> None:
-    """End the process at once: after a failed write or a broken invariant, nothing that it knows of its disk is
-    certain."""
+    """End the process at once, because after a failed write or a broken invariant its memory may not match its disk."""
     try:
         if isinstance(error, StorageExhausted):
             _log.critical("storage has run out: this node stops", error=str(error))
@@ -482,13 +481,13 @@ def _fail_stop(error: BaseException, sink: LogSink) -> None:
 
 
 def _after(failure: BaseException) -> int:
-    """Return the exit status after a failure. A shortage may be over in a moment; damage is not."""
+    """Return the exit status for a failure, which distinguishes a temporary resource shortage from damage."""
     return EXIT_NOT_YET if isinstance(failure, StorageExhausted) else EXIT_STORAGE_FAILED
 
 
 def _may_pass(error: Exception) -> bool:
-    """Return whether the cause may soon be over, as when a host starts: its name or address does not exist yet, the
-    previous process still has its ports, or the other nodes are about to be restarted with TLS."""
+    """Return whether a startup error may be temporary: the host's name or address does not exist yet, the previous
+    process still holds the ports, or the other nodes are about to be restarted with TLS."""
     passing = (errno.EADDRNOTAVAIL, errno.EADDRINUSE)
     if isinstance(error, CutOff | socket.gaierror) or is_shortage(error):
         return True

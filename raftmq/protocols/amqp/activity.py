@@ -29,7 +29,7 @@ class AmqpActivity(TransportActivity):
         self._channels = channels
 
     def introduce(self, properties: Table) -> None:
-        """Take the client's name from the properties that it has sent in the handshake."""
+        """Set the client's display name from the client properties that it sent in the handshake."""
         names = (properties.get("connection_name"), properties.get("product"))
         self.client_name = next((name for name in names if name and isinstance(name, str)), "")
 

@@ -1,4 +1,4 @@
-"""Base classes of connections and channels: the part of each that the objects it owns may use.
+"""Base classes of AMQP connections and channels, with the methods that their channels, publishers and consumers use.
 
 Connection ──owns──> Channel ──owns──> Publishing, Consuming
 BaseConnection <──── BaseChannel <──── both
@@ -23,7 +23,7 @@ from raftmq.protocols.listener import UNAUTHENTICATED_BYTES
 
 
 class BaseConnection(FlowControl, ABC):
-    """A connection, as its channels see it."""
+    """The interface of an AMQP connection that its channels use."""
 
     session: Session
     activity: ClientActivity
@@ -38,7 +38,7 @@ class BaseConnection(FlowControl, ABC):
 
     @abstractmethod
     def can(self, capability: str) -> bool:
-        """Return whether the client has announced this capability."""
+        """Return whether the client announced this AMQP capability in the handshake."""
 
     @abstractmethod
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -54,7 +54,7 @@ class BaseConnection(FlowControl, ABC):
 
     @abstractmethod
     def has(self, channel: BaseChannel) -> bool:
-        """Return whether `channel` still holds its channel number."""
+        """Return whether `channel` is still registered under its channel number."""
 
     @abstractmethod
     def remove(self, channel: BaseChannel) -> None:
@@ -62,7 +62,7 @@ class BaseConnection(FlowControl, ABC):
 
     @abstractmethod
     def own(self, queue: MemoryQueue) -> None:
-        """Delete an exclusive queue when this connection closes."""
+        """Register an exclusive queue, so that it is deleted when this connection closes."""
 
     @abstractmethod
     def log_error(self, error: AmqpError) -> None:

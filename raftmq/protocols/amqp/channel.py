@@ -158,7 +158,7 @@ class Channel(BaseChannel):
         pass
 
     def _channel_close_ok(self, _asked: object) -> None:
-        """Ignore it. It arrives if both sides closed the previous channel with this number at the same time."""
+        """Ignore ``channel.close-ok``, which arrives if both sides closed this channel number at the same time."""
 
     async def _channel_close(self, _asked: object) -> None:
         await self.close()
@@ -192,7 +192,7 @@ class Channel(BaseChannel):
         self.send("tx.select_ok")
 
     async def _tx_commit(self, _asked: object) -> None:
-        """Apply the acknowledgements only after the publishes are durable, so that a failure in between loses no
+        """Commit the transaction. Acknowledgements are applied after the publishes are durable, so a failure loses no
         work."""
         self._require_transaction()
         await self.publisher.commit()
@@ -224,7 +224,7 @@ class Channel(BaseChannel):
         return self.subscriber.cancel(request)
 
     def _basic_cancel_ok(self, _asked: object) -> None:
-        """Ignore it. Some clients reply to the notification that their queue was deleted."""
+        """Ignore ``basic.cancel-ok``, which some clients send after they are notified that their queue was deleted."""
 
     def _basic_get(self, request: requests.BasicGet) -> Waiting:
         request.name = self._queue_name(request.name)

@@ -317,7 +317,8 @@ class Connection(BaseConnection):
             )
 
     def reauthorize(self) -> None:
-        """Close what is no longer allowed after users or ACLs have changed."""
+        """Recheck the client's access after users or ACLs have changed, and close the connection or channels that lost
+        it."""
         if self._is_open and self.session.has_ended:
             self.close_with(AmqpError(Code.CONNECTION_FORCED, "the user was deleted, or its password was changed"))
         for channel in list(self.channels.values()):

@@ -12,7 +12,7 @@ CHECK_PAUSE_S = 1.0
 
 
 class AcknowledgementTimer:
-    """One timer for all unacknowledged messages of a channel. Acknowledgements never touch it.
+    """Enforces the consumer timeout of a channel with a single timer, which acknowledgements do not need to reset.
 
     `deliveries` returns the delivery time and the timeout of each such message, and `expired` closes the channel.
     """
@@ -26,7 +26,7 @@ class AcknowledgementTimer:
         self._due_s = 0.0
 
     def check_at(self, due_s: float) -> None:
-        """Check the channel at this time of the event loop, unless an earlier check is scheduled."""
+        """Schedule a consumer timeout check at this event loop time, unless an earlier check is scheduled."""
         if self._timer is None or due_s < self._due_s:
             self.cancel()
             self._timer, self._due_s = asyncio.get_running_loop().call_at(due_s, self._check), due_s

@@ -80,7 +80,8 @@ class Consumer:
 
 
 class ChannelSubscriber:
-    """Delivers messages on one channel and settles them. Client requests can raise AmqpError or RaftmqError."""
+    """Delivers messages on one channel, and handles their acknowledgements and rejections. Client requests can raise
+    AmqpError or RaftmqError."""
 
     def __init__(self, channel: BaseChannel) -> None:
         self._channel = channel
@@ -284,7 +285,7 @@ class ChannelSubscriber:
         self._acknowledged.append(found)
 
     def pass_on(self) -> None:
-        """Apply the collected acknowledgements. Call this before handling any other kind of frame."""
+        """Send the buffered acknowledgements to their queues. Call this before handling any other kind of frame."""
         if self._acknowledged:
             acknowledged, self._acknowledged = self._acknowledged, []
             self._settle(Settlement.ACK, acknowledged)
@@ -320,7 +321,8 @@ class ChannelSubscriber:
             self._touched_max = 2 * len(self.touched) + PRUNE_FROM
 
     def _too_late(self) -> None:
-        """Close the connection, so that no later reply implies that all acknowledgements took effect.
+        """Close the connection after an acknowledgement missed its lease, so that no later reply implies that it took
+        effect.
 
         Clients reconnect automatically.
         """
@@ -341,21 +343,22 @@ class ChannelSubscriber:
         self._to_feed[consumer.queue] = None
 
     def _feed(self) -> None:
-        """Let the queues deliver. The first queue rotates, because it may use up all of the channel's credit."""
+        """Let each queue deliver to this channel. The queues take turns going first, because one may use all of its
+        credit."""
         queues, self._to_feed = list(self._to_feed), {}
         self._turn = (self._turn + 1) % len(queues)
         for queue in queues[self._turn :] + queues[: self._turn]:
             queue.feed()
 
     async def wait_for_dead_letters(self, wanted: Queue) -> None:
-        """Wait for the dead letters of rejected messages, so that the client finds them if `wanted` is their
-        destination."""
+        """Wait until rejected messages are dead-lettered, so that the client finds them if they go to the queue
+        `wanted`."""
         for queue in [queue for queue in self._dead_lettering if queue is not wanted]:
             del self._dead_lettering[queue]
             await queue.wait_for_dead_letters()
 
     async def flush(self) -> None:
-        """Wait until all settlements are durable."""
+        """Wait until all acknowledgements and rejections on this channel are durable."""
         touched, self.touched = self.touched, {}
         for queue in touched:
             await queue.flush()

@@ -68,7 +68,8 @@ class AmqpContext:
         self.log_limiter = LogLimiter()
 
     def elevated(self, grant: Grant) -> ClientContext:
-        """Return a context for calls that belong to no single client."""
+        """Return a context that calls the broker with the node's permissions, for work that belongs to no single
+        client."""
         return ClientContext(self.calls, self.call_counts, leaders=self.leaders).elevated(grant)
 
     # -- tasks -------------------------------------------------------------------------------------------------------
@@ -95,7 +96,7 @@ class AmqpContext:
     # -- memory ------------------------------------------------------------------------------------------------------
 
     def add_in_flight(self, size: int) -> None:
-        """Add `size` bytes to those in flight. A negative size releases them."""
+        """Add `size` to the count of message bytes in flight on this node. A negative size releases bytes."""
         self.bytes_in_flight += size
         if size > 0:
             self.calls.budget.take(size)

@@ -84,7 +84,8 @@ def _deaths(envelope: Envelope) -> list[dict[str, Any]]:
 
 
 def closes_cycle(dead_letter: Envelope, queue: str) -> bool:
-    """Return whether a dead letter has left `queue` before, and no client has rejected it since."""
+    """Detect a dead-letter cycle: return whether the message has left `queue` before, and no client has rejected it
+    since."""
     for death in _deaths(dead_letter):
         if death.get("reason") == REJECTED:
             return False

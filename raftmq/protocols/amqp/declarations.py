@@ -51,7 +51,7 @@ _FOREIGN = re.compile(r"[^a-zA-Z0-9._-]|^\.(?=\.?$)")
 
 @lru_cache(4_096)
 def own_name(name: str) -> str:
-    """Return the topic or exchange name for an AMQP name, which may contain any character.
+    """Escape an AMQP name, which may contain any character, into a valid raftmq topic or exchange name.
 
     For example, ``w1@host`` becomes ``w1_x40_host``. Valid raftmq names are unchanged, so both spellings mean the same
     resource.
@@ -186,7 +186,7 @@ WITHOUT_EFFECT = frozenset({
 
 
 def _checked(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
-    """Validate and return the arguments that have a rule. Like RabbitMQ, ignore all others."""
+    """Validate and return the ``x-`` arguments that have a validation rule. Like RabbitMQ, ignore all others."""
     for name, value in arguments.items():
         if name in rules and not rules[name](value):
             raise precondition_failed(f"invalid arg '{name}' for {of}: {value!r} is not supported")
@@ -299,7 +299,7 @@ def group_settings(declared: Declaration) -> QueueSettings:
 
 
 def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "", exchange: str = "") -> Binding:
-    """Build a binding, or raise AmqpError.
+    """Build a binding from the fields of an AMQP bind request. Raise AmqpError if its arguments are invalid.
 
     Fields that this kind of exchange ignores go into the label, so that two bindings that differ only in them remain
     separate and are removed separately.
@@ -329,7 +329,7 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
 
 
 def _is_plain_pattern(key: str) -> bool:
-    """Return whether a binding without a label may have this key.
+    """Return whether raftmq's own API accepts this binding key as a pattern, so that the binding needs no AMQP label.
 
     raftmq's own API takes a word such as ``C#`` for a mistake, whereas RabbitMQ matches it literally.
     """
@@ -346,7 +346,7 @@ def printable(name: str) -> str:
 
 
 def comparable(value: Any) -> bytes:
-    """Encode a header value for matching.
+    """Encode a header value in the form in which a headers exchange compares it with bindings.
 
     Strings are encoded as raftmq's other clients write them, and other values so that they equal no string. A void
     value is empty, which in a binding matches any value.

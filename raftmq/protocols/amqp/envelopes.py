@@ -53,7 +53,7 @@ def read_properties(written: bytes) -> Properties:
 
 @lru_cache(256)
 def small_table(table: bytes) -> Table:
-    """Parse a table, with a cache: messages with different ids often have the same headers."""
+    """Parse a small header table, with a cache, because different messages often have the same headers."""
     return fields.table_of(table)
 
 
@@ -99,7 +99,7 @@ class Envelope:
 
     @classmethod
     def parse(cls, whole: bytes) -> Envelope:
-        """Parse the bytes of `whole`. Raise AmqpError if they are malformed."""
+        """Parse an envelope that was serialized by `whole`. Raise AmqpError if the bytes are malformed."""
         _, at = fields.read_short(whole, fields.read_short(whole, 0)[1])
         return cls(whole[:at], whole[at:])
 
@@ -133,7 +133,7 @@ class Envelope:
     def changed(
         self, route: bytes | None = None, headers: Mapping[str, Any] | None = None, **properties: bytes | None
     ) -> Envelope:
-        """Return a copy with these changes, and all other bytes preserved.
+        """Return a copy of the envelope with the given fields replaced, and all other bytes preserved.
 
         A value of None removes a header or property.
         """

@@ -8,7 +8,7 @@ from raftmq.errors import NotFound, PermissionDenied, RaftmqError, Unauthenticat
 
 
 class Code(IntEnum):
-    """The reply codes. An error's text begins with the code's name, which programs search for."""
+    """The AMQP reply codes. An error's text begins with the code's name, because client programs search for it."""
 
     NO_ROUTE = 312
     CONNECTION_FORCED = 320
@@ -57,7 +57,7 @@ def not_found(kind: str, name: str) -> AmqpError:
 
 
 def to_amqp_error(error: RaftmqError) -> AmqpError:
-    """Translate a broker error.
+    """Translate a broker error to the AMQP error that the client receives.
 
     A transient error closes the connection, because clients then reconnect, perhaps to another node, whereas a closed
     channel stays closed.

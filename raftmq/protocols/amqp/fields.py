@@ -66,7 +66,7 @@ def table_of(table: bytes, depth: int = 0) -> Table:
 
 
 def value_of(written: bytes, depth: int = 0) -> Any:
-    """Decode one value of `Entries`. A string that is not UTF-8 is returned as bytes."""
+    """Decode one type-tagged AMQP field value. A string that is not UTF-8 is returned as bytes."""
     kind = written[0]
     if kind == _TEXT:
         try:
@@ -135,7 +135,7 @@ def table(values: Mapping[str, Any]) -> bytes:
 
 
 def write(value: Any) -> bytes:
-    """Encode one value of `Entries`."""
+    """Encode a Python value as a type-tagged AMQP field value."""
     match value:
         case str():
             return b"S" + long(value.encode(errors="surrogateescape"))

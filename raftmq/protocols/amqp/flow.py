@@ -46,10 +46,11 @@ class FlowControl(asyncio.Protocol):
         self._has_notified_blocked = False
 
     def flow_changed(self) -> None:
-        """React to a change of `_is_congested`."""
+        """Called when the connection becomes congested or stops being congested (`_is_congested`)."""
 
     def notify_blocked(self, reason: str | None) -> None:
-        """Report that reading has been paused for a while for `reason`, or with None that it has resumed."""
+        """Notify the client that the connection is blocked for `reason`, or that it is unblocked if `reason` is
+        None."""
 
     # -- in ----------------------------------------------------------------------------------------------------------
 
@@ -78,14 +79,15 @@ class FlowControl(asyncio.Protocol):
             self._regulate()
 
     def hold(self, size: int) -> None:
-        """Count `size` bytes of waiting frames, or release them if it is negative."""
+        """Add `size` to the bytes of frames that wait to be handled, and pause or resume reading. `size` may be
+        negative."""
         self._held += size
         if self._held > HELD_BYTES or not self.is_reading:
             self._regulate()
 
     @contextmanager
     def blocked(self, reason: str) -> Iterator[None]:
-        """Pause reading for the duration of the block."""
+        """Pause reading from the client for the duration of the ``with`` block."""
         self._blocks, self._block_reason = self._blocks + 1, reason
         self._regulate()
         try:

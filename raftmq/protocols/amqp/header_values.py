@@ -29,14 +29,16 @@ def default_type(value: bytes) -> str:
 
 
 def to_header(written: bytes) -> tuple[str, bytes] | None:
-    """Return the types and the header value for a valid encoded value, or None if they would not restore it."""
+    """Convert a valid encoded AMQP value to its type letters and a record header value, or return None if that is
+    lossy."""
     if written[0] in b"Sx":
         return chr(written[0]), written[5:]
     return _cached_to_header(written) if len(written) <= SMALL_BYTES else _to_header(written)
 
 
 def from_header(types: str, value: bytes) -> bytes:
-    """Encode a header value with its stored `types`. If it no longer has those types, it gets the default type."""
+    """Convert a record header value back to an AMQP value of the stored `types`, or of the default type if it does not
+    fit."""
     if types in ("S", "x"):
         return types.encode() + fields.long(value)
     if types:
@@ -83,7 +85,8 @@ def _as_json(written: bytes, types: list[str]) -> Any:
 
 
 def _parsed(types: str, text: bytes) -> bytes | None:
-    """Undo ``_as_text``, or return None if that fails. Any producer may have written both arguments."""
+    """Parse a header's text back into an AMQP value of `types`, or return None if that fails. Both arguments are
+    untrusted."""
     try:
         value = json.loads(text) if types[0] in "FAt" else text.decode()
         return _from_json(value, iter(types), 0)

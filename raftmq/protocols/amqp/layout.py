@@ -1,4 +1,5 @@
-"""The header "amqp:properties", which holds the parts of an AMQP message that have no record header. This does no IO.
+"""The record header "amqp:properties", which stores the parts of an AMQP message that no other record header holds.
+This does no IO.
 
 It is a JSON object, such as ``{"exchange":"shop","delivery_mode":2,"headers":{"retries":"I"}}``. It never repeats a
 value that another header has, so a program that changes or removes a header changes the message.
@@ -34,7 +35,7 @@ _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class TableLayout(NamedTuple):
-    """What is needed to restore a message's header table from record headers."""
+    """The value types and entry positions that are needed to rebuild an AMQP header table from record headers."""
 
     types: Mapping[str, str]
     """The types of each header that lacks the default type, or has the same name as a property's header."""
@@ -45,7 +46,7 @@ class TableLayout(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """The content of the header `LAYOUT`. `table` is None if the message has no header table."""
+    """The parsed record header "amqp:properties". `table` is None if the message has no header table."""
 
     exchange: bytes
     properties: Properties
@@ -53,7 +54,7 @@ class Layout(NamedTuple):
 
 
 def other_properties(properties: Properties) -> Properties:
-    """Return the properties that have no record header."""
+    """Return the AMQP properties that are not stored in a record header of their own."""
     return {name: value for name, value in properties.items() if name in _NUMBER_BYTES or name in _TEXTS}
 
 
@@ -71,7 +72,8 @@ def write_layout(layout: Layout) -> bytes:
 
 
 def read_layout(written: bytes) -> Layout | None:
-    """Parse the header `LAYOUT`, or return None if it is malformed. Callers must not modify the result."""
+    """Parse the record header "amqp:properties", or return None if it is malformed. Callers must not modify the
+    result."""
     return _cached_layout(written) if len(written) <= SMALL_BYTES else _layout(written)
 
 

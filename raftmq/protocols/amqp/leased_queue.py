@@ -42,7 +42,7 @@ GATHER_S = 0.01
 
 
 class ReceiveResult(NamedTuple):
-    """The result of one ``Source.receive``."""
+    """The result of one ``Source.receive`` call, which leases messages from a topic or a remote queue."""
 
     messages: list[Message]
     ready: int
@@ -64,19 +64,19 @@ class Source(Protocol):
         """Acknowledge `acks`, and lease messages. Repeating an `attempt` returns the same messages."""
 
     async def leave(self, worker: str) -> None:
-        """End the worker's pending ``receive``."""
+        """Cancel this worker's pending ``receive`` call on the source."""
 
     async def settle(self, settlement: Settlement, tokens: Sequence[bytes]) -> int:
         """Settle messages, and return how many of their leases had expired. This is safe to repeat."""
 
     async def extend(self, tokens: Sequence[bytes]) -> None:
-        """Extend the lease of all messages that were leased together with each token."""
+        """Extend the leases of messages. Each token stands for all messages that were leased in the same call."""
 
     async def flush(self) -> None:
-        """Wait until everything that was published through this node has arrived."""
+        """Wait until all messages that were published through this node have reached the queue."""
 
     async def has_dead_letters(self) -> bool:
-        """Return whether dead letters have yet to reach their queues."""
+        """Return whether this queue has dead letters that have not yet reached their destination queues."""
 
     async def count(self, *, is_use: bool) -> int: ...
 
@@ -215,7 +215,7 @@ class LeasedQueue(Queue):
             self.feed()
 
     def _pace(self, received: ReceiveResult) -> None:
-        """Decide how many messages to lease ahead: what fast consumers will take in half of `SURPLUS_S`.
+        """Set how many messages to prefetch: as many as fast consumers will take in half of `SURPLUS_S` seconds.
 
         Consumers then do not wait for the disks, and there are fewer calls. This needs a backlog deep enough that no
         other node runs short. It is off where a client could observe it: when a particular message must come next, or
@@ -230,7 +230,7 @@ class LeasedQueue(Queue):
     async def _along_with_acknowledgements(
         self, call: Callable[[int, list[bytes]], Awaitable[ReceiveResult]]
     ) -> ReceiveResult:
-        """Lease and acknowledge in one call and one log entry.
+        """Lease new messages and send pending acknowledgements in one broker call, which needs only one log entry.
 
         It does not wait for messages, which would delay the acks.
         """
@@ -282,7 +282,7 @@ class LeasedQueue(Queue):
             self._leaving = self._leaving or self._context.spawn(self._leave())
 
     async def _leave(self) -> None:
-        """End the pending receive, so that another worker can become the active one."""
+        """Cancel the pending receive call, so that another worker can become the queue's single active consumer."""
         try:
             if not self._is_waiting:
                 await self._settled.caught_up()  # the next worker starts with the requeued messages

@@ -30,7 +30,7 @@ def legacy_headers(envelope: Envelope) -> list[Header]:
 
 
 def _repeated(envelope: Envelope) -> list[Header]:
-    """Return the entries of the header table that are repeated as record headers."""
+    """Return the entries of the AMQP header table that the legacy format also stores as record headers."""
     found = []
     for name, value in envelope.headers.items():
         if isinstance(value, bool):
@@ -44,7 +44,7 @@ def _repeated(envelope: Envelope) -> list[Header]:
 
 
 def legacy_envelope(headers: Sequence[Header]) -> Envelope | None:
-    """Return the envelope in the first header, or None if there is no valid one."""
+    """Return the AMQP envelope that a legacy record stores in its first header, or None if there is no valid one."""
     if not headers or headers[0][0] != LEGACY_AMQP_ENVELOPE:
         return None
     try:

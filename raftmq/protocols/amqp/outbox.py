@@ -23,7 +23,7 @@ BATCH_BYTES = 1024 * 1024
 
 
 class Outbox(ABC, Generic[ItemT]):
-    """An ordered send buffer. Subclasses implement ``_send``."""
+    """Buffers published messages, and sends them in order and in batches. Subclasses implement ``_send``."""
 
     def __init__(self, context: AmqpContext) -> None:
         self._context = context
@@ -41,7 +41,7 @@ class Outbox(ABC, Generic[ItemT]):
             self._sending = self._context.spawn(self._run())
 
     async def flush(self) -> None:
-        """Wait until everything that is buffered now has arrived or was rejected."""
+        """Wait until all messages that are buffered now have reached their destination or were rejected."""
         await self._progress.caught_up()
 
     async def _run(self) -> None:

@@ -22,7 +22,7 @@ HOLD_S = 5.0
 
 
 class BurstPacer:
-    """Decides how many waiting messages one node appends to one queue next.
+    """Limits how many waiting messages a node appends to a length-limited queue at a time, so that a burst fits.
 
     `count_ready` returns the queue's length. `may_have_credit` returns False if no consumer can take a message now.
     """
@@ -50,7 +50,7 @@ class BurstPacer:
         return admitted
 
     async def _wait_for_room(self, capacity: int) -> int:
-        """Return the free room once there is some, or 0 if the consumers do not make any."""
+        """Wait until the queue has free capacity and return it, or return 0 if the consumers do not free any."""
         loop = asyncio.get_running_loop()
         until_s = min(loop.time() + ROOM_TIMEOUT_S, self._hold_until_s)
         while True:

@@ -1,4 +1,4 @@
-"""The permissions that AMQP methods need, each expressed as the broker call that needs the same."""
+"""The permissions that AMQP methods need. Each is expressed as a broker call that needs the same permission."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ class ChannelPublisher:
 
     @property
     def is_arriving(self) -> bool:
-        """Whether the next frame must be part of a message."""
+        """Whether a message is partly received, so that the next frame must be its content header or body."""
         return self._is_arriving
 
     def on_method(self, payload: bytes) -> None:
@@ -191,7 +191,8 @@ class ChannelPublisher:
                     await asyncio.sleep(PAUSE_S)
 
     def _routed(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
-        """Send a message on its route. As in RabbitMQ, a transaction keeps the route of the time of publishing."""
+        """Send a message to its queues. As in RabbitMQ, a transaction uses the route computed at publish time, not at
+        commit."""
         if route.is_internal:
             self._connection.reserve(-size)
             raise AmqpError(

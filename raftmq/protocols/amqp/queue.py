@@ -67,7 +67,7 @@ class Receipt:
 
 
 class Target(Protocol):
-    """A queue, as publishers see it."""
+    """The interface through which publishers put messages into a queue."""
 
     @property
     def declared(self) -> Declaration: ...
@@ -80,13 +80,14 @@ ELSEWHERE = object()
 
 
 class Queue(ABC):
-    """A queue, as the channels of this node see it. Its coroutines can raise RaftmqError."""
+    """The interface through which this node's channels use a queue. Its coroutines can raise RaftmqError."""
 
     keeps_content = True
     """Whether a delivered message must stay in memory. It need not if it can be read again from its source."""
 
     def __init__(self, key: str, declared: Declaration, changed: Callable[[Queue], None]) -> None:
-        """Create a queue. `key` is its ``own_name``, and `changed` is called when a consumer is added or removed."""
+        """Create a queue. `key` is its escaped raftmq name, and `changed` is called when a consumer is added or
+        removed."""
         self.key = key
         self.declared = declared
         self.owner: object | None = None
@@ -104,7 +105,7 @@ class Queue(ABC):
         return len(self.consumers)
 
     def add(self, consumer: QueueConsumer) -> None:
-        """Add a consumer, which gets messages from the next ``feed`` on."""
+        """Add a consumer. It starts to receive messages with the next call of ``feed``."""
         self.consumers.add(consumer)
         self._changed(self)
 

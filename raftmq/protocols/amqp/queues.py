@@ -61,7 +61,7 @@ def redacted(name: str) -> str:
 
 
 class Queues:
-    """The queues that this node knows, keyed by ``own_name``."""
+    """The registry of the durable and transient queues that this node knows, keyed by their escaped raftmq names."""
 
     route_dead_letter: DeadLetterHandler
     unbound: Callable[[Iterable[str]], Awaitable[None]]
@@ -109,7 +109,7 @@ class Queues:
         return Home(node, 0, Declaration(key, durable=False, exclusive=True))
 
     def known(self, key: str) -> Queue | None:
-        """Return the queue according to this node's current knowledge."""
+        """Look up a queue in this node's local state, without contacting other nodes."""
         source = self.target(key)
         if source is None or isinstance(source, MemoryQueue):
             return source
@@ -121,7 +121,7 @@ class Queues:
         return queue
 
     async def find(self, key: str, *, is_expected: bool = True) -> Queue | None:
-        """Return the queue as ``known`` does, but confirm that a remote transient queue exists.
+        """Look up a queue. Unlike ``known``, confirm with its node that a remote transient queue still exists.
 
         With `is_expected`, first catch up with the controller if the name is unknown, because a topic may just have
         been created.
@@ -156,7 +156,8 @@ class Queues:
         return self.consumers(key) > 0
 
     def _may_have_credit(self, key: str) -> bool:
-        """Return whether a consumer on this node has credit, or there is one on another node."""
+        """Return whether a consumer may be able to take a message: a local one has credit, or another node has a
+        consumer."""
         queue = self._leased.get(key)
         return (queue is not None and queue.consumers.credit(1) > 0) or self._directory.consumers(key) > 0
 
@@ -212,7 +213,7 @@ class Queues:
         return False
 
     async def bind(self, queue: MemoryQueue, text: str, *, is_bound: bool) -> None:
-        """Add or remove a binding, given as ``directory.binding_text``.
+        """Add or remove a binding of a transient queue. The binding is serialized by ``directory.binding_text``.
 
         Raise PreconditionFailed at the node's limit.
         """
@@ -234,7 +235,7 @@ class Queues:
             )
 
     async def delete(self, *queues: MemoryQueue) -> None:
-        """Delete queues, and wait until all nodes know."""
+        """Delete transient queues, and wait until the other nodes have been notified."""
         await self._announce_unbound([text for queue in queues for text in self._remove(queue)])
 
     def delete_now(self, queue: MemoryQueue) -> None:

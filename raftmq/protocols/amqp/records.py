@@ -161,7 +161,7 @@ def _serialized(headers: Iterable[Header]) -> bytes:
 
 @lru_cache(1_024)
 def _named(name: str) -> bytes:
-    """Serialize a header up to the length of its value."""
+    """Serialize the start of a record header: its name, and the protobuf tag that precedes the length of its value."""
     return types_pb2.Header(name=name).SerializeToString() + _HEADER_VALUE
 
 
@@ -182,7 +182,7 @@ def envelope_of(record: types_pb2.Record, queue: str, seals: Seals = NO_SEALS, a
 
 
 def published_envelope(headers: Sequence[Header]) -> Envelope | None:
-    """Return the envelope that these record headers claim, or None if they did not come from an AMQP message."""
+    """Rebuild the AMQP envelope from a record's headers, or return None if they did not come from an AMQP message."""
     return _restored(_content(headers), None, False, "")
 
 
@@ -255,7 +255,8 @@ def _assembled(
 
 
 def _table(layout: TableLayout, values: dict[str, bytes], other: list[Header], max_bytes: int) -> bytes:
-    """Encode a header table of at most `max_bytes`. It lists `other`, and what does not fit, in `OTHER_HEADERS`."""
+    """Encode an AMQP header table of at most `max_bytes`. The headers in `other`, and those that do not fit, are listed
+    under the entry `OTHER_HEADERS`."""
     entries: list[tuple[Header, bytes]] = []
     for header in values.items():
         name, value = header

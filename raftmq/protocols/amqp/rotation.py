@@ -21,29 +21,30 @@ SAMPLE = 32
 
 
 class QueueConsumer(Protocol):
-    """A consumer, as its queue sees it."""
+    """The interface through which a queue delivers messages to a consumer."""
 
     priority: int
     is_exclusive: bool
 
     @property
     def unsettled(self) -> int:
-        """The number of its unacknowledged messages."""
+        """The number of messages that the consumer has not acknowledged yet."""
 
     def credit(self) -> int:
-        """Return how many messages it can take now. When that rises above 0, it must be resumed in the rotation."""
+        """Return how many messages the consumer can take now. Call ``resume`` on the rotation when that exceeds 0."""
 
     def is_busy(self) -> bool:
-        """Return whether it has so many unacknowledged messages that it would not notice a short delay."""
+        """Return whether the consumer has so many unacknowledged messages that a short delay would not leave it
+        idle."""
 
     def deliver(self, messages: Sequence[Message]) -> None: ...
 
     def cancelled(self) -> None:
-        """Handle the deletion of its queue."""
+        """Notify the consumer that its queue was deleted."""
 
 
 class Demand(NamedTuple):
-    """How the consumers of one node compete with those of other nodes."""
+    """The number and priority of one node's waiting consumers, which decide that node's share of a queue's messages."""
 
     weight: int = 1
     """The number of consumers that wait for a message."""
@@ -74,7 +75,7 @@ class ConsumerRotation:
         self._suspend(consumer)
 
     def resume(self, consumer: QueueConsumer, *, is_next: bool = False) -> None:
-        """Return a consumer that may have gained credit to the rotation. One that was removed is ignored."""
+        """Put a consumer that may have gained credit back into the round-robin order. A removed consumer is ignored."""
         if consumer not in self._all:
             return
         if consumer.priority not in self._levels:
@@ -121,7 +122,8 @@ class ConsumerRotation:
         )
 
     def are_busy(self) -> bool:
-        """Return whether there are consumers, and those that are next in turn would not notice a short delay."""
+        """Return whether the queue has consumers, and the next ones have enough work that a short delay would not leave
+        them idle."""
         sample = self._candidates() if self._levels else self._all
         return bool(self._all) and all(consumer.is_busy() for consumer in islice(sample, SAMPLE))
 

@@ -69,12 +69,13 @@ class DeadLettersOverflow:
         own.done()
 
     def put_dead_letter(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
-        """Do not report a full queue, because each retry of the dead letter would be dead-lettered again."""
+        """Enqueue a dead letter without reporting a full queue, because each retry would be dead-lettered again."""
         self.put(envelope, body, receipt, delay_ms, nacks=False)
 
 
 class _Router(Router):
-    """Adds the bindings of transient queues, and alternate exchanges that were declared after the exchange naming them.
+    """An exchange router that also follows the bindings of transient queues, and alternate exchanges that were declared
+    after the exchange that names them.
 
     Only the label records the latter.
     """
@@ -105,7 +106,7 @@ class Routes:
         self._fresh_until_s = 0.0
 
     def router(self) -> Router:
-        """Return the router for the current exchanges. It names a transient queue as ``directory.place_of`` expects."""
+        """Return the router for the current exchanges. Its results name a transient queue as "NODE:QUEUE"."""
         exchanges = self._context.cluster.image.exchanges
         if exchanges is not self._router.exchanges:
             self._router = _Router(exchanges, self._router, self._directory)
@@ -142,7 +143,7 @@ class Routes:
         return route
 
     def renewed(self, route: Route) -> Route:
-        """Return an earlier route with the queues that have its names now, in case some were deleted or redeclared."""
+        """Refresh a route by looking up its queues by name again, in case some were deleted or redeclared."""
         return self._to(route.keys, may_delay=route.may_delay)
 
     def _route(self, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:

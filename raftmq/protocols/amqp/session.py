@@ -85,7 +85,7 @@ class Session(ClientContext):
     # -- authorization -----------------------------------------------------------------------------------------------
 
     def is_secret_name(self, queue: str) -> bool:
-        """Return whether knowing this name is enough to use the queue.
+        """Return whether any client that knows this queue's name may use the queue without an ACL.
 
         That holds for the unguessable names that the server generates for transient queues. It does not hold for
         durable queues, which are topics: every user who may describe topics can list their names.
@@ -93,7 +93,7 @@ class Session(ClientContext):
         return is_generated(queue) and queue not in self._context.cluster.image.topics
 
     def require(self, *required: Permission) -> None:
-        """Raise the RaftmqError with which the broker would deny one of these calls."""
+        """Check that the client has these permissions, and raise the broker's RaftmqError if one is denied."""
         for permission in required:
             if not self.is_secret_name(permission.queue):
                 self.authorize(permission.method, permission.request)

@@ -59,7 +59,7 @@ def declared_of(topic: TopicRecord) -> Declaration:
 
 
 class Topic(Outbox[_Item]):
-    """The `Target` and `Source` of one topic.
+    """Publishes to and leases messages from the topic that stores one durable queue.
 
     A recreated topic gets a new instance. `has_consumers` returns whether the queue has a consumer on any node, and
     `may_have_credit` whether one may be able to take a message now.
@@ -123,7 +123,8 @@ class Topic(Outbox[_Item]):
         self._add((record, priority, key_of(envelope)), len(record), receipt)
 
     def _exceeds_limit(self, body: bytes) -> bool:
-        """Return whether a body is too large even for the empty queue, which the partition would not check."""
+        """Return whether a single body exceeds the queue's byte limit. The partition does not check this for an empty
+        queue."""
         settings = self._settings()
         return settings is not None and 0 < settings.max_depth_bytes < len(body)
 
@@ -257,8 +258,8 @@ class Topic(Outbox[_Item]):
         return len((await self._call(rpc.RELEASE, request)).failures)
 
     def _keeps_dead_letters(self) -> bool:
-        """Return whether rejected messages are parked. A declared queue that parks only because of its delivery limit
-        drops them, as their consumer has asked."""
+        """Return whether messages that a consumer rejects are kept (parked) instead of dropped. A declared queue that
+        parks messages only because of its delivery limit drops the rejected ones."""
         settings = self._settings()
         if settings is None or settings.dead_letter_exchange:
             return True

@@ -104,7 +104,7 @@ class Topology:
         return found
 
     def _deleted_topic(self, key: str) -> TopicRecord | None:
-        """Return the topic that has outlived the deleted queue of this name, if there is one."""
+        """Return the topic that remained when the queue of this name was deleted, if there is one."""
         topic = self._cluster.image.topics.get(key)
         return topic if topic is not None and shared_queues.was_deleted(topic, GROUP) else None
 
@@ -157,7 +157,7 @@ class Topology:
                 await self._join(session, key)
 
     async def _join(self, session: Session, key: str) -> None:
-        """Create the queue group of a topic that has none for AMQP clients."""
+        """Create the queue group "amqp" on an existing topic, so that AMQP clients can consume it as a queue."""
         if self._topic_without_group(key) is None:
             return
         await self._cluster.catch_up(CATCH_UP_MS)
@@ -174,7 +174,7 @@ class Topology:
         await session.elevated(grants.AMQP_DECLARE_QUEUE).change(rpc.SET_GROUP, request)
 
     async def _declare_again(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
-        """Declare a deleted queue whose topic has remained.
+        """Redeclare a queue that was deleted while its topic was kept.
 
         The tombstone is removed last. Until then the queue does not exist for clients, so nothing is confirmed before
         each partition knows where the new group starts, and an interrupted declaration is simply repeated.
@@ -417,7 +417,7 @@ def _request(declared: Declaration) -> exchanges_pb2.DeclareExchangeRequest:
 
 
 def _declare_permissions(key: str, declared: Declaration) -> list[Permission]:
-    """Return the permissions for a new queue. As through gRPC, a topic that deletes itself needs `delete`."""
+    """Return the permissions needed to declare a queue. As with gRPC, an expiring durable one also needs `delete`."""
     required = [permissions.to_create(key, is_durable=declared.is_durable), *_dead_letter_permissions(declared)]
     if declared.is_durable and "x-expires" in declared.arguments:
         required.append(permissions.to_delete(key))

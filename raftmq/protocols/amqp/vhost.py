@@ -53,7 +53,7 @@ class VirtualHost:
         self._ready = asyncio.Event()
 
     async def run(self) -> None:
-        """Follow the cluster's metadata until cancelled."""
+        """Apply changes of the cluster's metadata to this node's queues, until cancelled."""
         cluster = self.context.cluster
         while not cluster.was_current():  # noqa: ASYNC110  there is no event for this
             await asyncio.sleep(PAUSE_S)
@@ -73,7 +73,8 @@ class VirtualHost:
         await self._ready.wait()
 
     def require_cluster_version(self, feature: str, needed: int, code: Code) -> None:
-        """Raise AmqpError while nodes can still be rolled back to a release that does not know `feature`."""
+        """Raise AmqpError if the cluster version is too low for `feature`, so that nodes could still be rolled back to
+        a release without it."""
         version = self.context.cluster.image.cluster_version
         if features.NEW_CLUSTER < version < needed:
             raise AmqpError(

@@ -59,7 +59,7 @@ class Appends:
         return await append.response
 
     def _begin(self, key: Key, session: Session) -> None:
-        """Start the waiting appends.
+        """Send the buffered batches to their partition leaders.
 
         Tasks start in creation order, and reach the partition before they first wait. Appends that arrive before that
         go into the next round.

@@ -92,7 +92,8 @@ class ClassicGroup:
     # -- requests ----------------------------------------------------------------------------------------------------
 
     def promise(self, member_id: str, now: float, session_s: float) -> None:
-        """Allow a client to join as `member_id`. If the response with the id is lost, no member is left behind."""
+        """Reserve `member_id` for a client's next JoinGroup. It is not a member yet, so a lost response leaves nothing
+        behind."""
         self._promised[member_id] = now + session_s
 
     def join(self, member: ClassicMember, protocol_type: str, now: float) -> asyncio.Future[JoinResult]:
@@ -176,7 +177,7 @@ class ClassicGroup:
         return member
 
     def end(self, error: GroupError) -> None:
-        """Fail all pending requests with `error`."""
+        """Fail the group's pending JoinGroup and SyncGroup requests with `error`."""
         for member in self.members.values():
             self._end(member, error)
 
@@ -230,7 +231,8 @@ class ClassicGroup:
         return self.state is State.SYNCING or (self.state is State.STABLE and member.member_id != self.leader)
 
     def _keeps_assignment(self, known: ClassicMember, member: ClassicMember) -> bool:
-        """Return whether the assignment of `known` is still right for `member`, its restarted instance.
+        """Return whether a restarted static member, `member`, can keep the assignment of its previous instance,
+        `known`.
 
         A subscription also lists the member's partitions and generation, which a restart always changes. So only the
         assignor is compared, as in Kafka, and a consumer's topics, because nothing else would assign it a new one.
@@ -351,7 +353,8 @@ def to_log(group: ClassicGroup) -> ClassicMembers | None:
 
 
 def from_log(members: ClassicMembers, now: float) -> ClassicGroup:
-    """Restore the group as the previous coordinator assigned it. Each member gets a full session timeout."""
+    """Restore the group from the state that the previous coordinator logged. Each member gets a full session
+    timeout."""
     message = groups_pb2.ClassicGroup.FromString(members.content)
     group = ClassicGroup(message.generation, message.protocol_type, message.protocol, message.leader, State.STABLE)
     for member in message.members:

@@ -79,7 +79,7 @@ class ConfigHandlers:
         return [topic_configs.fixed(name, value) for name, value in {**self._configs, **listener}.items()]
 
     async def alter_configs(self, request: requests.AlterConfigs, _version: int, session: Session) -> Response:
-        """Replace the configs that Kafka has. Those that are not named return to their defaults, as in Kafka.
+        """Handle AlterConfigs. As in Kafka, the Kafka configs that the request omits return to their defaults.
 
         Settings that only raftmq has stay, because the client does not know them. So do the retention and size limits
         of an AMQP or SQS queue, which belong to its declaration.

@@ -44,7 +44,8 @@ def coordinated_at(image: MetadataImage, topic: str, name: str) -> GroupId | Non
 
 @frozen
 class _Kind:
-    """The handling of one key type."""
+    """Describes how to authorize and locate one type of coordinator: that of a consumer group or of a transactional
+    id."""
 
     topic: str
     ensure_topic: Callable[[int], Awaitable[None]]
@@ -82,7 +83,7 @@ class FindCoordinatorHandler:
         }
 
     async def find_coordinator(self, request: requests.FindCoordinator, version: int, session: Session) -> Response:
-        """Return the coordinators.
+        """Return the node that coordinates each consumer group or transactional id in the request.
 
         All nodes must give the same response, because a client resets its state when it changes.
         """

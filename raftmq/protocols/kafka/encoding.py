@@ -1,4 +1,4 @@
-"""The Kafka wire codec. One text declares all versions of a message.
+"""The Kafka wire codec. Each message has one textual schema that declares its fields for all versions.
 
 A declaration has one line per field: ``name: kind``, then ``@3`` or ``@2-4`` if only some versions have the field, then
 ``=-1`` if the default is not 0, false or empty. The kinds are those of `_NUMBERS`, ``string``, ``bytes``, ``uuid`` and
@@ -47,7 +47,7 @@ class Malformed(ValueError):
 
 @frozen
 class Field:
-    """A declared field, which exists in the versions `first` to `last`."""
+    """A field in the schema of a Kafka message, which exists in the versions `first` to `last`."""
 
     name: str
     kind: str | tuple[Field, ...]
@@ -65,7 +65,7 @@ def declare(text: str) -> tuple[Field, ...]:
 
 
 def _fields(lines: Sequence[str]) -> tuple[Field, ...]:
-    """Parse the outermost fields, each with its nested fields."""
+    """Parse the top-level fields of a message schema, each with its nested fields."""
     indent = len(lines[0]) - len(lines[0].lstrip())
     outer = [number for number, line in enumerate(lines) if line[indent] != " "]
     return tuple(_field(lines[begin], lines[begin + 1 : end]) for begin, end in pairwise([*outer, len(lines)]))
@@ -208,7 +208,7 @@ _items = _Items()
 
 
 def request_reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
-    """Return a thread-safe ``reader`` for a whole request, which enforces `ITEMS_MAX`."""
+    """Return a thread-safe decoder for a whole request, which rejects one with more than `ITEMS_MAX` array items."""
     read = reader(fields, version, flexible=flexible)
 
     def read_request(data: bytes, at: int) -> tuple[SimpleNamespace, int]:

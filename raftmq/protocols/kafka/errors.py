@@ -131,7 +131,7 @@ _CODES: dict[type[RaftmqError], ErrorCode] = {
 
 
 def code_of(error: RaftmqError) -> ErrorCode:
-    """Return the code for `error`, or for its nearest base class that has one."""
+    """Return the Kafka error code for `error`, or for its nearest base class that has one."""
     for kind in type(error).__mro__:
         if kind in _CODES:
             return _CODES[kind]
@@ -142,7 +142,7 @@ def code_of(error: RaftmqError) -> ErrorCode:
 
 
 def reading_code(error: RaftmqError) -> ErrorCode:
-    """Return the code for Fetch and ListOffsets.
+    """Return the Kafka error code that Fetch and ListOffsets report for a broker error.
 
     Transient errors become NOT_LEADER_OR_FOLLOWER, which consumers retry; they pass other codes to the application.
     """
@@ -163,7 +163,7 @@ def coordinator_code(error: RaftmqError | GroupError) -> ErrorCode:
 
 
 def transaction_code(error: RaftmqError, *, knows_fenced: bool = False) -> ErrorCode:
-    """Return the code for a request to a transaction coordinator.
+    """Return the Kafka error code for a broker error in a request to a transaction coordinator.
 
     `knows_fenced` says whether the request's version supports PRODUCER_FENCED. Clients retry or look up the coordinator
     only after certain codes. Any other code fails the transaction or the producer.

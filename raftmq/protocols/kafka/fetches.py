@@ -74,7 +74,7 @@ class _Part:
             self.is_full = found.next_offset < end
 
     def drop(self) -> None:
-        """Discard the records, and leave them to the next request."""
+        """Discard the records read for this partition. The client fetches them with its next request."""
         self.records, self.aborted, self.size = [], set(), 0
         self.offset = _first_offset(self.wanted)
 
@@ -131,7 +131,8 @@ async def _fetch(request: requests.Fetch, by_log: Collection[str], session: Sess
 
 
 def _first_offset(wanted: requests.FetchTopicPartition) -> int:
-    """Return the offset to read. A negative one becomes the highest, which is out of range too."""
+    """Return the fetch offset. A negative one is mapped to the highest possible offset, so it is reported as out of
+    range."""
     return wanted.fetch_offset if wanted.fetch_offset >= 0 else OFFSET_MAX
 
 
@@ -179,7 +180,7 @@ async def _read(part: _Part, max_bytes: int, session: Session, wait_ms: int = 0)
 
 
 async def _wait_for_any(parts: Sequence[_Part], max_bytes: int, end: float, session: Session) -> None:
-    """Wait until one of the empty `parts` gets records or an error, or until the time `end`."""
+    """Wait until one of the empty partitions in `parts` gets records or an error, or until the deadline `end`."""
     left_s = end - asyncio.get_running_loop().time()
     if not parts or left_s <= 0:
         await asyncio.sleep(max(left_s, 0))

@@ -33,7 +33,7 @@ class FrameReader:
         self._at = 0
 
     async def next(self) -> tuple[bytes, Share] | None:
-        """Return the next request without its length, and its share of the budget, which the caller must end.
+        """Return the next request without its length prefix, and its memory reservation, which the caller must release.
 
         Return None if the client has closed its side. This can raise Malformed, MemoryPressure, TimeoutError, OSError
         or EOFError.

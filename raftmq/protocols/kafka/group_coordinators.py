@@ -78,7 +78,7 @@ class GroupCoordinators:
         return leader[1]
 
     def known(self, name: GroupName) -> ConsumerGroup | None:
-        """Return the group's applied state, or None if it does not exist.
+        """Return the consumer group's state as applied from the coordinator's log, or None if the group does not exist.
 
         Raise GroupError if this node is not its coordinator.
         """

@@ -106,7 +106,7 @@ class GroupToolHandlers:
     async def consumer_group_describe(
         self, request: requests.ConsumerGroupDescribe, _version: int, session: Session
     ) -> Response:
-        """Describe groups that the coordinator assigns.
+        """Handle ConsumerGroupDescribe, for groups whose partitions the coordinator assigns (KIP-848).
 
         Tools fall back to DescribeGroups for those reported as not found.
         """

@@ -43,7 +43,8 @@ class GroupHandlers:
         self._clearing: set[asyncio.Task[None]] = set()
 
     def load_groups(self) -> None:
-        """Load the groups of a previous coordinator, so that their members expire even if none returns.
+        """Load the groups that this node has taken over as coordinator, so that their members expire even if none
+        reconnects.
 
         Call this periodically.
         """

@@ -65,7 +65,7 @@ ASSIGNORS = {"uniform": groups_pb2.ASSIGNOR_STICKY}
 
 @dataclass(slots=True)
 class _Client:
-    """The fields that a member has sent once, and omits from later heartbeats."""
+    """The cached heartbeat fields of a group member, which the client sends once and omits from later heartbeats."""
 
     host: str
     instance_id: str
@@ -92,7 +92,7 @@ class MemberHandlers:
         return "" if client is None else client.host
 
     def forget_silent(self) -> None:
-        """Drop the cached fields of silent clients. Call this periodically."""
+        """Drop the cached fields of members that have stopped sending heartbeats. Call this periodically."""
         since = asyncio.get_running_loop().time() - FORGET_AFTER_S
         self._clients = {key: client for key, client in self._clients.items() if client.last_seen_at >= since}
 
@@ -240,7 +240,7 @@ def _error_response(code: ErrorCode, message: str | None = None) -> Response:
 
 
 def _code(error: RaftmqError) -> ErrorCode:
-    """Return the error code to which clients of this protocol react correctly."""
+    """Map a heartbeat error to a Kafka error code that KIP-848 clients handle correctly."""
     match error:
         case NotReady(field="member_id") | StaleMember():
             return ErrorCode.FENCED_MEMBER_EPOCH  # the session has expired, so the member rejoins

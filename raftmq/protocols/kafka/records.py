@@ -120,7 +120,7 @@ class RecordHandlers:
     async def _append_idempotent(
         self, produce: broker_pb2.ProduceRequest, session: Session, within_ms: int
     ) -> Appended:
-        """Append the batch of an idempotent producer, which the partition may have forgotten."""
+        """Append the batch of an idempotent producer, and let it resume if the partition has no state for it."""
         header, now = produce.batch.header, asyncio.get_running_loop().time
         key = ProducerKey(produce.topic, produce.partition, header.producer_id, header.producer_epoch)
         produce.resume_sequence = self._unknown.may_resume(key, header.first_sequence, now())
@@ -256,7 +256,8 @@ async def each_partition(
 
 
 def _is_plain(record: types_pb2.Record) -> bool:
-    """Return whether a Kafka record is unchanged as a plain record. Kafka allows more headers and timestamps."""
+    """Return whether a Kafka record can be stored as a native record unchanged. Kafka allows more headers and
+    timestamps."""
     return not record.headers and 0 < record.timestamp_ms <= TIMESTAMP_MAX_MS
 
 

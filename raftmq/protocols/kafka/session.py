@@ -31,7 +31,7 @@ class PendingStarts:
         return self._left > 0
 
     def add(self) -> None:
-        """Record that tasks have just been created."""
+        """Record that tasks were created in this event loop iteration and have not started yet."""
         self._left += 1
         asyncio.get_running_loop().call_soon(self._begun)
 
@@ -62,5 +62,5 @@ class Session(ClientContext):
 
     @property
     def quota_principal(self) -> str:
-        """The user's name, or else the client id, or else the client's address."""
+        """The name under which quotas are charged: the user's, or else the client id, or else the client's address."""
         return self.client_id if not self.caller.name and is_client_id(self.client_id) else super().quota_principal

@@ -1,4 +1,4 @@
-"""Searches records by their timestamps, although the log knows only when they were appended.
+"""Finds records by timestamp for ListOffsets. The log indexes only append times, so this module scans the records.
 
 Timestamps can be in any order, because events arrive late and history is replayed. Only one bound holds: a record is
 not stamped much later than it was appended. A binary search, which reads one batch per step, skips the records that
@@ -46,7 +46,7 @@ _BEGIN = attrgetter("begin")
 
 
 class TimeIndex:
-    """The highest timestamps in the scanned parts of one partition.
+    """An in-memory index of one partition, with the highest record timestamp of each offset range that was scanned.
 
     Committed records never change, and removing some only lowers the highest timestamp, so a span stays valid.
     """
@@ -90,7 +90,7 @@ class TimeIndex:
 
 
 class TimeIndexes:
-    """The indexes of the partitions that were searched on this node."""
+    """The timestamp indexes of the partitions that were searched on this node."""
 
     def __init__(self) -> None:
         self._indexes: dict[GroupId, TimeIndex] = {}

@@ -73,7 +73,7 @@ _DEFAULT_POLICY = TopicPolicy()
 
 @lru_cache(1_000)
 def kept(text: str) -> Mapping[str, str]:
-    """Parse `TopicSettings.kafka_settings`."""
+    """Parse the Kafka configs that a topic stores as "name=value" words in `TopicSettings.kafka_settings`."""
     words = (word.partition("=") for word in text.split())
     return MappingProxyType({name: value for name, _, value in words})
 
@@ -156,7 +156,8 @@ def _setting(name: str) -> Setting:
 
 
 def _value(name: str, text: str, replicas: int) -> Value:
-    """Return the setting's value for a config. A number that Kafka accepts is moved into the setting's range."""
+    """Convert a Kafka config to the value of a raftmq setting. A number that Kafka accepts is clamped to the setting's
+    range."""
     setting = _setting(name)
     if name == CLEANUP:
         return _policy(text)
@@ -214,7 +215,7 @@ _Change = TypeVar("_Change", admin_pb2.CreateTopicRequest, admin_pb2.AlterTopicR
 async def write(
     session: Session, method: Rpc[_Change, ResponseT], request: _Change, within_ms: int = CALL_MS
 ) -> ResponseT:
-    """Send a request with topic settings.
+    """Send the broker a request that creates a topic or changes its settings.
 
     During an upgrade, drop those without effect that the cluster cannot store yet, and lower the batch size limit to
     what it allows.
@@ -271,7 +272,8 @@ def _entry(name: str, text: str, kind: ConfigType, *, is_own: bool) -> dict[str,
 
 
 def _still_holds(name: str, requested: str, value: Value, topic: broker_pb2.TopicInfo) -> bool:
-    """Return whether to report `requested`, the text that a tool has set, given that the setting is now `value`."""
+    """Return whether the config text that a tool has set, `requested`, still describes the setting's current
+    `value`."""
     if name in OF_COMPACTION and _is_default(name, value) and topic.cleanup_policy <= broker_pb2.CLEANUP_POLICY_DELETE:
         return True  # it takes effect when the topic becomes compacted
     try:

@@ -32,7 +32,7 @@ Build = Callable[[int], int]
 
 
 class TopicPattern:
-    """A compiled pattern.
+    """A compiled regular expression that matches topic names.
 
     `characters` is the alphabet of the names to match. An unsupported expression raises ValueError, whose text is meant
     for users.
@@ -59,7 +59,7 @@ class TopicPattern:
         self._start = expression(self._end)
 
     def matches(self, name: str) -> bool:
-        """Return whether the whole name matches."""
+        """Return whether the pattern matches the whole topic name."""
         states = self._entered({self._start}, begins=True, ends=not name)
         for position, char in enumerate(name, 1):
             states = self._after(states, char, position == len(name))

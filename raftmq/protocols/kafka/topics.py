@@ -228,7 +228,7 @@ def _assignments(
 
 
 async def metadata_of(session: Session) -> broker_pb2.GetMetadataResponse:
-    """Return this node's metadata.
+    """Return the cluster's metadata as this node knows it.
 
     Wait while it knows no live node, as during a cluster start, because a client that gets an empty broker list asks
     again only after minutes.
@@ -256,7 +256,8 @@ def brokers_of(
 
 
 def controller_of(known: broker_pb2.GetMetadataResponse, reached: Collection[int]) -> int:
-    """Return the node to which clients send controller requests; any node forwards them.
+    """Return the node id to advertise as the Kafka controller. Any node will do, because all forward controller
+    requests.
 
     While nodes start there may be no controller, and some clients would then wait for minutes.
     """
@@ -268,7 +269,8 @@ async def respond_each(
     names: Sequence[str],
     work: Callable[[ItemT], Awaitable[Response]],
 ) -> list[Response]:
-    """Run `work` for each topic or resource in turn, and return the item's fields `names` with the result or the error.
+    """Run `work` for each topic or resource of a request in turn. Each response has the item's fields `names`, and the
+    result or the error.
 
     While there is no controller, the code is NOT_CONTROLLER, which Java clients retry.
     """

@@ -136,7 +136,7 @@ class TransactionToolHandlers:
     async def _end_here(
         self, marker: requests.WriteTxnMarkersMarker, topic: str, index: int, session: Session
     ) -> ErrorCode:
-        """Abort a transaction directly in a partition.
+        """Abort a transaction directly in a partition, without going through its coordinator.
 
         After data loss no coordinator knows it, so none would ever end it.
         """

@@ -35,7 +35,7 @@ PRODUCE_ENLISTS_FROM, COMMIT_ENLISTS_FROM, NEW_EPOCH_FROM = 12, 5, 5
 
 
 class Producer(Protocol):
-    """Anything that names a producer: a request, or a batch header."""
+    """Any object with a producer id and epoch, such as a request or a batch header."""
 
     producer_id: int
     producer_epoch: int

@@ -1,4 +1,4 @@
-"""Decides when an idempotent producer that a partition does not know may continue at a sequence other than 0.
+"""Decides when an idempotent producer may continue at a nonzero sequence in a partition that has no state for it.
 
 A partition forgets a producer that was idle for a day, and a recreated topic knows none. Kafka accepts any sequence
 from such a producer, and clients rely on that. But a new producer looks the same if its first batch was rejected while
@@ -40,7 +40,8 @@ class UnknownProducers:
         self._lowest: dict[ProducerKey, _Rejection] = {}
 
     def may_resume(self, key: ProducerKey, sequence: int, now_s: float) -> bool:
-        """Return whether this batch is the producer's oldest. Call this for every batch, in order of arrival."""
+        """Return whether an unknown producer may resume at this batch, because it retries its lowest rejected sequence.
+        Call this for every batch, in order of arrival."""
         lowest = self._lowest.get(key)
         if lowest is None or sequence > lowest.sequence:
             return False
@@ -56,5 +57,5 @@ class UnknownProducers:
             self._lowest[key] = _Rejection(sequence, now_s)
 
     def accepted(self, key: ProducerKey) -> None:
-        """Record that the partition knows the producer."""
+        """Forget the producer's rejected sequence, because the partition has accepted one of its batches."""
         self._lowest.pop(key, None)

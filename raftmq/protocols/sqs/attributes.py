@@ -116,7 +116,7 @@ def name_in_arn(arn: object) -> str:
 
 
 def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
-    """Return the settings of a queue without attributes.
+    """Return the default queue group settings of a new SQS queue, before its attributes are applied.
 
     `is_own` means that its topic is created for it; an existing topic keeps its retention.
     """
@@ -132,7 +132,7 @@ def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
 
 
 def lease_ms_of(visibility_s: int) -> int:
-    """Return the lease for a visibility timeout. The shortest possible lease stands for 0."""
+    """Convert a visibility timeout to a lease duration. A timeout of 0 becomes the shortest possible lease."""
     return max(LEASE_MS_MIN, visibility_s * 1000)
 
 
@@ -157,7 +157,7 @@ def describe(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -
 
 
 def topic_limits(topic: TopicRecord, settings: QueueSettings) -> dict[str, int]:
-    """Return the highest value of each attribute that the queue's topic limits.
+    """Return the maximum values that the queue's underlying topic allows for its SQS attributes.
 
     A topic that was created for an SQS queue limits none, unless it was altered.
     """
@@ -168,7 +168,7 @@ def topic_limits(topic: TopicRecord, settings: QueueSettings) -> dict[str, int]:
 
 
 def check_topic_limits(topic: TopicRecord, settings: QueueSettings, given: Mapping[str, str]) -> None:
-    """Raise SqsError if one of the attributes `given` promises more than the queue's topic allows."""
+    """Raise SqsError if one of the attributes in `given` exceeds the limit of the queue's underlying topic."""
     for name, limit in topic_limits(topic, settings).items():
         if name in given and _number(name, given[name]) > limit:
             raise _bad(name, f"The topic of this queue allows at most {limit}: change that with 'raftmq topic alter'.")
@@ -224,8 +224,8 @@ def _number(name: str, value: str) -> int:
 
 
 def _text(name: str, value: str, *, is_fifo: bool) -> str:
-    """Validate another attribute, and return the text to store in the label, which is empty if there is nothing to
-    store."""
+    """Validate a queue attribute that has no raftmq setting, and return the text to store in the queue's label. The
+    text is empty if there is nothing to store."""
     word = value.lower() if value.lower() in ("true", "false") else value
     if name == "FifoQueue":
         if word != str(is_fifo).lower():

@@ -49,7 +49,7 @@ class SqsError(Exception):
 
     @property
     def code(self) -> str:
-        """The error's code in the query protocol, which programs still check."""
+        """The error's code in the older AWS query protocol, which client programs still check."""
         return _CODES.get(self.name, self.name)
 
     @property

@@ -35,7 +35,7 @@ def json_object(data: bytes | str) -> Json | None:
 
 
 def _has_few_values(source: str) -> bool:
-    """Count the values before parsing, because three bytes of JSON can take seventy in memory.
+    """Check the number of JSON values before parsing, because three bytes of JSON can take seventy bytes of memory.
 
     Each value but the first follows a comma or a bracket. Such characters within strings are excluded only if the count
     is too high.
@@ -139,7 +139,7 @@ def results(batch: Sequence[Json], outcomes: Sequence[Json | SqsError]) -> Json:
 
 
 def only(outcomes: Sequence[Json | SqsError]) -> Json:
-    """Return or raise the outcome of a request that was run as a batch of one."""
+    """Unwrap a batch of one entry: return the entry's result, or raise its error."""
     (outcome,) = outcomes
     if isinstance(outcome, SqsError):
         raise outcome

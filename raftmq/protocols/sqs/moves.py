@@ -191,14 +191,14 @@ async def _end(session: Session, source: Queue, move: Move, status: str, failure
 
 
 class Mover:
-    """Runs the move tasks of the queues that this node leads."""
+    """Runs the message move tasks (dead-letter redrives) of the queues that this node leads."""
 
     def __init__(self, context: SqsContext) -> None:
         self._context = context
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        """Follow the cluster's metadata and leaders until cancelled."""
+        """Start and stop move tasks as the cluster's metadata and partition leaders change, until cancelled."""
         cluster, image, sources = self._context.cluster, MetadataImage(), set[str]()
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -242,7 +242,7 @@ class Mover:
 
 
 class _Run:
-    """One node's work on one move task."""
+    """The execution of one message move task on this node."""
 
     def __init__(self, context: SqsContext) -> None:
         self._context = context

@@ -72,7 +72,7 @@ SNS = Service("2010-03-31", "http://sns.amazonaws.com/doc/2010-03-31/")
 
 
 def pairs(form: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the names and values of a form.
+    """Yield the name and value of each parameter in URL-encoded form data.
 
     Signature checks use the same parser, so what is signed is what is executed.
     """
@@ -129,7 +129,7 @@ def _shaped(tree: Json | str) -> Any:
 
 
 def _elements(name: str, tree: Json | str) -> list[Json | str]:
-    """Return a list's items.
+    """Return the items of a list parameter, in the order of their numbers.
 
     SQS numbers them as "Name.1", and SNS as "Name.member.1" or "Name.entry.1". A single item may have no number.
     """

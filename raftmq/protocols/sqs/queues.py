@@ -115,7 +115,7 @@ async def _create(session: Session, name: str, given: Mapping[str, str], tags: M
 
 
 async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
-    """Turn an existing topic into a queue.
+    """Turn an existing topic into an SQS queue.
 
     The group is created last, so nobody sees an incomplete queue. Of two concurrent attempts, one gets a retriable
     error.
@@ -152,7 +152,7 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
 
 
 async def _until_started(session: Session, name: str, settings: QueueSettings) -> None:
-    """Wait until each partition has fixed the start of a group that begins at the end of the log.
+    """Wait until every partition has set the start offset of a new queue group that starts at the end of the log.
 
     A message that was sent before that would be skipped.
     """
@@ -187,7 +187,7 @@ def _check_dead_letters(session: Session, name: str, settings: QueueSettings) ->
 
 
 async def delete_queue(session: Session, params: Json) -> Json:
-    """Delete a queue. The controller keeps its topic if that existed before the queue, or others still need it."""
+    """Delete a queue. Its topic is kept if it existed before the queue, or if other consumers still need it."""
     queue = await session.queue(params, fresh=True)
     await session.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.name, protocol=GROUP), retry=True)
     await session.catch_up()
@@ -244,7 +244,7 @@ def _all(session: Session) -> list[tuple[str, QueueSettings]]:
 
 
 def _page(session: Session, params: Json, names: Iterable[str], field: str) -> Json:
-    """Return one page.
+    """Return one page of queue URLs for a list operation.
 
     The token is the last name of the previous page, and as in SQS it is returned only with MaxResults.
     """
@@ -328,7 +328,7 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
 
 
 async def _return_dead_letters(session: Session, queue: Queue) -> None:
-    """Deliver the messages again that were waiting for a dead-letter queue when the redrive policy was removed."""
+    """Redeliver the messages that were waiting to move to a dead-letter queue when the redrive policy was removed."""
     request = queue_pb2.RedriveRequest(topic=queue.name, group=GROUP, max_messages=REDRIVE_MAX)
     request.filter.reason = "TOO_MANY_DELIVERIES"
     for partition in (await session.call(rpc.REDRIVE, request, group=only_group(queue), retry=True)).partitions:

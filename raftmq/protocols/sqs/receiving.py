@@ -76,7 +76,7 @@ async def receive_message(session: Session, params: Json) -> Json:
 async def _poll(
     session: Session, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int, *, gives_back: bool
 ) -> queue_pb2.ReceiveResponse:
-    """Run a long poll.
+    """Receive messages with long polling, waiting up to `wait_s` seconds for the first one.
 
     With `gives_back`, release the leased messages if the client disconnects. That is not done for a client that names
     its attempt and will repeat it, nor for several partitions, where the broker does it.
@@ -100,7 +100,7 @@ async def _poll(
 
 
 def _give_back(context: SqsContext, queue: Queue, request: queue_pb2.ReceiveRequest) -> None:
-    """Release what a cancelled poll has leased.
+    """Release the messages that a cancelled long poll has leased, so that they become visible again.
 
     The leader normally does this, unless its response was already on the way from another node or delayed by a quota.
     """
@@ -225,7 +225,7 @@ async def delete_message_batch(session: Session, params: Json) -> Json:
 
 
 async def _delete(session: Session, queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[Json | SqsError]:
-    """Delete messages.
+    """Delete the messages that the receipt handles identify.
 
     A handle is stale once its message has been delivered again and is still in flight. As in SQS, only a FIFO queue
     reports that. In a standard queue the request succeeds, and the message remains.

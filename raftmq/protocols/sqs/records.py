@@ -138,7 +138,7 @@ def size_of(attributes: Attributes) -> int:
 
 
 def add_attributes(record: types_pb2.Record, attributes: Attributes) -> None:
-    """Add the attributes as headers.
+    """Add SQS message attributes to a record as headers.
 
     A value that is too long for one header is split over several with the same name.
     """
@@ -191,7 +191,7 @@ def origin_of(cluster_id: str, topic_id: int) -> bytes:
 
 
 def id_at(origin: bytes, partition: int, offset: int) -> str:
-    """Derive the MessageId of a record that carries none.
+    """Derive a MessageId from a record's position, for a record that has no stored id.
 
     FIFO queues use this: the sender of a duplicate must get the id of the original, of which only the offset is
     remembered.
@@ -216,7 +216,8 @@ def text_of(value: bytes | None) -> str | None:
 
 
 def body_in(record: types_pb2.Record) -> tuple[str, Attributes]:
-    """Return the body of a record's message, and the attribute that marks it if it differs from the record's value."""
+    """Return a record's value as an SQS message body and, if the value had to be converted, an attribute that says
+    how."""
     if not record.HasField("value"):
         return "", {TOMBSTONE: ("String", b"true")}
     if (text := text_of(record.value)) is not None:
@@ -235,7 +236,8 @@ def group_id(record: types_pb2.Record, *, is_fifo: bool) -> str | None:
 
 
 def system_headers(record: types_pb2.Record, seals: Seals, append_time_ms: int) -> dict[str, bytes]:
-    """Return the headers from which system attributes are taken, except those that lack their seal."""
+    """Return the record headers that hold SQS system attributes, omitting those whose signature (seal) is missing or
+    invalid."""
     found = {name: value for name, value in headers_of(record) if name in _SEALED or name in (SOURCE, TRACE)}
     if not found.keys().isdisjoint(_SEALED) and not seals.vouch_for(SQS_SEAL, record, append_time_ms):
         found = {name: value for name, value in found.items() if name not in _SEALED}
@@ -261,7 +263,7 @@ def message_id(
 
 
 def attributes_in(record: types_pb2.Record, system: Mapping[str, bytes], marks: Attributes) -> Attributes:
-    """Return a record's headers as attributes, followed by the `marks` of ``body_in``.
+    """Return a record's headers as message attributes, followed by `marks`, which say how its body was converted.
 
     Headers from other protocols become String or Binary. Those that cannot be attributes, and are not represented by
     the `system` headers, are listed in the attribute `OTHER_HEADERS`.
@@ -290,7 +292,7 @@ def attributes_in(record: types_pb2.Record, system: Mapping[str, bytes], marks: 
 
 
 def _data_type(stored: object, value: bytes) -> str:
-    """Return the stored DataType if `value` still has it, and otherwise String or Binary."""
+    """Return an attribute's stored DataType if `value` is valid for it, and otherwise String or Binary."""
     kind = stored if isinstance(stored, str) and _TYPE.fullmatch(stored) else "String"
     if kind[0] == "B":
         return kind

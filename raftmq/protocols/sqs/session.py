@@ -71,7 +71,8 @@ class Session(ClientContext):
         return self.context.is_closing
 
     def _attempt(self, name: str, request: Any, context: CallContext, group: GroupId | None) -> Awaitable[Any]:
-        """Skip the leader watch where this node leads: it would cost each request a timer."""
+        """Make one attempt at a broker call. If this node is the leader, do not watch for a leader change, which costs
+        a timer."""
         is_local = group is not None and self.context.view.local_partitions.leads(group)
         return super()._attempt(name, request, context, None if is_local else group)
 
@@ -104,7 +105,7 @@ class Session(ClientContext):
         return found
 
     async def relabel(self, queue: Queue, change: Callable[[Label], Label]) -> None:
-        """Apply `change` to the queue's label.
+        """Apply `change` to the queue's label, which stores its SQS attributes, tags and move tasks.
 
         After a concurrent update it is applied again to the new label, so no update is lost. If a response was lost, it
         may be applied to its own result. This raises what ``again`` does.

@@ -28,7 +28,7 @@ class Logins:
         self._gateway = gateway
 
     async def who(self, request: web.Request) -> web.Response:
-        """Report who the browser is authenticated as, and whether it needs to log in.
+        """Report the user that the browser is authenticated as, and whether it needs to log in.
 
         An invalid session cookie is deleted, because it would lock out a user who could log in or has a certificate.
         """

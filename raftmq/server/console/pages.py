@@ -25,7 +25,7 @@ HEADERS = {
 
 
 class Console:
-    """The console of one node. Its files are read once."""
+    """Serves the web console of one node. Its static files are read from disk only once."""
 
     def __init__(self, observed: NodeParts) -> None:
         self._gateway = Gateway(observed)

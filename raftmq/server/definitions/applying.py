@@ -89,7 +89,8 @@ def _compare(resource: Resource, inventory: Inventory) -> Result:
 
 
 async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
-    """List the kinds of resources that the file has. Listing other kinds could need more permissions."""
+    """List the cluster's existing resources, but only of the kinds in the file. Other kinds could need more
+    permissions."""
     kinds = {resource.identity[0] for resource in resources}
     found: Inventory = {}
     if "user" in kinds:

@@ -108,7 +108,7 @@ class AclDefinition(Model):
     cluster: bool = False
 
     def rules(self) -> list[Rule]:
-        """Return the rules of this entry. Raises ValueError."""
+        """Return the ACL rules that this entry of the file defines. Raises ValueError if it is invalid."""
         if self.role is not None:
             if self.allow or self.deny or self.cluster:
                 raise ValueError("an entry with a 'role' cannot have 'allow', 'deny' or 'cluster'")

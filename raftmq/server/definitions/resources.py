@@ -93,7 +93,7 @@ def _fixed(request: object) -> Callable[[int], Any]:
 
 
 def _in_order(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
-    """Return the keys so that each comes after those that it refers to."""
+    """Sort resource keys topologically, so that each resource comes after the resources that it refers to."""
     try:
         return [name for name in TopologicalSorter(dependencies).static_order() if name in dependencies]
     except CycleError as error:

@@ -71,7 +71,7 @@ class HealthReport:
 
 
 def live(state: NodeState) -> HealthReport:
-    """Return the report for /healthz. Any answer shows that the event loop runs."""
+    """Return the liveness report for /healthz. Any response shows that the event loop is running."""
     return HealthReport((("process", not state.failure, state.failure or "runs"),))
 
 
@@ -109,8 +109,7 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
 
 
 def _halted(halted: tuple[tuple[str, str], ...]) -> str:
-    """Name the first few halted replicas, and the reason of the first: if there are many, they mostly share the
-    reason."""
+    """Describe the first few halted replicas. Only the first one's reason is given, because they usually share it."""
     names = ", ".join(name for name, _ in halted[:HALTED_NAMED])
     more = f" and {len(halted) - HALTED_NAMED} more" if len(halted) > HALTED_NAMED else ""
     return (

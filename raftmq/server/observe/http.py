@@ -88,7 +88,7 @@ class HttpServer:
         self._answering = 0
 
     async def start(self, host: str, port: int) -> int:
-        """Listen, and return the port. Raises OSError if the address is taken, or is no address of this machine."""
+        """Listen, and return the port. Raises OSError if the address is in use or does not belong to this machine."""
         await self._runner.setup()
         return await self._listener.start(host, port)
 
@@ -98,11 +98,11 @@ class HttpServer:
         await self._listener.take(sockets)
 
     async def renew(self) -> None:
-        """Use a new TLS context for new connections. They are accepted all the while, and open connections stay."""
+        """Use a new TLS context for new connections, without pausing the listener or closing open connections."""
         await self._listener.renew()
 
     async def close(self) -> None:
-        """Stop listening, and cut open connections. Idempotent."""
+        """Stop listening, and abort open connections. This is idempotent."""
         servers = self._listener.stop()
         for connection in list(self._silent):
             connection.force_close()
@@ -124,7 +124,7 @@ class HttpServer:
         return connection
 
     def _expect_request(self, connection: Connection) -> None:
-        """End a connection that has not sent its first request in time."""
+        """Close a connection that has not sent its first request in time."""
         if connection in self._new:
             self._end(connection)
 

@@ -62,11 +62,11 @@ class LogSink:
 
     @property
     def dropped(self) -> int:
-        """Lines lost so far."""
+        """The number of log lines that were dropped so far."""
         return self._dropped
 
     def put(self, line: str) -> None:
-        """Queue one line, without its end; drop it if the queue is full."""
+        """Queue one log line, given without a trailing newline. The line is dropped if the queue is full."""
         data = line.encode("utf-8", "replace")[:LINE_BYTES_MAX] + b"\n"
         with self._changed:
             if self._bytes + len(data) > self._bytes_max or self._is_closed:
@@ -79,7 +79,7 @@ class LogSink:
             self._changed.notify_all()
 
     def flush(self, timeout_s: float) -> bool:
-        """Wait until all queued lines are written, for at most `timeout_s`. Return whether they are."""
+        """Wait up to `timeout_s` until all queued lines are written, and return whether they were."""
         with self._changed:
             return self._changed.wait_for(lambda: not self._lines and not self._is_writing, timeout_s)
 
@@ -123,7 +123,7 @@ class LogSink:
         self._bytes += len(data)
 
     def _note(self) -> bytes:
-        """Return a log line with the number of dropped lines. It stands where they are missing."""
+        """Return a log line that reports how many lines were dropped. It is written in place of the missing lines."""
         dropped, self._untold = self._untold, 0
         event = "log lines were dropped: nobody took them"
         return f"timestamp={_now()!r} level='warning' event={event!r} lines={dropped}\n".encode()
@@ -134,7 +134,7 @@ def _now() -> str:
 
 
 class _Stderr(io.TextIOBase):
-    """``sys.stderr`` on top of a sink: tracebacks of threads, warnings, ``print``."""
+    """A replacement for ``sys.stderr`` that sends thread tracebacks, warnings and ``print`` output to the log sink."""
 
     def __init__(self, sink: LogSink, descriptor: int, node: NodeId) -> None:
         self._sink = sink
@@ -158,7 +158,7 @@ class _Stderr(io.TextIOBase):
         return len(text)
 
     def _queue_line(self, line: str) -> None:
-        """Queue a line without structlog, which may be what fails."""
+        """Queue a log line without using structlog, because structlog itself may be the cause of the failure."""
         if line.strip():
             self._sink.put(f"timestamp={_now()!r} level='error' node={self._node} event={line!r} logger='stderr'")
 
@@ -177,7 +177,7 @@ class _Logger:
 
 
 class _Handler(logging.Handler):
-    """The standard library's logging (asyncio, gRPC) as lines of structlog."""
+    """Forwards records of the standard library's logging, such as those of asyncio and gRPC, to structlog."""
 
     def emit(self, record: logging.LogRecord) -> None:
         log = structlog.get_logger(record.name)
@@ -186,7 +186,7 @@ class _Handler(logging.Handler):
 
 @contextmanager
 def logging_to(descriptor: int, node: NodeId) -> Iterator[LogSink]:
-    """Send all log lines of this process to `descriptor`, and name the node in each, for the time of a block.
+    """Within the ``with`` block, send all log lines of this process to `descriptor`, and add the node's id to each.
 
     Debug lines are written only with RAFTMQ_DEBUG=1.
     """
@@ -212,7 +212,7 @@ def logging_to(descriptor: int, node: NodeId) -> Iterator[LogSink]:
 
 
 class _Places:
-    """Puts the topic and the partition into lines that name a group."""
+    """A log processor that adds the topic and the partition to lines that name a Raft group."""
 
     def __init__(self, sink: LogSink) -> None:
         self._sink = sink
@@ -239,7 +239,7 @@ class _Places:
 
 
 def with_advice(_logger: object, method: str, event: EventDict) -> EventDict:
-    """Add to a line about a failure what the failure means, and what to do."""
+    """Add advice to a log line about a failure, which explains what it means and what the operator should do."""
     if method not in ("debug", "info") and event.get("event") in ADVICE:
         event["advice"] = ADVICE[event["event"]]
     return event

@@ -23,15 +23,14 @@ _NOTHING = (0,) * len(Tally)
 
 
 class Sum:
-    """Sums what each replica has counted since it was opened. What a replica has counted stays in the sum when the
-    replica goes."""
+    """A monotonic total of a per-replica counter. A replica's count stays in the total after the replica is closed."""
 
     def __init__(self) -> None:
         self.total = 0
         self._last: Mapping[GroupId, int] = {}
 
     def read(self, counted: Mapping[GroupId, int]) -> int:
-        """Add what the present replicas have counted since the last call, and return the total."""
+        """Add what the open replicas have counted since the last call, and return the total."""
         for group, count in counted.items():
             before = self._last.get(group, 0)
             self.total += count - before if count >= before else count
@@ -66,7 +65,7 @@ class Outcomes:
         self._now[replica.id] = term, {queue: tuple(counted) for queue, (_, counted) in queues.items()}
 
     def totals(self, places: Collection[Place]) -> Mapping[Place, Counter[Tally]]:
-        """End a round of readings of all partitions that this node leads, and return the sums.
+        """Finish a scrape in which all partitions led by this node were read, and return the total of each outcome.
 
         `places` has the queue groups that still exist.
         """

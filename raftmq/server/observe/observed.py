@@ -53,7 +53,7 @@ class NodeParts:
 
     @property
     def busy_s(self) -> float:
-        """How long the present write or sync has taken so far; 0 if there is none."""
+        """The elapsed time of the disk write or sync in progress, in seconds, or 0 if there is none."""
         since = None if self.driver is None else self.driver.stats.busy_since
         return 0.0 if since is None else time.monotonic() - since
 
@@ -78,7 +78,7 @@ class NodeParts:
         )
 
     def unready(self) -> list[str]:
-        """Return what keeps this node from serving clients well, as /readyz shows it; empty if nothing does."""
+        """Return the reasons why this node is not ready, as /readyz shows them. The result is empty if it is ready."""
         return [f"{name}: {details}" for name, well, details in ready(self.state()).findings if not well]
 
 

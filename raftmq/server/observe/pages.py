@@ -141,7 +141,7 @@ class Pages:
 
 
 class _Scrape(CollectorRegistry):
-    """One scrape: the node's readings, and what Prometheus's library reports of any process."""
+    """One Prometheus scrape: the node's metrics, and the standard process metrics of the Prometheus client library."""
 
     def __init__(self, readings: Readings, own: Collector) -> None:
         super().__init__()
@@ -162,7 +162,7 @@ def _response(report: HealthReport) -> web.Response:
 
 
 def _disk(readings: Readings, directory: Path) -> None:
-    """Read the sizes from the file system. That may take long, and must not run on the event loop."""
+    """Read disk usage and free space from the file system. This can be slow, and must not run on the event loop."""
     try:
         system = os.statvfs(directory)
     except FileNotFoundError:
@@ -173,7 +173,7 @@ def _disk(readings: Readings, directory: Path) -> None:
 
 
 def _size(directory: Path) -> int:
-    """Return the bytes of all files below a directory. Files may come and go meanwhile."""
+    """Return the total size of all files below a directory, tolerating files that are created or deleted meanwhile."""
     total = 0
     for path in directory.rglob("*"):
         try:

@@ -24,8 +24,9 @@ Sums = Counter[tuple[str, ...]]
 
 
 def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None:
-    """Read all queue groups of this node. Must run on the event loop, between two entries: then all numbers of a group
-    are of one moment. Costs microseconds for each group of a replica, however many records the group has."""
+    """Collect the metrics of all queue groups on this node. This must run on the event loop, between applying two log
+    entries, so that a group's numbers are consistent. It costs microseconds for each group of a replica, however many
+    records the group has."""
     image, held = node_core.controller.image, 0
     records, offsets, breakers, violations = Sums(), Sums(), Sums(), Counter[Place]()
     for group_id, replica in node_core.replicas.groups.items():
@@ -67,7 +68,8 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
 def _count(
     records: Sums, offsets: Sums, place: Place, machine: PartitionMachine, group: QueueGroup, hidden: int = 0
 ) -> None:
-    """Add a group's counts to the sums. `hidden` counts the markers and aborted records that it has yet to pass."""
+    """Add a queue group's record counts to the sums. `hidden` is the number of transaction markers and aborted records
+    that the group has not reached yet."""
     counts = GroupCounts.of(group)
     unseen = machine.next_offset - counts.frontier - hidden
     for state in STATES:

@@ -51,7 +51,7 @@ class _Copy:
 
 
 def binding_text(exchange: str, binding: Binding) -> str:
-    """Serialize a binding without its queue."""
+    """Serialize a binding for the directory, leaving out the queue that it leads to."""
     headers = [[name, value.hex()] for name, value in binding.headers]
     return json.dumps([exchange, binding.routing_key, headers, binding.any, binding.label])
 
@@ -61,13 +61,14 @@ def exchange_in(text: str) -> str:
 
 
 def place_of(topic: str) -> tuple[NodeId, str] | None:
-    """Return the node and queue that `Binding.topic` stands for in the directory, or None if it names a topic."""
+    """Split a binding destination of the form "NODE:QUEUE" into its node and queue, or return None if it names a
+    topic."""
     node, colon, queue = topic.partition(":")
     return (NodeId(int(node)), queue) if colon else None
 
 
 class Directory:
-    """One node's view of the directory. Queues are keyed by ``own_name``."""
+    """One node's copy of the cluster-wide directory of transient queues, keyed by their escaped raftmq names."""
 
     def __init__(self, me: NodeId) -> None:
         self.me = me
@@ -88,7 +89,8 @@ class Directory:
     # -- queries -----------------------------------------------------------------------------------------------------
 
     def home(self, queue: str) -> Home | None:
-        """Return the queue's home on another node. While several nodes claim the name, return the newest."""
+        """Return the location of a queue on another node. If several nodes claim the name, return the newest
+        queue's."""
         found = (home for home in self._homes.get(queue, {}).values() if home.node != self.me)
         return max(found, key=lambda home: (home.born, home.node), default=None)
 
@@ -143,7 +145,8 @@ class Directory:
     def merge(
         self, node: NodeId, incarnation: int, since: int | None, version: int, facts: Iterable[tuple[Key, str]]
     ) -> bool:
-        """Merge all facts of `node` (if `since` is None), or its changes after that version.
+        """Merge the directory entries of `node`: all of them if `since` is None, or else its changes after that
+        version.
 
         Return False, and merge nothing, if earlier changes are missing. Updates may be duplicated or reordered. Each
         fact carries its whole value, so an update that begins before the known version is harmless, and one that ends

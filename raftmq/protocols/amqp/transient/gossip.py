@@ -85,7 +85,8 @@ class DirectoryGossip:
                 link.wake()
 
     async def sync(self, metadata_version: int = 0) -> None:
-        """Wait until all reachable nodes know this node's current facts and this version of the metadata."""
+        """Wait until all reachable nodes have this node's current directory entries and this version of the
+        metadata."""
         self._metadata_version = max(metadata_version, self._metadata_version)
         links = [link for link in self._links.values() if not link.is_failing]
         for link in links if metadata_version else ():
@@ -95,7 +96,8 @@ class DirectoryGossip:
                 await link.progress.caught_up()
 
     async def probe(self, node: NodeId) -> None:
-        """Contact `node`, and wait for the outcome. If the node is gone, its facts are forgotten by then."""
+        """Check whether `node` is up, and wait for the result. If it is down, its directory entries are removed by
+        then."""
         if (link := self._links.get(node)) is not None:
             link.wake()
             await link.progress.caught_up()
@@ -119,7 +121,7 @@ class DirectoryGossip:
                     await link.wanted.wait()
 
     async def _send(self, node: NodeId, link: _Link) -> bool:
-        """Send one update. Return False if the peer asks for all facts."""
+        """Send one directory update to a peer. Return False if the peer needs a full copy instead."""
         request = amqp_pb2.TellQueuesRequest(
             facts=self._facts(link.version, link.changed),
             wants_all=not self._directory.knows(node),

@@ -78,7 +78,7 @@ class RemoteNode(Outbox[amqp_pb2.QueuedMessage]):
 
 
 class RemoteQueue:
-    """The `Target` and `Source` of a transient queue on the node `home`."""
+    """Publishes to and leases messages from a transient queue on another node, `home`."""
 
     def __init__(self, key: str, home: Home, node: RemoteNode) -> None:
         self.declared = home.declared

@@ -27,7 +27,8 @@ _NAME_BYTES = 8
 
 
 class _RemoteConsumer:
-    """The consumers of one peer. A message's token is this object's `name` followed by a number."""
+    """Represents all consumers that one peer node has on a local transient queue. A message's lease token is this
+    object's `name` followed by a number."""
 
     is_exclusive = False
 
@@ -69,7 +70,7 @@ class _RemoteConsumer:
         self._resume()
 
     def _resume(self) -> None:
-        """Return to the rotation. A turn lasts for one message for each consumer that this one stands for."""
+        """Rejoin the queue's round-robin order. In each turn, the peer gets one message for each of its consumers."""
         self.queue.consumers.resume(self, is_next=self._numbers % self._weight > 0)
 
     def set_demand(self, demand: Demand) -> None:

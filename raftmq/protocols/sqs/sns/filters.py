@@ -85,7 +85,8 @@ class Policy:
 
 
 def _values_at(document: Mapping[str, Any], key: str) -> list[Any]:
-    """Return the values of `key`. All keys that continue it with a dot count as one more object under it."""
+    """Return the values of `key` in a document. Dotted keys such as "key.a" count as one more object nested under
+    `key`."""
     prefix = key + "."
     dotted = {name[len(prefix) :]: value for name, value in document.items() if name.startswith(prefix)}
     value = document.get(key, [])
@@ -148,7 +149,7 @@ def compiled(text: str, *, may_nest: bool) -> Policy | None:
 
 
 def _policy(document: Any, level: int, depth_left: int, may_nest: bool) -> Policy:
-    """Compile one object.
+    """Compile one JSON object of a filter policy, including the objects nested in it.
 
     `level` is the depth of its keys in a message, from 1, and `depth_left` limits further nesting.
     """

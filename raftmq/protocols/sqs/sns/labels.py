@@ -56,7 +56,7 @@ def _flag(name: str, value: str) -> bool:
 
 
 def _require_empty(name: str, value: str) -> None:
-    """Reject an unsupported attribute unless it is empty or 0, as tools set those that they do not use."""
+    """Reject an unsupported attribute unless it is empty or 0, which tools send for attributes that they do not use."""
     if value not in ("", "0"):
         raise bad(f"Attributes: {shown(name)} is not supported")
 
@@ -175,7 +175,8 @@ def _default_policy(arn: str) -> str:
 
 @lru_cache(1_024)
 def topic_label(label: str) -> TopicLabel:
-    """Parse an exchange's label. Any label that is not SNS's gives a standard topic without attributes."""
+    """Parse the SNS attributes stored in an exchange's label. Any other label gives a standard topic without
+    attributes."""
     try:
         return TopicLabel.model_validate_json(label[len(SNS) :] if label.startswith(SNS) else "{}")
     except ValidationError:
@@ -235,7 +236,7 @@ RAW = SubscriptionLabel.model_construct(is_raw=True)
 
 @lru_cache(4_096)
 def subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
-    """Parse a binding's label, and compile its filter.
+    """Parse the subscription attributes stored in a binding's label, and compile the filter policy.
 
     Raise SqsError if it is unreadable, because it may hold a filter.
     """

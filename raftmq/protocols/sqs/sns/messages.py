@@ -46,7 +46,7 @@ class Message:
 
     @cached_property
     def by_attributes(self) -> Any:
-        """The document that attribute filters match. `by_body` is the one for body filters."""
+        """The message's attributes as a document for filter policies. `by_body` is the equivalent for its body."""
         return filters.of_attributes(self.attributes)
 
     @cached_property
@@ -54,7 +54,7 @@ class Message:
         return filters.of_body(self.text)
 
     def envelope(self, topic_arn: str, unsubscribe_url: str) -> str:
-        """Return the JSON envelope.
+        """Return the JSON notification that a queue receives when raw message delivery is off.
 
         It is not signed, because the cluster already controls who may write to the queue.
         """
@@ -108,7 +108,8 @@ def _token(params: Json, name: str) -> str:
 
 
 def _for_queues(given: str, structure: str) -> str:
-    """Return the text for queues. With a MessageStructure, `given` holds one message per protocol."""
+    """Return the message text to deliver to SQS queues. With a MessageStructure, `given` holds one message per
+    protocol."""
     if not structure:
         return given
     if structure != "json":

@@ -1,4 +1,4 @@
-"""Publish and PublishBatch. Each queue whose filter matches gets the request's messages in one Produce.
+"""SNS Publish and PublishBatch. Each queue whose filter matches gets the request's messages in one Produce call.
 
 A request succeeds when all its copies are stored. If one queue fails, the request fails, although other queues may have
 their copies. Two rules keep a full queue from causing duplicates when the client retries. Queues that can be full are
@@ -157,7 +157,8 @@ def _queue(image: MetadataImage, name: str) -> Queue:
 
 
 def _headers(message: Message) -> Headers:
-    """Return the attributes as the headers that exchanges behind the topic see. They see no routing key."""
+    """Convert message attributes to the headers on which exchanges bound to the topic route. There is no routing
+    key."""
     return [(name, one["StringValue"].encode()) for name, one in message.attributes.items() if "StringValue" in one]
 
 
@@ -187,7 +188,7 @@ def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Deli
 async def _deliver(
     session: Session, topic: ExchangeRecord, queue: Queue, its: Collection[Delivery], deduplicates: bool
 ) -> SqsError | None:
-    """Append the copies to one queue. With `deduplicates`, it drops those whose MessageId it remembers.
+    """Append messages to one subscribed queue. With `deduplicates`, the queue drops those whose MessageId it has seen.
 
     Return None if they are durable or the queue is gone, and otherwise an error. It does not name the queue, which the
     caller may not be allowed to see.

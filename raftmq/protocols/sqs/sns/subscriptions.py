@@ -1,4 +1,5 @@
-"""The SNS operations on subscriptions. Like a binding, one needs `alter` on the exchange and `write` on the queue.
+"""The SNS operations on subscriptions. Like a binding, a subscription needs the permissions `alter` on the topic's
+exchange and `write` on the queue.
 
 A queue has one subscription per topic. If clients of other protocols have created several bindings, the first one
 counts, and unsubscribing removes them all.
@@ -64,7 +65,7 @@ async def _bindings(session: Session, params: Json) -> tuple[str, list[Binding]]
 
 
 async def subscribe(session: Session, params: Json) -> Json:
-    """Subscribe a queue, without confirmation.
+    """Subscribe an SQS queue to a topic. The subscription takes effect without a confirmation step.
 
     An existing subscription needs only the permission to describe the topic.
     """

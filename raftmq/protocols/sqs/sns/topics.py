@@ -23,7 +23,7 @@ PAGE = 100
 
 
 async def topic_named(session: Session, name: str, *, fresh: bool = True) -> ExchangeRecord:
-    """Return a topic.
+    """Return the exchange that implements the SNS topic `name`.
 
     With `fresh`, it reflects all acknowledged changes. Raise UnknownExchange if it is missing or the caller may not
     describe it.
@@ -55,7 +55,7 @@ async def all_topics(session: Session) -> list[ExchangeRecord]:
 
 
 def page(params: Json, field: str, names: Iterable[str], describe: Callable[[str], Json]) -> Json:
-    """Return one page. The token is the last name of the previous page."""
+    """Return one page of a list operation. The pagination token is the last name of the previous page."""
     try:
         after = base64.b64decode(fields.text(params, "NextToken"), validate=True).decode()
     except ValueError:
@@ -97,7 +97,8 @@ async def create_topic(session: Session, params: Json) -> Json:
 
 
 def _stored(session: Session, label: TopicLabel) -> str:
-    """Serialize a label. Raise ClusterTooOld if some node would ignore one of its attributes."""
+    """Serialize a topic's attributes as an exchange label. Raise ClusterTooOld if some node would ignore one of
+    them."""
     if label.texts or label.message_bytes:
         session.context.view.expect_version(SNS_ATTRIBUTES)
     return label.label
