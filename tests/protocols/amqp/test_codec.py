@@ -77,7 +77,7 @@ def test_tables_in_each_other_end_before_the_stack_does() -> None:
     table = b""
     for _ in range(5_000):
         table = b"\0F" + fields.long(table)
-    with pytest.raises(AmqpError, match="more than 64 deep"):
+    with pytest.raises(AmqpError, match="more than 64 levels deep"):
         fields.table_of(table)
 
 

@@ -121,7 +121,7 @@ def test_what_is_refused():
     sent = batch_of()
     with pytest.raises(CorruptBatch, match="CRC"):
         kafka.read_batch(sent[:-1] + b"?")
-    with pytest.raises(InvalidArgument, match="only its coordinator can commit"):
+    with pytest.raises(InvalidArgument, match="only coordinators"):
         kafka.read_batch(changed(sent, 1, 0x30))
     with pytest.raises(InvalidArgument, match="codec 5"):
         kafka.read_batch(changed(sent, 1, 5))
