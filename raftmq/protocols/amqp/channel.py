@@ -80,7 +80,9 @@ class Channel(BaseChannel):
     def _on_method(self, payload: bytes) -> Waiting:
         code = self._code = payload[:4]
         if self.publisher.is_arriving:
-            raise AmqpError(Code.UNEXPECTED_FRAME, "expected the content of a message, got a method")
+            raise AmqpError(
+                Code.UNEXPECTED_FRAME, "expected a content frame for the message being published, got a method"
+            )
         if code == PUBLISH:
             self.publisher.on_method(payload)
             return None
@@ -90,7 +92,7 @@ class Channel(BaseChannel):
         self.subscriber.pass_on()
         name, request = methods.decode(payload)
         if (handler := self._HANDLERS.get(name)) is None:
-            raise AmqpError(Code.COMMAND_INVALID, f"a client does not send {name} on a channel")
+            raise AmqpError(Code.COMMAND_INVALID, f"{name} is not a method that a client may send on a channel")
         waiting = handler(self, request)
         return waiting and _in_time(waiting)
 
@@ -156,7 +158,7 @@ class Channel(BaseChannel):
         pass
 
     def _channel_close_ok(self, _asked: object) -> None:
-        """Ignore it. It arrives if both sides closed the previous channel with this number at the same time."""
+        """Ignore ``channel.close-ok``, which arrives if both sides closed this channel number at the same time."""
 
     async def _channel_close(self, _asked: object) -> None:
         await self.close()
@@ -190,7 +192,7 @@ class Channel(BaseChannel):
         self.send("tx.select_ok")
 
     async def _tx_commit(self, _asked: object) -> None:
-        """Apply the acknowledgements only after the publishes are durable, so that a failure in between loses no
+        """Commit the transaction. Acknowledgements are applied after the publishes are durable, so a failure loses no
         work."""
         self._require_transaction()
         await self.publisher.commit()
@@ -222,7 +224,7 @@ class Channel(BaseChannel):
         return self.subscriber.cancel(request)
 
     def _basic_cancel_ok(self, _asked: object) -> None:
-        """Ignore it. Some clients reply to the notification that their queue was deleted."""
+        """Ignore ``basic.cancel-ok``, which some clients send after they are notified that their queue was deleted."""
 
     def _basic_get(self, request: requests.BasicGet) -> Waiting:
         request.name = self._queue_name(request.name)

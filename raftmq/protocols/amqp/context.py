@@ -68,7 +68,8 @@ class AmqpContext:
         self.log_limiter = LogLimiter()
 
     def elevated(self, grant: Grant) -> ClientContext:
-        """Return a context for calls that belong to no single client."""
+        """Return a context that calls the broker with the node's permissions, for work that belongs to no single
+        client."""
         return ClientContext(self.calls, self.call_counts, leaders=self.leaders).elevated(grant)
 
     # -- tasks -------------------------------------------------------------------------------------------------------
@@ -95,7 +96,7 @@ class AmqpContext:
     # -- memory ------------------------------------------------------------------------------------------------------
 
     def add_in_flight(self, size: int) -> None:
-        """Add `size` bytes to those in flight. A negative size releases them."""
+        """Add `size` to the count of message bytes in flight on this node. A negative size releases bytes."""
         self.bytes_in_flight += size
         if size > 0:
             self.calls.budget.take(size)
@@ -105,7 +106,7 @@ class AmqpContext:
     def shortage(self, size: int) -> str:
         """Return why a message of `size` bytes cannot be accepted now, or an empty string if it can."""
         if self.bytes_in_flight and self.bytes_in_flight + size > self.limits.produce_memory_bytes:
-            return self.stall_reason or "messages wait for the disks"
+            return self.stall_reason or "messages are waiting to be written to disk"
         try:
             self.calls.budget.check(size)
         except MemoryPressure:

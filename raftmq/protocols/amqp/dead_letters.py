@@ -42,7 +42,8 @@ class DeadLetterRoutes:
         """Routing one dead letter can cause the next, through any number of queues. This queue avoids the recursion."""
 
     def route_dead_letter(self, declared: Declaration, message: Message, reason: str) -> None:
-        """Route a dead letter that cannot be parked, or drop it if its queue has no dead-letter exchange."""
+        """Publish a dead letter that cannot be kept in its queue to the dead-letter exchange, or drop it if there is
+        none."""
         exchange = declared.arguments.get("x-dead-letter-exchange")
         if exchange is None:
             self._context.messages["dropped"] += 1
@@ -99,7 +100,7 @@ class DeadLetterRoutes:
                 outcomes.append(asyncio.get_running_loop().create_future())
                 self._put(route, envelope, dead_letter.record.value, Receipt(partial(_resolve, outcomes[-1])))
         if not outcomes and exchange and own_name(exchange) not in self._context.cluster.image.exchanges:
-            raise UnknownExchange(f"there is no exchange {exchange!r}")
+            raise UnknownExchange(f"dead-letter exchange {exchange!r} does not exist")
         return [await outcome for outcome in outcomes] + [False] * (len(dead_letters) - len(outcomes))
 
 

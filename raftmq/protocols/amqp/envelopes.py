@@ -47,20 +47,20 @@ def read_properties(written: bytes) -> Properties:
             at, size = at + 4, int.from_bytes(written[at : at + 4], "big")
         found[name] = written[at : (at := at + size)]
     if at != len(written) or flags & 3:
-        raise malformed("the properties of a message are not what their flags say")
+        raise malformed("the message's properties do not match its property flags")
     return found
 
 
 @lru_cache(256)
 def small_table(table: bytes) -> Table:
-    """Parse a table, with a cache: messages with different ids often have the same headers."""
+    """Parse a small header table, with a cache, because different messages often have the same headers."""
     return fields.table_of(table)
 
 
 def _ttl_ms(expiration: bytes) -> int:
     if not expiration.isdigit() or int(expiration) > TTL_MS_MAX:
         shown = expiration.decode(errors="replace")
-        raise precondition_failed(f"invalid expiration '{shown}': milliseconds, from 0 to {TTL_MS_MAX}")
+        raise precondition_failed(f"invalid expiration '{shown}': must be from 0 to {TTL_MS_MAX} milliseconds")
     return int(expiration)
 
 
@@ -99,7 +99,7 @@ class Envelope:
 
     @classmethod
     def parse(cls, whole: bytes) -> Envelope:
-        """Parse the bytes of `whole`. Raise AmqpError if they are malformed."""
+        """Parse an envelope that was serialized by `whole`. Raise AmqpError if the bytes are malformed."""
         _, at = fields.read_short(whole, fields.read_short(whole, 0)[1])
         return cls(whole[:at], whole[at:])
 
@@ -127,13 +127,13 @@ class Envelope:
         """Return the additional routing keys in the named headers, CC and BCC."""
         lists = [self.headers.get(name, []) for name in names]
         if not all(isinstance(keys, list) for keys in lists):
-            raise precondition_failed("invalid message: the headers CC and BCC are lists of routing keys")
+            raise precondition_failed("invalid message: the headers CC and BCC must be lists of routing keys")
         return [key for keys in lists for key in keys if isinstance(key, str)]
 
     def changed(
         self, route: bytes | None = None, headers: Mapping[str, Any] | None = None, **properties: bytes | None
     ) -> Envelope:
-        """Return a copy with these changes, and all other bytes preserved.
+        """Return a copy of the envelope with the given fields replaced, and all other bytes preserved.
 
         A value of None removes a header or property.
         """

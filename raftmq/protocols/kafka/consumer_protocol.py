@@ -65,7 +65,7 @@ ASSIGNORS = {"uniform": groups_pb2.ASSIGNOR_STICKY}
 
 @dataclass(slots=True)
 class _Client:
-    """The fields that a member has sent once, and omits from later heartbeats."""
+    """The cached heartbeat fields of a group member, which the client sends once and omits from later heartbeats."""
 
     host: str
     instance_id: str
@@ -92,7 +92,7 @@ class MemberHandlers:
         return "" if client is None else client.host
 
     def forget_silent(self) -> None:
-        """Drop the cached fields of silent clients. Call this periodically."""
+        """Drop the cached fields of members that have stopped sending heartbeats. Call this periodically."""
         since = asyncio.get_running_loop().time() - FORGET_AFTER_S
         self._clients = {key: client for key, client in self._clients.items() if client.last_seen_at >= since}
 
@@ -204,7 +204,7 @@ def _translated(
     )
     if request.server_assignor:
         if request.server_assignor not in ASSIGNORS:
-            raise InvalidArgument(f"there is {', '.join(ASSIGNORS)}", field="assignor")
+            raise InvalidArgument(f"must be one of the supported assignors: {', '.join(ASSIGNORS)}", field="assignor")
         beat.assignor = ASSIGNORS[request.server_assignor]
     beat.session_timeout.FromMilliseconds(SESSION_MS)
     if request.rebalance_timeout_ms > 0:
@@ -232,7 +232,7 @@ def _owned(
             for at, numbers in numbers_by_topic(keys).items()
         ]
     except ValueError:
-        raise InvalidArgument("names a topic or a partition that cannot be", field="topic_partitions") from None
+        raise InvalidArgument("contains an invalid topic id or partition number", field="topic_partitions") from None
 
 
 def _error_response(code: ErrorCode, message: str | None = None) -> Response:
@@ -240,7 +240,7 @@ def _error_response(code: ErrorCode, message: str | None = None) -> Response:
 
 
 def _code(error: RaftmqError) -> ErrorCode:
-    """Return the error code to which clients of this protocol react correctly."""
+    """Map a heartbeat error to a Kafka error code that KIP-848 clients handle correctly."""
     match error:
         case NotReady(field="member_id") | StaleMember():
             return ErrorCode.FENCED_MEMBER_EPOCH  # the session has expired, so the member rejoins

@@ -44,7 +44,8 @@ def coordinated_at(image: MetadataImage, topic: str, name: str) -> GroupId | Non
 
 @frozen
 class _Kind:
-    """The handling of one key type."""
+    """Describes how to authorize and locate one type of coordinator: that of a consumer group or of a transactional
+    id."""
 
     topic: str
     ensure_topic: Callable[[int], Awaitable[None]]
@@ -82,7 +83,7 @@ class FindCoordinatorHandler:
         }
 
     async def find_coordinator(self, request: requests.FindCoordinator, version: int, session: Session) -> Response:
-        """Return the coordinators.
+        """Return the node that coordinates each consumer group or transactional id in the request.
 
         All nodes must give the same response, because a client resets its state when it changes.
         """
@@ -98,7 +99,7 @@ class FindCoordinatorHandler:
     async def _find(self, number: int, name: str, session: Session) -> Response:
         kind = self._kinds.get(number)
         if kind is None:
-            return _none(ErrorCode.INVALID_REQUEST, f"coordinators of kind {number} are not known here")
+            return _none(ErrorCode.INVALID_REQUEST, f"coordinator key type {number} is not supported")
         if not is_group_name(name):
             return _none(kind.bad_name, f"a name {GROUP_NAMES}")
         try:

@@ -33,7 +33,7 @@ class FrameReader:
         self._at = 0
 
     async def next(self) -> tuple[bytes, Share] | None:
-        """Return the next request without its length, and its share of the budget, which the caller must end.
+        """Return the next request without its length prefix, and its memory reservation, which the caller must release.
 
         Return None if the client has closed its side. This can raise Malformed, MemoryPressure, TimeoutError, OSError
         or EOFError.
@@ -50,7 +50,7 @@ class FrameReader:
         begin = self._at + _SIZE_BYTES
         size = int.from_bytes(self._arrived[self._at : begin], "big", signed=True)
         if not 0 <= size <= (most := self._most()):
-            raise Malformed(f"a request has {size} bytes, not 0 to {most}")
+            raise Malformed(f"the request size must be from 0 to {most} bytes, not {size}")
         share = Share(self._budget, size)
         self._at = begin + size
         if self._at <= len(self._arrived):

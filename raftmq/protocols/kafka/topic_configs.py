@@ -73,7 +73,7 @@ _DEFAULT_POLICY = TopicPolicy()
 
 @lru_cache(1_000)
 def kept(text: str) -> Mapping[str, str]:
-    """Parse `TopicSettings.kafka_settings`."""
+    """Parse the Kafka configs that a topic stores as "name=value" words in `TopicSettings.kafka_settings`."""
     words = (word.partition("=") for word in text.split())
     return MappingProxyType({name: value for name, _, value in words})
 
@@ -136,9 +136,9 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
 def _checked(name: str, text: str) -> str:
     """Validate and return the value of a stored config."""
     if not re.fullmatch(STORED[name].pattern, text):
-        raise InvalidArgument(f"{name} cannot be {text[:50]!r}")
+        raise InvalidArgument(f"{text[:50]!r} is not a valid value for the topic config {name}")
     if name in ALWAYS_FALSE and text.lower() != "false":
-        raise InvalidArgument(f"{name} is always false: {ALWAYS_FALSE[name]}")
+        raise InvalidArgument(f"{name} must be false: {ALWAYS_FALSE[name]}")
     return text.lower() if STORED[name].type is ConfigType.BOOLEAN else text
 
 
@@ -151,12 +151,13 @@ def _setting(name: str) -> Setting:
         return TOPIC_SETTINGS[NAMES[name]]
     if name not in _OWN:
         known = ", ".join([*NAMES, *_OWN])
-        raise InvalidArgument(f"{name} means nothing here; a topic has {known}, and what Kafka's topics have")
+        raise InvalidArgument(f"unknown topic config {name}; use one of Kafka's topic configs, or one of {known}")
     return _OWN[name]
 
 
 def _value(name: str, text: str, replicas: int) -> Value:
-    """Return the setting's value for a config. A number that Kafka accepts is moved into the setting's range."""
+    """Convert a Kafka config to the value of a raftmq setting. A number that Kafka accepts is clamped to the setting's
+    range."""
     setting = _setting(name)
     if name == CLEANUP:
         return _policy(text)
@@ -167,12 +168,12 @@ def _value(name: str, text: str, replicas: int) -> Value:
             return setting.parse(text)
         number = int(text)
     except ValueError as error:
-        problem = f"{name} is a whole number, not {text[:50]!r}" if name in NAMES else str(error)
+        problem = f"{name} must be an integer, not {text[:50]!r}" if name in NAMES else str(error)
         raise InvalidArgument(problem) from None
     if name in (RETENTION_MS, RETENTION_BYTES):
         return max(number, 1) if 0 <= number <= setting.high else 0
     if number < (least := 1 if name == LONGEST_LAG else 0):
-        raise InvalidArgument(f"{name} is at least {least}, not {number}")
+        raise InvalidArgument(f"{name} must be at least {least}, not {number}")
     if name == MIN_IN_SYNC:  # Raft needs a majority anyway, and Kafka too asks for no more replicas than there are
         return min(max(number, majority(replicas)), replicas)
     if name == LONGEST_LAG and number > AGE_MAX_MS:
@@ -183,7 +184,7 @@ def _value(name: str, text: str, replicas: int) -> Value:
 def _policy(text: str) -> str:
     policy = _POLICIES.get(",".join(sorted(list_items(text))))
     if policy is None:
-        raise InvalidArgument(f"{CLEANUP} is delete, compact or both, not {text[:50]!r}")
+        raise InvalidArgument(f"{CLEANUP} must be delete, compact or both, not {text[:50]!r}")
     return policy
 
 
@@ -193,7 +194,7 @@ def _percent(text: str) -> int:
     except ValueError:
         share = -1
     if not 0 <= share <= 1:
-        raise InvalidArgument(f"{DIRTY_RATIO} is a number from 0 to 1, not {text[:50]!r}")
+        raise InvalidArgument(f"{DIRTY_RATIO} must be a number from 0 to 1, not {text[:50]!r}")
     return round(share * 100)
 
 
@@ -214,7 +215,7 @@ _Change = TypeVar("_Change", admin_pb2.CreateTopicRequest, admin_pb2.AlterTopicR
 async def write(
     session: Session, method: Rpc[_Change, ResponseT], request: _Change, within_ms: int = CALL_MS
 ) -> ResponseT:
-    """Send a request with topic settings.
+    """Send the broker a request that creates a topic or changes its settings.
 
     During an upgrade, drop those without effect that the cluster cannot store yet, and lower the batch size limit to
     what it allows.
@@ -271,7 +272,8 @@ def _entry(name: str, text: str, kind: ConfigType, *, is_own: bool) -> dict[str,
 
 
 def _still_holds(name: str, requested: str, value: Value, topic: broker_pb2.TopicInfo) -> bool:
-    """Return whether to report `requested`, the text that a tool has set, given that the setting is now `value`."""
+    """Return whether the config text that a tool has set, `requested`, still describes the setting's current
+    `value`."""
     if name in OF_COMPACTION and _is_default(name, value) and topic.cleanup_policy <= broker_pb2.CLEANUP_POLICY_DELETE:
         return True  # it takes effect when the topic becomes compacted
     try:

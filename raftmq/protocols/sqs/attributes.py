@@ -116,7 +116,7 @@ def name_in_arn(arn: object) -> str:
 
 
 def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
-    """Return the settings of a queue without attributes.
+    """Return the default queue group settings of a new SQS queue, before its attributes are applied.
 
     `is_own` means that its topic is created for it; an existing topic keeps its retention.
     """
@@ -132,7 +132,7 @@ def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
 
 
 def lease_ms_of(visibility_s: int) -> int:
-    """Return the lease for a visibility timeout. The shortest possible lease stands for 0."""
+    """Convert a visibility timeout to a lease duration. A timeout of 0 becomes the shortest possible lease."""
     return max(LEASE_MS_MIN, visibility_s * 1000)
 
 
@@ -157,7 +157,7 @@ def describe(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -
 
 
 def topic_limits(topic: TopicRecord, settings: QueueSettings) -> dict[str, int]:
-    """Return the highest value of each attribute that the queue's topic limits.
+    """Return the maximum values that the queue's underlying topic allows for its SQS attributes.
 
     A topic that was created for an SQS queue limits none, unless it was altered.
     """
@@ -168,7 +168,7 @@ def topic_limits(topic: TopicRecord, settings: QueueSettings) -> dict[str, int]:
 
 
 def check_topic_limits(topic: TopicRecord, settings: QueueSettings, given: Mapping[str, str]) -> None:
-    """Raise SqsError if one of the attributes `given` promises more than the queue's topic allows."""
+    """Raise SqsError if one of the attributes in `given` exceeds the limit of the queue's underlying topic."""
     for name, limit in topic_limits(topic, settings).items():
         if name in given and _number(name, given[name]) > limit:
             raise _bad(name, f"The topic of this queue allows at most {limit}: change that with 'raftmq topic alter'.")
@@ -196,7 +196,7 @@ def changed(
             texts = label.texts | {name: _text(name, value, is_fifo=settings.ordered_by_key)}
             label = label.model_copy(update={"texts": {name: text for name, text in texts.items() if text}})
     if label.partitions > 1 and "DeduplicationScope" not in label.texts:
-        raise _bad("DeduplicationScope", "This queue spreads its message groups over several partitions.")
+        raise _bad("DeduplicationScope", "It must be messageGroup, because this queue has several partitions.")
     return supported(settings, cluster_version), label
 
 
@@ -224,12 +224,12 @@ def _number(name: str, value: str) -> int:
 
 
 def _text(name: str, value: str, *, is_fifo: bool) -> str:
-    """Validate another attribute, and return the text to store in the label, which is empty if there is nothing to
-    store."""
+    """Validate a queue attribute that has no raftmq setting, and return the text to store in the queue's label. The
+    text is empty if there is nothing to store."""
     word = value.lower() if value.lower() in ("true", "false") else value
     if name == "FifoQueue":
         if word != str(is_fifo).lower():
-            raise _bad(name, "It is true or false, and cannot be changed.")
+            raise _bad(name, "It must be true or false, and cannot be changed after the queue is created.")
         return ""
     if name in _OF_FIFO and (is_fifo or word == _OF_FIFO[name][0]):
         if word not in _OF_FIFO[name]:
@@ -237,7 +237,7 @@ def _text(name: str, value: str, *, is_fifo: bool) -> str:
         return "" if word == _OF_FIFO[name][0] else word
     if name in _NOT_ENCRYPTED:
         if word != _NOT_ENCRYPTED[name]:
-            raise _bad(name, "raftmq does not encrypt what it stores: put its data on encrypted disks.")
+            raise _bad(name, "raftmq does not encrypt data at rest. Use encrypted disks instead.")
         return ""
     if name == "KmsDataKeyReusePeriodSeconds":
         return str(_number(name, value))
@@ -248,7 +248,7 @@ def _text(name: str, value: str, *, is_fifo: bool) -> str:
     return value
 
 
-CANNOT_DENY = "A policy has no effect here, so it cannot deny anything: see 'raftmq acl'."
+CANNOT_DENY = "raftmq does not enforce policies, so they cannot deny access. Use 'raftmq acl' instead."
 
 
 def only_allows(policy: Mapping[str, object]) -> bool:
@@ -261,7 +261,7 @@ def only_allows(policy: Mapping[str, object]) -> bool:
 def _check_policy(name: str, value: str) -> None:
     policy = json_object(value) if len(value) <= POLICY_MAX else None
     if policy is None:
-        raise _bad(name, f"It is a JSON object of at most {POLICY_MAX} characters.")
+        raise _bad(name, f"It must be a JSON object of at most {POLICY_MAX} characters.")
     if name == "Policy":
         if not only_allows(policy):
             raise _bad(name, CANNOT_DENY)
@@ -273,7 +273,7 @@ def _check_policy(name: str, value: str) -> None:
         or not is_listed
         or bool(sources) != (permission == "byQueue")
     ):
-        raise _bad(name, "redrivePermission is allowAll, denyAll, or byQueue with sourceQueueArns.")
+        raise _bad(name, "redrivePermission must be allowAll, denyAll, or byQueue with sourceQueueArns.")
 
 
 def _with_redrive(settings: QueueSettings, value: str) -> QueueSettings:

@@ -61,7 +61,7 @@ async def create_queue(session: Session, params: Json) -> Json:
             return {"QueueUrl": session.url(name)}
         await session.catch_up()
         if (topic := session.context.cluster.image.topics.get(name)) is None:
-            raise NotReady("this node has yet to learn of a queue of this name")
+            raise NotReady("this node has not yet received the queue's metadata from the controller")
     if (queue := queue_in(session.context.cluster.image, name)) is None:
         await _adopt(session, topic, given, tags)
     else:
@@ -92,7 +92,10 @@ async def _create(session: Session, name: str, given: Mapping[str, str], tags: M
     still runs an older release.
     """
     if _is_fifo(given) != name.endswith(FIFO_SUFFIX):
-        raise SqsError("InvalidParameterValue", f"The name of a FIFO queue, and of no other, ends with {FIFO_SUFFIX}.")
+        raise SqsError(
+            "InvalidParameterValue",
+            f"A queue name must end with {FIFO_SUFFIX} if and only if the queue is a FIFO queue.",
+        )
     settings, label = _first(
         session, name, given, tags, attributes.first_settings(is_fifo=_is_fifo(given), is_own=True)
     )
@@ -112,7 +115,7 @@ async def _create(session: Session, name: str, given: Mapping[str, str], tags: M
 
 
 async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
-    """Turn an existing topic into a queue.
+    """Turn an existing topic into an SQS queue.
 
     The group is created last, so nobody sees an incomplete queue. Of two concurrent attempts, one gets a retriable
     error.
@@ -130,14 +133,14 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
     if topic.settings.unused_ms:
         raise SqsError(
             "QueueNameExists",
-            "A queue or topic of this name already exists, and is deleted with its messages when it is unused.",
+            "A queue or topic with this name already exists, and is set to be deleted with its messages when unused.",
         )
     window_ms, ids = topic.settings.message_id_window_ms, topic.settings.message_id_window_count
     if settings.ordered_by_key and (window_ms, ids) != (DEDUPLICATION_MS, DEDUPLICATION_IDS):
         # The window is not changed implicitly, because the topic's other producers may rely on it.
         raise SqsError(
             "InvalidParameterValue",
-            f"There is a topic of this name. To become a FIFO queue it has to remember ids as one does: give it "
+            f"A topic with this name already exists. To use it as a FIFO queue, enable deduplication by setting "
             f"message_id_window_ms={DEDUPLICATION_MS} and message_id_window_count={DEDUPLICATION_IDS} first.",
         )
     if "DeduplicationScope" in label.texts and _version(session) >= DUE_TIMES:
@@ -149,7 +152,7 @@ async def _adopt(session: Session, topic: TopicRecord, given: Mapping[str, str],
 
 
 async def _until_started(session: Session, name: str, settings: QueueSettings) -> None:
-    """Wait until each partition has fixed the start of a group that begins at the end of the log.
+    """Wait until every partition has set the start offset of a new queue group that starts at the end of the log.
 
     A message that was sent before that would be skipped.
     """
@@ -184,7 +187,7 @@ def _check_dead_letters(session: Session, name: str, settings: QueueSettings) ->
 
 
 async def delete_queue(session: Session, params: Json) -> Json:
-    """Delete a queue. The controller keeps its topic if that existed before the queue, or others still need it."""
+    """Delete a queue. Its topic is kept if it existed before the queue, or if other consumers still need it."""
     queue = await session.queue(params, fresh=True)
     await session.call(rpc.DELETE_TOPIC, admin_pb2.DeleteTopicRequest(name=queue.name, protocol=GROUP), retry=True)
     await session.catch_up()
@@ -215,7 +218,7 @@ async def list_queues(session: Session, params: Json) -> Json:
     session.authorize(rpc.LIST_TOPICS, admin_pb2.ListTopicsRequest())
     await session.catch_up()
     if not session.context.cluster.was_current():
-        raise NotReady("this node has yet to learn from the controller which queues there are")
+        raise NotReady("this node has not yet received the current list of queues from the controller")
     page = _page(session, params, (name for name, _ in _all(session) if name.startswith(prefix)), "QueueUrls")
     return page if page["QueueUrls"] else {}
 
@@ -241,7 +244,7 @@ def _all(session: Session) -> list[tuple[str, QueueSettings]]:
 
 
 def _page(session: Session, params: Json, names: Iterable[str], field: str) -> Json:
-    """Return one page.
+    """Return one page of queue URLs for a list operation.
 
     The token is the last name of the previous page, and as in SQS it is returned only with MaxResults.
     """
@@ -249,7 +252,7 @@ def _page(session: Session, params: Json, names: Iterable[str], field: str) -> J
     try:
         after = base64.b64decode(token, validate=True).decode()
     except ValueError:
-        raise invalid("NextToken", token, "It is no token of this operation.") from None
+        raise invalid("NextToken", token, "It is not a pagination token that this operation returned.") from None
     found = sorted(name for name in names if name > after)
     page: Json = {field: [session.url(name) for name in found[: size or PAGE_MAX]]}
     if size and len(found) > size:
@@ -325,7 +328,7 @@ async def set_queue_attributes(session: Session, params: Json) -> Json:
 
 
 async def _return_dead_letters(session: Session, queue: Queue) -> None:
-    """Deliver the messages again that were waiting for a dead-letter queue when the redrive policy was removed."""
+    """Redeliver the messages that were waiting to move to a dead-letter queue when the redrive policy was removed."""
     request = queue_pb2.RedriveRequest(topic=queue.name, group=GROUP, max_messages=REDRIVE_MAX)
     request.filter.reason = "TOO_MANY_DELIVERIES"
     for partition in (await session.call(rpc.REDRIVE, request, group=only_group(queue), retry=True)).partitions:

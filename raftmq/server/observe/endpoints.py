@@ -100,7 +100,7 @@ class Pages:
         if permissions is None:
             if caller is not ANONYMOUS or not request.secure:
                 return None
-            return PermissionDenied("this page is for those who show a certificate that the cluster accepts")
+            return PermissionDenied("this page requires a client certificate that the cluster accepts")
         if caller.name in permissions.administrators or shows_own_certificate(request, self._observed):
             return None
         node_core = self._observed.node_core
@@ -115,7 +115,7 @@ class Pages:
             return None
         if caller.kind is not CallerKind.USER:
             return Unauthenticated(
-                "this page is for users who may describe the cluster: show a certificate, a password or a token"
+                "this page requires permission to describe the cluster: use a certificate, a password or a token"
             )
         return PermissionDenied(f"{caller} may not describe the cluster")
 
@@ -127,7 +127,7 @@ class Pages:
         report = health.ready(self._observed.state())
         if await self._rejection(request) is None:
             return _response(report)
-        text = "ok\n" if report.is_well else "not ok: the reasons are for those who may see /metrics\n"
+        text = "ok\n" if report.is_well else "not ok: the details require the same access as /metrics\n"
         return web.Response(status=200 if report.is_well else 503, text=text, headers=NO_STORE)
 
     async def _metrics(self, _request: web.Request) -> web.Response:
@@ -141,7 +141,7 @@ class Pages:
 
 
 class _Scrape(CollectorRegistry):
-    """One scrape: the node's readings, and what Prometheus's library reports of any process."""
+    """One Prometheus scrape: the node's metrics, and the standard process metrics of the Prometheus client library."""
 
     def __init__(self, readings: Readings, own: Collector) -> None:
         super().__init__()
@@ -162,7 +162,7 @@ def _response(report: HealthReport) -> web.Response:
 
 
 def _disk(readings: Readings, directory: Path) -> None:
-    """Read the sizes from the file system. That may take long, and must not run on the event loop."""
+    """Read disk usage and free space from the file system. This can be slow, and must not run on the event loop."""
     try:
         system = os.statvfs(directory)
     except FileNotFoundError:
@@ -173,7 +173,7 @@ def _disk(readings: Readings, directory: Path) -> None:
 
 
 def _size(directory: Path) -> int:
-    """Return the bytes of all files below a directory. Files may come and go meanwhile."""
+    """Return the total size of all files below a directory, tolerating files that are created or deleted meanwhile."""
     total = 0
     for path in directory.rglob("*"):
         try:

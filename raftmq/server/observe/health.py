@@ -17,9 +17,9 @@ HALTED_NAMED = 3
 """A report names at most this many halted replicas."""
 
 _ROOM = {
-    DiskLevel.AMPLE: "enough on the disk",
-    DiskLevel.LOW: "LOW: no records are taken here until there is more",
-    DiskLevel.FULL: "NONE: records are neither taken nor replicated here until there is some",
+    DiskLevel.AMPLE: "enough free disk space",
+    DiskLevel.LOW: "LOW: this node accepts no records until disk space is freed",
+    DiskLevel.FULL: "NONE: this node neither accepts nor replicates records until disk space is freed",
 }
 
 
@@ -71,7 +71,7 @@ class HealthReport:
 
 
 def live(state: NodeState) -> HealthReport:
-    """Return the report for /healthz. Any answer shows that the event loop runs."""
+    """Return the liveness report for /healthz. Any response shows that the event loop is running."""
     return HealthReport((("process", not state.failure, state.failure or "runs"),))
 
 
@@ -94,11 +94,11 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
     else:
         yield "replicas", state.replicas_open, "open" if state.replicas_open else "not open yet"
     known = state.controller is not None
-    unknown = f"this node knows no leader of it{': ' if state.missing else ''}{state.missing}"
+    unknown = f"no leader is known{': ' if state.missing else ''}{state.missing}"
     yield "controller", known, f"led by node {state.controller}" if known else unknown
     hangs = state.busy_s > SYNC_TIMEOUT_S
     waits = f"are held back: {state.stalled}," if state.stalled else "the disk has not answered"
-    yield "writes", not hangs, f"{waits} for {state.busy_s:.0f} s" if hangs else "come through"
+    yield "writes", not hangs, f"{waits} for {state.busy_s:.0f} s" if hangs else "completing normally"
     # A full disk is no reason to send clients away: they can still read, which may free space, and other nodes may be
     # just as full.
     yield "room", True, _ROOM[state.disk]
@@ -109,8 +109,7 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
 
 
 def _halted(halted: tuple[tuple[str, str], ...]) -> str:
-    """Name the first few halted replicas, and the reason of the first: if there are many, they mostly share the
-    reason."""
+    """Describe the first few halted replicas. Only the first one's reason is given, because they usually share it."""
     names = ", ".join(name for name, _ in halted[:HALTED_NAMED])
     more = f" and {len(halted) - HALTED_NAMED} more" if len(halted) > HALTED_NAMED else ""
     return (

@@ -88,7 +88,7 @@ class HttpServer:
         self._answering = 0
 
     async def start(self, host: str, port: int) -> int:
-        """Listen, and return the port. Raises OSError if the address is taken, or is no address of this machine."""
+        """Listen, and return the port. Raises OSError if the address is in use or does not belong to this machine."""
         await self._runner.setup()
         return await self._listener.start(host, port)
 
@@ -98,11 +98,11 @@ class HttpServer:
         await self._listener.take(sockets)
 
     async def renew(self) -> None:
-        """Use a new TLS context for new connections. They are accepted all the while, and open connections stay."""
+        """Use a new TLS context for new connections, without pausing the listener or closing open connections."""
         await self._listener.renew()
 
     async def close(self) -> None:
-        """Stop listening, and cut open connections. Idempotent."""
+        """Stop listening, and abort open connections. This is idempotent."""
         servers = self._listener.stop()
         for connection in list(self._silent):
             connection.force_close()
@@ -124,7 +124,7 @@ class HttpServer:
         return connection
 
     def _expect_request(self, connection: Connection) -> None:
-        """End a connection that has not sent its first request in time."""
+        """Close a connection that has not sent its first request in time."""
         if connection in self._new:
             self._end(connection)
 
@@ -141,16 +141,16 @@ class HttpServer:
         self._answering += 1
         try:
             if self._answering > REQUESTS_MAX:
-                return web.Response(status=503, text="this node answers enough others: try again\n")
+                return web.Response(status=503, text="this node is handling too many requests: try again\n")
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 return await handler(request)
         except web.HTTPException:
             raise
         except TimeoutError:
-            return web.Response(status=504, text="this took too long\n")
+            return web.Response(status=504, text="the request timed out\n")
         except Exception as error:  # noqa: BLE001  a failing page must not affect other pages or the node
             _log.error("a page failed with a bug", path=request.path, exc_info=error)
-            return web.Response(status=500, text="this page failed; the node's log says why\n")
+            return web.Response(status=500, text="the request failed; see the node's log for the cause\n")
         finally:
             self._answering -= 1
             self._silent[connection] = None

@@ -27,7 +27,8 @@ _NAME_BYTES = 8
 
 
 class _RemoteConsumer:
-    """The consumers of one peer. A message's token is this object's `name` followed by a number."""
+    """Represents all consumers that one peer node has on a local transient queue. A message's lease token is this
+    object's `name` followed by a number."""
 
     is_exclusive = False
 
@@ -69,7 +70,7 @@ class _RemoteConsumer:
         self._resume()
 
     def _resume(self) -> None:
-        """Return to the rotation. A turn lasts for one message for each consumer that this one stands for."""
+        """Rejoin the queue's round-robin order. In each turn, the peer gets one message for each of its consumers."""
         self.queue.consumers.resume(self, is_next=self._numbers % self._weight > 0)
 
     def set_demand(self, demand: Demand) -> None:
@@ -136,7 +137,7 @@ class RemoteQueueServer:
 
     def put(self, data: bytes) -> bytes:
         if self._context.is_memory_full:
-            raise MemoryPressure(f"the queues in the memory of node {self._context.cluster.node_id} are full")
+            raise MemoryPressure(f"node {self._context.cluster.node_id} has no memory left for transient queues")
         response = amqp_pb2.PutMessagesResponse()
         envelope, whole = NO_ENVELOPE, None
         for position, message in enumerate(amqp_pb2.PutMessagesRequest.FromString(data).messages):
@@ -172,7 +173,7 @@ class RemoteQueueServer:
         if queue is not None:
             await queue.claimed.wait()
         if queue is None or queue.is_gone or call.born not in (0, queue.born):
-            raise NotFound(f"no queue {call.queue!r}")
+            raise NotFound(f"transient queue {call.queue!r} does not exist on this node")
         return queue
 
     async def _run_operation(
@@ -202,7 +203,7 @@ class RemoteQueueServer:
             case QueueOperation.BIND | QueueOperation.UNBIND:
                 await self._queues.bind(queue, call.binding, is_bound=call.call == QueueOperation.BIND)
             case _:
-                raise Unimplemented(f"call {call.call} of a queue is not known here")
+                raise Unimplemented(f"this node does not support queue operation {call.call}")
 
     def _settle(self, settlement: Settlement, tokens: list[bytes]) -> int:
         """Settle messages, and return how many of their leases had expired."""

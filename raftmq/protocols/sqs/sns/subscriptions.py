@@ -1,4 +1,5 @@
-"""The SNS operations on subscriptions. Like a binding, one needs `alter` on the exchange and `write` on the queue.
+"""The SNS operations on subscriptions. Like a binding, a subscription needs the permissions `alter` on the topic's
+exchange and `write` on the queue.
 
 A queue has one subscription per topic. If clients of other protocols have created several bindings, the first one
 counts, and unsubscribing removes them all.
@@ -64,13 +65,13 @@ async def _bindings(session: Session, params: Json) -> tuple[str, list[Binding]]
 
 
 async def subscribe(session: Session, params: Json) -> Json:
-    """Subscribe a queue, without confirmation.
+    """Subscribe an SQS queue to a topic. The subscription takes effect without a confirmation step.
 
     An existing subscription needs only the permission to describe the topic.
     """
     name, given = name_at(params), fields.text_mapping(params, "Attributes")
     if (protocol := fields.required(params, "Protocol")) != "sqs":
-        raise bad(f"Protocol: {shown(protocol)} is not offered, only sqs")
+        raise bad(f"Protocol: {shown(protocol)} is not supported; use sqs")
     topic = await topic_named(session, name)
     if not (queue := name_in_arn(fields.text(params, "Endpoint"))):
         raise bad("SQS endpoint ARN")
@@ -79,7 +80,7 @@ async def subscribe(session: Session, params: Json) -> Json:
         await _bind(session, topic, own := Binding(topic=queue, label=SubscriptionLabel().changed(given).label))
         topic = await topic_named(session, name)
     if (present := _counting(topic, queue)) is None:
-        raise NotReady("the subscription has ended at once, or this node has yet to learn of it")
+        raise NotReady("the new subscription was already removed, or has not yet reached this node")
     result = {"SubscriptionArn": _describe(session, name, queue)["SubscriptionArn"]}
     if own is not None and own != present:  # another request came first
         await _unbind(session, name, [own])
@@ -132,7 +133,7 @@ async def set_subscription_attributes(session: Session, params: Json) -> Json:
     while True:
         name, (binding, *others) = await _bindings(session, params)
         if binding == refused:
-            raise NotReady("this node has yet to learn how the subscription was changed")
+            raise NotReady("this node has not yet received the subscription's latest change from the controller")
         label = subscription_label(binding.label)[0].changed(given).label
         request = exchanges_pb2.BindRequest(
             exchange=name,
