@@ -413,7 +413,7 @@ class NodeCore(ReplicaEvents):
         """Return the ACL rules. Raises NotReady until this process has at least the rules that were committed when it
         started, because older rules may allow what has since been revoked."""
         if not self.controller.was_current():
-            raise NotReady("this node has yet to learn from the controller what users may do")
+            raise NotReady("this node has not received the ACL rules from the controller yet")
         return self.controller.image.rules
 
     async def _accepts(self, node: NodeId) -> bool:

@@ -47,8 +47,8 @@ class PeerMethods:
         """
         handler = self._handlers.get(method)
         if handler is None:
-            raise Unimplemented(f"{method[:NAME_SHOWN]} is not known here")
+            raise Unimplemented(f"this node has no peer method {method[:NAME_SHOWN]}")
         try:
             return await handler(request, timeout_ms)
         except DecodeError:
-            raise InvalidArgument(f"the bytes are no request of {method}") from None
+            raise InvalidArgument(f"the request for {method} cannot be parsed") from None

@@ -92,7 +92,7 @@ class MetadataLog:
         for entry in entries:
             chain = CHAIN_START if self.end is None else self.end.chain
             if entry.index != self.next_index or not chain_follows(chain, entry):
-                raise CorruptEntry(f"entry {entry.index} does not continue the metadata's log")
+                raise CorruptEntry(f"entry {entry.index} does not follow from the previous entry of the metadata log")
             self._machine.apply(entry)
             self.end = entry
 
@@ -151,13 +151,13 @@ def open_backup(directory: Path) -> Backup:
     manifest = read_manifest(directory)
     files = {GroupId(file.group): file for file in manifest.files}
     if not manifest.files or manifest.files[0].group != CONTROLLER_GROUP:
-        raise DamagedBackup("the manifest names no metadata")
+        raise DamagedBackup("the backup's manifest lists no metadata file")
     metadata = MetadataLog()
     try:
         for part in read_parts(directory, manifest.files[0]):
             metadata.take(part)
     except CorruptEntry as error:
-        raise DamagedBackup(f"the metadata: {error}") from error
+        raise DamagedBackup(f"the metadata is damaged: {error}") from error
     except PoisonEntry as error:
         raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
     if metadata.end is None:
@@ -229,7 +229,7 @@ def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEnt
         entries = tuple(entry for entry in part.entries if entry.index <= held.tail.last_index)
         for entry in entries:
             if entry.index != index + 1 or not chain_follows(chain, entry):
-                raise DamagedBackup(f"{held.name}: entry {entry.index} does not continue the log")
+                raise DamagedBackup(f"{held.name}: entry {entry.index} does not follow from the previous entry")
             index, chain = entry.index, entry.chain
         if entries:
             yield entries
@@ -340,7 +340,7 @@ def _end(directory: Path, held: PartitionContents) -> Offset:
             machine = PartitionMachine()
             machine.restore([row for row in part.rows if row[0] is StateKind.APPLIED])
             return machine.next_offset
-    raise DamagedBackup(f"{held.name} has no state")
+    raise DamagedBackup(f"the backup of {held.name} contains no state snapshot")
 
 
 def _entries_of(parts: Iterator[SnapshotPart]) -> Iterator[SnapshotEntries]:

@@ -181,7 +181,7 @@ def begin(directory: Path) -> None:
     if set(os.listdir(directory)) - {"lost+found"}:
         is_broken_off = not (directory / MANIFEST).exists() and (directory / _PARTITIONS).is_dir()
         what = "an interrupted backup: remove it" if is_broken_off else ("other files, which are never overwritten")
-        raise NoBackup(f"{directory} holds {what}. Each backup needs a new or empty directory")
+        raise NoBackup(f"{directory} contains {what}. Each backup needs a new or empty directory")
     directory.chmod(0o700)
     (directory / _PARTITIONS).mkdir(mode=0o700)
 

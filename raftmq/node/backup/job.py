@@ -221,7 +221,7 @@ class BackupJob:
         try:
             self._metadata.take(part)
         except CorruptEntry as error:
-            raise DataLoss(f"the metadata: {error}") from error
+            raise DataLoss(f"a node sent damaged metadata: {error}") from error
         file.append([part])
 
     def _settle(self, wanted: Iterable[_PartitionTask]) -> tuple[MissingPartition, ...]:
@@ -383,7 +383,9 @@ class BackupJob:
             self._cut_ms = max(self._cut_ms, self.now_ms())
             if self._cut.advance(has_all_coordinators=_has_all_coordinators(wanted)):
                 return True
-        raise Unavailable("no consistent cut was found: logs with transactions are truncated faster than they are read")
+        raise Unavailable(
+            "cannot take a consistent backup: logs with transactions are truncated faster than they can be read"
+        )
 
     def _track(self, wanted: Iterable[_PartitionTask]) -> None:
         """Give the cut a tail for each partition that has a state."""

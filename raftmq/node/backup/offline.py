@@ -46,7 +46,7 @@ class DiskSource:
         """The id of the cluster. Raises StorageRefused if the disk belongs to none."""
         value = self._database.get(Family.NODE, node_key(FORMATION_KEY))
         if value is None:
-            raise StorageRefused("this disk has never belonged to a cluster: there is nothing on it")
+            raise StorageRefused("this disk has never belonged to a cluster, so there is nothing to back up")
         return Formation.decode(value).cluster_id
 
     async def log_end(self, group_id: int) -> int:

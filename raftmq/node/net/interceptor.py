@@ -195,7 +195,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
 
     def _parsed(self, data: bytes, parse: Parse) -> Any:
         if len(data) > self._limits.message_bytes:
-            raise MessageTooLarge(f"the request has {len(data)} bytes, at most {self._limits.message_bytes}")
+            raise MessageTooLarge(f"the request has {len(data)} bytes, but the limit is {self._limits.message_bytes}")
         try:
             return parse(data)
         except DecodeError:

@@ -362,7 +362,9 @@ class Driver:
                     warned = True
                     _log.warning("storage is stalled; writes wait", seconds=round(waited, 1), reason=str(stall))
                 if self._stopped and waited > STALL_TIMEOUT_S:
-                    raise StorageExhausted(f"this node stops, and what waits cannot be written: {stall}") from stall
+                    raise StorageExhausted(
+                        f"this node is shutting down and cannot finish its pending writes: {stall}"
+                    ) from stall
                 time.sleep(min(stall.pause_s, STALL_PAUSE_MAX_S))
         self.stats.stalled = ""
         if warned:

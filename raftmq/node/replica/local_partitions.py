@@ -131,7 +131,9 @@ class LocalPartitions(PartitionReader):
         except raft.NotLeader:
             raise NotLeader("leadership is being handed over") from None
         except raft.TooMuchUncommitted:
-            raise Overloaded("too much is waiting for a quorum", retry_after_ms=OVERLOAD_RETRY_MS) from None
+            raise Overloaded(
+                "too much uncommitted data is waiting for replication", retry_after_ms=OVERLOAD_RETRY_MS
+            ) from None
         self.replicas.touch(group_id)
 
     # -- records in ------------------------------------------------------------------------------------------------
@@ -225,7 +227,7 @@ class LocalPartitions(PartitionReader):
         if self.replicas.heartbeats.disk is not DiskLevel.AMPLE:
             node = self.replicas.me.node
             raise StorageFull(
-                f"the disk of node {node} is almost full: it takes no records until there is room",
+                f"the disk of node {node} is almost full: it rejects records until space is freed",
                 retry_after_ms=LOOK_EVERY_MS,
                 metadata={"node": str(node)},
             )
@@ -233,7 +235,7 @@ class LocalPartitions(PartitionReader):
         self.budget.check(size)
         if self.held_bytes and self.held_bytes + size > self.memory_bytes:
             raise Overloaded(
-                f"batches of {self.held_bytes} bytes wait for their acknowledgement on this node",
+                f"this node is overloaded: {self.held_bytes} bytes of batches are waiting for acknowledgement",
                 retry_after_ms=OVERLOAD_RETRY_MS,
             )
         return leader
@@ -262,7 +264,7 @@ class LocalPartitions(PartitionReader):
                 await queue.acquire()
         except TimeoutError:
             first = last_rejection.get(group_id)
-            late = "others wait for room in the partition, and there was none in time"
+            late = "the partition is full, and the request timed out behind others that are waiting for space"
             metadata = {} if first is None else first.metadata
             raise QueueFull(late, retry_after_ms=RETRY_AFTER_MS, metadata=metadata) from None
         try:
@@ -360,13 +362,13 @@ class LocalPartitions(PartitionReader):
         """
         group = self._led(group_id)
         if to == group.me.node:
-            raise PreconditionFailed(f"node {to} leads it already", field="to_node_id")
+            raise PreconditionFailed(f"node {to} is already the leader", field="to_node_id")
         leadership = self.replicas.leadership(group_id)
         members = [] if leadership is None else leadership.in_sync.members(self._clock.tick())
         fit = [member for member in members if member != group.me and to in (None, member.node)]
         if not fit:
             which = "no other replica" if to is None else f"node {to} has no replica that"
-            raise PreconditionFailed(f"{which} is in sync: leadership stays here", field="to_node_id")
+            raise PreconditionFailed(f"{which} is in sync, so leadership cannot be transferred", field="to_node_id")
         target: ReplicaId = max(fit, key=lambda member: (group.node.match_index(member), -member.node))
         self.replicas.maintenance.checkpoint_clock(group, self._clock.tick(), self._clock.wall_ms(), hands_over=True)
         self.replicas.touch(group_id)

@@ -371,8 +371,8 @@ class LogMaintenance:
             needed = queues.needed_from()
             if needed is not None and needed < before:
                 raise PreconditionFailed(
-                    f"queue groups keep records until they are acknowledged, which those from offset {needed} on are "
-                    "not: seek the groups first",
+                    f"queue groups retain unacknowledged records from offset {needed} on: seek the "
+                    "groups past them first",
                     field="before_offset",
                     metadata={"needed_from": str(needed)},
                 )

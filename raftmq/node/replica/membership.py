@@ -33,8 +33,8 @@ def no_leader(what: str, voters: Iterable[NodeId], silence_ms: Callable[[NodeId]
     if not down:
         return NoLeader(f"{what} has no leader yet: an election takes a second or two")
     return NoLeader(
-        f"{what} has lost its quorum: of its replicas on nodes {listed(nodes)} those on {listed(down)} do not answer. "
-        "It is served again when a majority of them runs"
+        f"{what} has lost its quorum: it has replicas on nodes {listed(nodes)}, and those on {listed(down)} do not "
+        "answer. It becomes available again when a majority of these nodes is running"
     )
 
 
@@ -63,7 +63,7 @@ def configuration(replicas: ReplicaManager, group_id: GroupId, now: Tick) -> Con
     group = replicas.group(group_id)
     leadership = replicas.leadership(group_id)
     if group is None or leadership is None or not group.is_leader or not leadership.current:
-        raise NotLeader("this node does not lead the group")
+        raise NotLeader("this node is not the leader of the Raft group")
     status = group.node.status()
     match = {member: group.node.match_index(member) for member in sorted(status.membership.all)}
     floor = leadership.in_sync.floor(now)
@@ -93,10 +93,13 @@ def propose_membership(
     """
     group = replicas.group(group_id)
     if group is None or group.node.role is not Role.LEADER or group.halted is not None:
-        raise NotLeader("this node does not lead the group")
+        raise NotLeader("this node is not the leader of the Raft group")
     index = group.node.status().membership_index
     if index != expected:
-        raise PreconditionFailed(f"the configuration is that of entry {index}, not {expected}", field="expected_index")
+        raise PreconditionFailed(
+            f"the Raft group's current configuration is at log index {index}, but the request expected {expected}",
+            field="expected_index",
+        )
     group.node.set_clock(now)  # the wait for new members starts now
     try:
         group.node.change_membership(target)

@@ -171,7 +171,10 @@ class PartitionReader:
         if least > replica.machine.next_offset:
             await self._visible(replica, Offset(least - 1), max(max_wait_ms, BEHIND_MS), stable=False)
         if least > self._followed(group_id).machine.next_offset:
-            raise NotReady(f"this replica's high watermark is {replica.machine.next_offset}, below {least}")
+            raise NotReady(
+                f"this replica is behind: its high watermark is {replica.machine.next_offset}, but "
+                f"the read needs {least}"
+            )
         fetched = await self._gather(self._followed, group_id, offset, max_bytes, min_bytes, deadline, sight)
         self.traffic.read(group_id, fetched.batches)
         return fetched
@@ -256,7 +259,10 @@ class PartitionReader:
         if offset > replica.machine.next_offset and not await self._visible(
             replica, Offset(offset - 1), wait_ms, stable=False
         ):
-            raise NotReady(f"the high watermark is {replica.machine.next_offset}, below {offset}", field="min_offset")
+            raise NotReady(
+                f"the high watermark is {replica.machine.next_offset} and has not reached offset {offset} yet",
+                field="min_offset",
+            )
 
     async def _read(
         self, replica: Replica, offset: Offset, max_bytes: int, hold: Callable[[GroupId], Replica], sight: Visibility
@@ -286,14 +292,14 @@ class PartitionReader:
                 return _Part(found.batches, found.next_offset, began, aborted)
             except DataLoss as loss:
                 if replica.generation != generation:
-                    raise NotReady("a snapshot took this replica's place under the read") from None
+                    raise NotReady("this replica was replaced by a snapshot during the read") from None
                 # The topic may have been deleted under the read, or trimmed.
                 await self._readable(hold(replica.id), offset)
                 if is_last:
                     if self.replicas.group(replica.id) is replica:
                         self.replicas.rebuilder.found(replica, loss.message)
                     raise
-        raise AssertionError("the last try answers or raises")
+        raise AssertionError("unreachable: the last attempt must return or raise")
 
     async def _visible(self, replica: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
         """Wait until the record at `offset` is committed, and (`stable`) no transaction before it is open; False when
@@ -344,7 +350,7 @@ class PartitionReader:
         if found is None:
             # Entries that are not in the cache are on disk. Those in neither have not been appended.
             work = partial(first_since, generation=group.generation, wall_ms=wall_ms)
-            found = await self._reader.read(work, group.generation, "the index of times")
+            found = await self._reader.read(work, group.generation, "the time index")
             found = oldest if found is None else found
         bounds = self._bounds(self._led(group_id))
         wanted = bounds.high_watermark if found is None else found

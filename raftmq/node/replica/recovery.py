@@ -73,12 +73,12 @@ class ReplicaOpener:
         last = LogIndex(row.raft_start - 1) if end is None else end.index
         if machine.applied_index > last:
             raise StorageError(
-                f"group {row.group}: derived state is at log index {machine.applied_index}, the log ends at {last}"
+                f"group {row.group}: derived state is at log index {machine.applied_index}, but the log ends at {last}"
             )
         if machine.applied_index < row.raft_start - 1:
             raise StorageError(
-                f"group {row.group}: derived state is at log index {machine.applied_index}, "
-                f"the log begins at {row.raft_start}"
+                f"group {row.group}: derived state is at log index {machine.applied_index}, but the log begins "
+                f"at {row.raft_start}"
             )
         restored = InitialState(
             hard_state=row.hard_state,
@@ -132,8 +132,8 @@ def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
     segment = read_segment(store, row.generation)
     if segment is not None and segment.before < row.anchor.offset:
         raise StorageError(
-            f"group {row.group}: the compacted segment ends at offset {segment.before}, "
-            f"the log begins at {row.anchor.offset}"
+            f"group {row.group}: the compacted segment ends at offset {segment.before}, but the log begins at "
+            f"{row.anchor.offset}"
         )
     return tuple(runs), last, extents, segment
 
@@ -166,7 +166,7 @@ class ReplicaTombstones:
         try:
             message = storage_pb2.DepartedRow.FromString(row)
         except DecodeError as error:
-            raise StorageError(f"the row of replicas that were removed cannot be read: {error}") from error
+            raise StorageError(f"the stored list of removed replicas cannot be read: {error}") from error
         self._terms = {GroupId(each.group): Term(each.term) for each in message.replicas}
 
     def term(self, group: GroupId) -> Term | None:
@@ -312,7 +312,9 @@ class RecoveryParticipant:
         if replica is None:
             return  # its topic was deleted: the metadata may have said so only now
         if replica.is_out_of_service:
-            raise PreconditionFailed(f"the replica of group {group_id} on this node takes no part now")
+            raise PreconditionFailed(
+                f"the replica of group {group_id} on this node is halted or is installing a snapshot"
+            )
         try:
             step(replica)
         except MembershipRefused as error:

@@ -415,7 +415,9 @@ class Replica:
             return
         last, log_start = self.header(LogIndex(start - 1)), self.machine.log_start_offset
         if last.next_offset > log_start:
-            raise CorruptEntry(f"a trim removes entry {last.index}, whose records can still be read")
+            raise CorruptEntry(
+                f"trimming the log would remove entry {last.index}, whose records must still be readable"
+            )
         if self.compaction_state.segment is not None:
             segment = self.compaction_state.trimmed(last.next_offset, log_start)
             outbox.round.ops.append(PutHeld(self.generation, ((ROW, segment.encode()),)))
@@ -530,7 +532,11 @@ class Replica:
             self.extents.add(entry)
             if (waiting := self.commands.pop(index, None)) is not None:
                 term, done = waiting
-                done(result if term == entry.term else LeadershipLost("another leader's entry took its place"))
+                done(
+                    result
+                    if term == entry.term
+                    else LeadershipLost("the command was overwritten by another leader's entry")
+                )
         if self.node.applied_index >= machine.applied_index:
             return False
         self.node.applied(machine.applied_index)

@@ -180,7 +180,7 @@ class Replication:
         for entry in entries:
             if entry.term != (term := self._node.term_at(entry.index)):
                 raise CorruptEntry(
-                    f"entry {entry.index} read back is of term {entry.term}, the log has term {term} there"
+                    f"entry {entry.index} was read from disk with term {entry.term}, but should have term {term}"
                 )
         return entries
 

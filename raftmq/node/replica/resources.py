@@ -80,7 +80,7 @@ class MemoryBudget:
         if self.limit and (used := self.used) and used + size > self.allowed:
             self.refused += 1
             raise MemoryPressure(
-                f"calls in flight take {used} bytes of {self.allowed} that this node has for them",
+                f"this node is low on memory: calls in flight use {used} of the {self.allowed} bytes allowed",
                 retry_after_ms=RETRY_AFTER_MS,
                 metadata={"used": str(used), "allowed": str(self.allowed), "limit": str(self.limit)},
             )

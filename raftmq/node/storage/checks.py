@@ -33,7 +33,7 @@ def checked(generation: Generation, first: LogIndex, entries: Iterable[LogEntry]
     expected, chain = first, None
     for entry in entries:
         if entry.index != expected:
-            raise StorageError(f"generation {generation} has entry {entry.index} where {expected} should be")
+            raise StorageError(f"the log of generation {generation} has entry {entry.index} where {expected} should be")
         if chain is not None and not chain_follows(chain, entry):
             raise StorageError(f"generation {generation}: the chain of hashes breaks at entry {entry.index}")
         expected, chain = LogIndex(entry.index + 1), entry.chain

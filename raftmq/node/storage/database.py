@@ -133,7 +133,7 @@ class Cursor:
         """Return the next row, or None at the end. Raises StorageError."""
         with self._gate:
             if self._iterator is None:
-                raise StorageError("the store was closed under a scan")
+                raise StorageError("the store was closed during a scan")
             try:
                 return self._step(self._iterator)
             except StorageError:
@@ -177,7 +177,9 @@ class Cursor:
         if self._backwards and key < self._begin:
             return None
         if not self._begin <= key < self._end:
-            raise StorageError(f"a scan of {self._begin.hex()} .. {self._end.hex()} came upon {key.hex()}")
+            raise StorageError(
+                f"a scan of {self._begin.hex()} .. {self._end.hex()} returned the out-of-range key {key.hex()}"
+            )
         return key, iterator.value()
 
 
@@ -206,8 +208,8 @@ class Database:
             if self._links is not None:
                 self._links.cleanup()
             if "Corruption" in str(error):
-                raise StorageError(f"RocksDB does not open {path}: {error}{_START_OVER}") from error
-            raise storage_error(f"RocksDB does not open {path}", error) from error
+                raise StorageError(f"RocksDB cannot open {path}: {error}{_START_OVER}") from error
+            raise storage_error(f"RocksDB cannot open {path}", error) from error
         self._write_options = write_options()
         self._age_cutoff = tuning.blob_age_cutoff
         self._gate = threading.Lock()
@@ -223,7 +225,7 @@ class Database:
     def check(self) -> None:
         """Raise the same error again after a failure, and StorageError after close."""
         if self._failure is not None:
-            raise type(self._failure)(f"the store has failed before: {self._failure}")
+            raise type(self._failure)(f"the store is unusable after an earlier failure: {self._failure}")
         if self._closed:
             raise StorageError("the store is closed")
 
@@ -251,7 +253,7 @@ class Database:
     def batch(self) -> Batch:
         """Return a new batch. Raises StorageStalled while it could not be written anyway."""
         if wait_s := self._pace.wait_s():
-            raise StorageStalled("RocksDB slows writes down: its compactions are behind", wait_s)
+            raise StorageStalled("RocksDB is throttling writes because its compactions are behind", wait_s)
         return Batch(self._handles)
 
     def write(self, batch: Batch, *, wait: bool = False) -> None:

@@ -59,8 +59,8 @@ class DataDirectory:
             if is_shortage(error):
                 raise storage_error(f"{path} cannot be used", error) from error
             raise StorageRefused(
-                f"{path} cannot be used as a data directory ({error.strerror}): name a real directory, not a "
-                "link to one, that this user may write to"
+                f"{path} cannot be used as a data directory ({error.strerror}): use a directory that this user can "
+                "write to and that is not a symbolic link"
             ) from error
         try:
             self._lock()
@@ -130,7 +130,7 @@ class DataDirectory:
             )
         for name in sorted(names):
             if stat.S_ISLNK(os.lstat(self.path / name).st_mode):
-                yield f"{self.path / name} is a symbolic link: put the real thing in its place"
+                yield f"{self.path / name} is a symbolic link: replace it with the file or directory that it points to"
         if self._mode & 0o022:
             for path in self._content():
                 if (owner := _owner(path)) != os.geteuid():

@@ -60,10 +60,10 @@ def pair_key(generation: Generation, number: int) -> bytes:
 def pair_number(key: bytes, generation: Generation) -> int:
     """Return the number in a pair key. Raises StorageError if the key is malformed or of another generation."""
     if len(key) != _PAIR.size:
-        raise StorageError(f"a key has {_PAIR.size} bytes, this one {len(key)}: {key.hex()}")
+        raise StorageError(f"a stored key must be {_PAIR.size} bytes long, but this one has {len(key)}: {key.hex()}")
     found, number = _PAIR.unpack(key)
     if found != generation:
-        raise StorageError(f"a scan of generation {generation} came upon generation {found}")
+        raise StorageError(f"a scan of generation {generation} returned a key of generation {found}")
     return int(number)
 
 
@@ -75,7 +75,7 @@ def number_value(number: int) -> bytes:
 def value_number(value: bytes) -> int:
     """Decode the number in a ``times`` row. Raises StorageError."""
     if len(value) != _ONE.size:
-        raise StorageError(f"a number has {_ONE.size} bytes, this one {len(value)}")
+        raise StorageError(f"a stored integer must be {_ONE.size} bytes long, but this one has {len(value)}")
     return int(_ONE.unpack(value)[0])
 
 
@@ -109,7 +109,7 @@ def state_suffix(key: bytes, generation: Generation, kind: StateKind) -> bytes:
     """Return what follows the generation and kind in a ``state`` key. Raises StorageError if either differs."""
     prefix = _STATE.pack(generation, kind)
     if not key.startswith(prefix):
-        raise StorageError(f"a scan of generation {generation}, kind {kind} came upon {key.hex()}")
+        raise StorageError(f"a scan of generation {generation}, kind {kind} returned the out-of-range key {key.hex()}")
     return key[len(prefix) :]
 
 

@@ -64,13 +64,13 @@ def encode_mark(store: StoreId, mark: MarkerRecord) -> bytes:
 def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
     """Decode a slot. Raises MarkerLost if it does not start with an intact mark."""
     if len(slot) < _SLOT.size + _CRC.size:
-        raise MarkerLost(f"a slot of {len(slot)} bytes is too short")
+        raise MarkerLost(f"a marker file slot of {len(slot)} bytes is too short")
     body = slot[: _SLOT.size]
     if _CRC.unpack_from(slot, _SLOT.size)[0] != crc32c(body):
-        raise MarkerLost("slot checksum mismatch")
+        raise MarkerLost("marker file slot checksum mismatch")
     magic, fmt, store, boot, sequence, term, groups = _SLOT.unpack(body)
     if magic != _MAGIC or fmt != _FORMAT:
-        raise MarkerLost(f"slot format {magic!r} {fmt} is not known here")
+        raise MarkerLost(f"a marker file slot has the unknown format {magic!r} {fmt}")
     return StoreId(store), MarkerRecord(BootCount(boot), sequence, Term(term), groups)
 
 

@@ -321,7 +321,7 @@ class MemoryStore:
     def reopen(self) -> MemoryStore:
         """Open this disk again as a restarted process would, after ``kill``, ``crash`` or ``close``."""
         if self._failure is None:
-            raise StorageRefused("the disk is in use: close it, kill it or crash it first")
+            raise StorageRefused("the simulated disk is in use: call close(), kill() or crash() first")
         store = MemoryStore.__new__(MemoryStore)
         store._start(self._disk)
         return store
@@ -356,7 +356,9 @@ class MemoryStore:
                 return found
             found.append(entry)
         if len(found) != last - first + 1:
-            raise StorageError(f"generation {generation} has no entry {first + len(found)} (asked up to {last})")
+            raise StorageError(
+                f"generation {generation} has no entry {first + len(found)} (the read requested entries up to {last})"
+            )
         return found
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
@@ -438,7 +440,7 @@ class MemoryStore:
         self._check()
         if self._stall_next:
             self._stall_next = False
-            raise StorageStalled("a write stall was asked for")
+            raise StorageStalled("simulated write stall")
         self._append(tuple(ops))
         for op in ops:
             match op:
@@ -499,7 +501,7 @@ class MemoryStore:
 
     def _check(self) -> None:
         if self._failure is not None:
-            raise StorageError(f"the store has failed before: {self._failure}")
+            raise StorageError(f"the store is unusable after an earlier failure: {self._failure}")
 
     def _fail(self, what: str) -> None:
         self._failure = what

@@ -89,7 +89,9 @@ def read_replicas(database: Database) -> list[ReplicaRow]:
             except StorageError as error:
                 raise StorageError(f"group {key_group(key)}: {error}") from error
             if key_group(key) != row.group:
-                raise StorageError(f"the row of group {key_group(key)} is of group {row.group}")
+                raise StorageError(
+                    f"the replica metadata stored for group {key_group(key)} belongs to group {row.group}"
+                )
             rows.append(row)
     return rows
 
@@ -114,7 +116,7 @@ def _identify(database: Database, directory: DataDirectory, node: NodeId, found:
     if value is None:
         if found.mark != FOUNDING:
             raise StorageRefused(
-                f"the database in {directory.path} does not know whose it is: it lost everything. {_START_OVER}"
+                f"the database in {directory.path} has no node identity, so it has lost all its data. {_START_OVER}"
             )
         return DiskIdentity(node, found.store_id, BootCount(0))
     identity = decode_identity(value)
@@ -135,8 +137,8 @@ def _promises(database: Database, directory: DataDirectory, disk: DiskIdentity) 
         raise
     except StorageError as error:
         raise StorageRefused(
-            f"{directory.path} no longer says what its replicas have promised to others: {error}. Nothing on it may "
-            f"take part again. {_START_OVER}: start node {disk.node} with it, then run "
+            f"{directory.path} has lost the Raft state (terms and votes) of its replicas: {error}. It must not "
+            f"rejoin the cluster. {_START_OVER}: start node {disk.node} with it, then run "
             f"'raftmq cluster repair-node {disk.node}'. Keep what was moved away until 'raftmq cluster status' shows "
             "all partitions in sync"
         ) from error

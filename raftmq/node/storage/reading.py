@@ -73,7 +73,9 @@ class StoredLogs:
                     return entries
                 entries.append(entry)
         if len(entries) != last - first + 1:
-            raise StorageError(f"generation {generation} has no entry {first + len(entries)} (asked up to {last})")
+            raise StorageError(
+                f"generation {generation} has no entry {first + len(entries)} (the read requested entries up to {last})"
+            )
         return entries
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
@@ -135,7 +137,7 @@ class StoredLogs:
 def _entry(generation: Generation, key: bytes, row: bytes, payload: bytes | None) -> LogEntry:
     entry = decode_entry(generation, row, payload)
     if (index := pair_number(key, generation)) != entry.index:
-        raise StorageError(f"generation {generation}: the row of entry {index} holds entry {entry.index}")
+        raise StorageError(f"generation {generation}: the key of log entry {index} holds entry {entry.index}")
     return entry
 
 
@@ -148,7 +150,7 @@ def _payload(payloads: Cursor, key: bytes) -> bytes:
     """Read the payload with exactly this key. It must be the cursor's next row, as only data entries have payloads."""
     row = payloads.next()
     if row is None or row[0] != key:
-        raise StorageError(f"the payload {key.hex()} is missing")
+        raise StorageError(f"the batch payload with key {key.hex()} is missing")
     return row[1]
 
 

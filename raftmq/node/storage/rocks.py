@@ -153,7 +153,7 @@ class RocksStore(StoredLogs):
         """Flush the memtables to files. This can take seconds, and runs on its own thread beside reads and writes.
         Raises StorageError, or StorageExhausted if the disk has no space."""
         if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
-            raise StorageExhausted("there is no room on the disk for what is in memory")
+            raise StorageExhausted("there is not enough disk space to flush the memtables")
         for family in REPLICA_FAMILIES:
             self._database.flush(family)
 
@@ -164,7 +164,9 @@ class RocksStore(StoredLogs):
         frees any. Raises StorageError, or StorageExhausted if there is not enough space to start; try again later then.
         """
         if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
-            raise StorageExhausted("what was deleted takes up room until there is enough to write what is in memory")
+            raise StorageExhausted(
+                "the space of deleted data cannot be reclaimed until there is enough disk space to flush the memtables"
+            )
         for family in REPLICA_FAMILIES:
             self._database.flush(family)
         for family in REPLICA_FAMILIES:

@@ -77,14 +77,16 @@ def decode_replica(value: bytes) -> ReplicaRow:
     try:
         message = parse_strictly(storage_pb2.ReplicaRow, value)
     except ValueError as error:
-        raise StorageError(f"a replica's row cannot be read: {error}") from error
+        raise StorageError(f"a replica's stored metadata cannot be read: {error}") from error
     if message.format not in (REPLICA_FORMAT, TRUNCATED_METADATA_FORMAT):
         raise UnknownFormat(
-            f"a replica's row has format {message.format}, this version reads {REPLICA_FORMAT} and "
+            f"a replica's stored metadata has format {message.format}, but this version reads {REPLICA_FORMAT} and "
             f"{TRUNCATED_METADATA_FORMAT}: start the version of raftmq that wrote it"
         )
     if len(message.anchor_chain) != CHAIN_BYTES:
-        raise StorageError(f"a chain hash has {CHAIN_BYTES} bytes, this one {len(message.anchor_chain)}")
+        raise StorageError(
+            f"a chain hash must be {CHAIN_BYTES} bytes long, but this one has {len(message.anchor_chain)}"
+        )
     vote = _decode_id(message.vote) if message.HasField("vote") else None
     return ReplicaRow(
         group=GroupId(message.group),
@@ -113,7 +115,7 @@ def _kind(number: int) -> TopicKind:
         return TopicKind(number)
     except ValueError:
         raise UnknownFormat(
-            f"a replica is of kind {number}, which is not known here: start the version of raftmq that wrote it"
+            f"a stored replica has the unknown kind {number}: start the version of raftmq that wrote it"
         ) from None
 
 
@@ -121,7 +123,7 @@ def _memberships(message: storage_pb2.ReplicaRow) -> tuple[tuple[LogIndex, Membe
     try:
         return tuple((LogIndex(item.index), _membership(item)) for item in message.memberships)
     except CorruptEntry as error:
-        raise StorageError(f"a replica's row has a bad configuration: {error}") from error
+        raise StorageError(f"a replica's stored metadata has an invalid Raft configuration: {error}") from error
 
 
 def _membership(item: storage_pb2.IndexedMembership) -> Membership:
@@ -176,13 +178,13 @@ def encode_offset(entry: LogEntry) -> bytes:
 def decode_offset(value: bytes) -> OffsetRow:
     """Decode a row of the ``offsets`` column family. Raises StorageError."""
     if len(value) < _OFFSET.size + _CRC.size:
-        raise StorageError(f"an offset row of {len(value)} bytes is too short")
+        raise StorageError(f"an offset index row of {len(value)} bytes is too short")
     body = value[: -_CRC.size]
     if _CRC.unpack_from(value, len(body))[0] != crc32c(body):
-        raise StorageError("offset row checksum mismatch")
+        raise StorageError("offset index row checksum mismatch")
     fmt, index, count, term, wall_ms, payload_length, payload_crc = _OFFSET.unpack_from(body)
     if fmt != _OFFSET_FORMAT:
-        raise StorageError(f"offset row format {fmt} is not known here")
+        raise StorageError(f"an offset index row has the unknown format {fmt}")
     header = body[_OFFSET.size :]
     return OffsetRow(LogIndex(index), count, Term(term), wall_ms, payload_length, payload_crc, header)
 
@@ -220,11 +222,13 @@ def decode_identity(value: bytes) -> DiskIdentity:
     """Decode the store's identity row. Raises StorageError if it is damaged or has an unknown format."""
     if len(value) >= 2 and (fmt := int.from_bytes(value[:2], "big")) != STORE_FORMAT:
         raise UnknownFormat(
-            f"the data directory has format {fmt}, this version reads {STORE_FORMAT}: "
+            f"the data directory has format {fmt}, but this version reads {STORE_FORMAT}: "
             "start the version of raftmq that wrote it"
         )
     if len(value) != _IDENTITY.size + _CRC.size:
-        raise StorageError(f"the identity row has {_IDENTITY.size + _CRC.size} bytes, not {len(value)}")
+        raise StorageError(
+            f"the disk's identity row must be {_IDENTITY.size + _CRC.size} bytes long, but it has {len(value)}"
+        )
     body = value[: -_CRC.size]
     if _CRC.unpack_from(value, len(body))[0] != crc32c(body):
         raise StorageError("identity row checksum mismatch")

@@ -35,9 +35,9 @@ UNKNOWN_GROUP = GroupId(GENERATION_MAX)
 def loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None:
     """Return why a database at `boot_count` and `sequence` has lost synced writes, or None if it has not."""
     if mark.boot_count > boot_count:
-        return f"the tail marker was written in boot {mark.boot_count}, the database knows {boot_count} boots only"
+        return f"the tail marker was written in boot {mark.boot_count}, but the database is at boot {boot_count}"
     if mark.sequence > sequence:
-        return f"the tail marker promises {mark.sequence} synced writes, the database holds {sequence}"
+        return f"the tail marker records {mark.sequence} synced writes, but the database holds {sequence}"
     return None
 
 

@@ -87,7 +87,9 @@ def verify(path: Path) -> Report:
     directory = DataDirectory(path, create=False)
     try:
         if not directory.has_marker and not directory.has_database:
-            raise StorageRefused(f"{path} is not raftmq's: there is neither a tail marker nor a database in it")
+            raise StorageRefused(
+                f"{path} is not a raftmq data directory: it contains neither a tail marker nor a database"
+            )
         report = Report(path)
         for problem in directory.problems():
             report.note("directory", problem)
@@ -118,7 +120,7 @@ def _identity(database: Database, report: Report) -> DiskIdentity | None:
     try:
         value = database.get(Family.NODE, IDENTITY_KEY)
         if value is None:
-            report.error("node", "the database does not know whose it is: the identity row is missing")
+            report.error("node", "the database has no node identity: the identity row is missing")
             return None
         return decode_identity(value)
     except UnknownFormat:
@@ -144,7 +146,9 @@ def _check_marker(directory: DataDirectory, database: Database, report: Report) 
     if identity is None:
         return
     if store_id != identity.store_id:
-        report.error("marker", f"it is of store {store_id:x}, the database of store {identity.store_id:x}")
+        report.error(
+            "marker", f"it belongs to store {store_id:x}, but the database belongs to store {identity.store_id:x}"
+        )
     elif lost := loss(mark, identity.boot_count, database.sequence):
         report.error("database", f"synced writes are missing: {lost}")
 
@@ -172,7 +176,7 @@ def _check_replicas(database: Database, report: Report) -> None:
         if row.installing is not None:
             known.add(row.installing)
             report.note(
-                place, "a snapshot was on its way when the node stopped: the next start removes what came of it"
+                place, "a snapshot was being received when the node stopped: the next start removes the partial data"
             )
         checked = check_replica(database, row)
         report.replicas.append(checked)
@@ -205,7 +209,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
             group = key_group(key)
             row = decode_replica(value)
             if row.group != group:
-                raise StorageError(f"its row is of group {row.group}")
+                raise StorageError(f"the replica's stored metadata belongs to group {row.group}")
         except UnknownFormat:
             raise
         except StorageError as error:

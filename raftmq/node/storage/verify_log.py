@@ -193,11 +193,11 @@ class _Check:
             before = (last.term, last.next_offset, last.log_tick, last.wall_ms)
         term, offset, log_tick, wall_ms = before
         if entry.term < term:
-            self._report.problem(f"entry {entry.index} is of term {entry.term}, the one before of {term}")
+            self._report.problem(f"entry {entry.index} has term {entry.term}, but the previous entry has term {term}")
         if entry.base_offset != offset:
             self._report.problem(f"entry {entry.index} begins at offset {entry.base_offset}, not at {offset}")
         if entry.log_tick < log_tick or entry.wall_ms < wall_ms:
-            self._report.problem(f"entry {entry.index} goes back in time")
+            self._report.problem(f"entry {entry.index} has an earlier timestamp than the previous entry")
         if (entry.count > 0) != (entry.kind is EntryKind.DATA):
             self._report.problem(f"entry {entry.index} is a {entry.kind.name} with {entry.count} records")
 
@@ -218,12 +218,12 @@ class _Check:
             report.problem(f"entry {index}: its batch header cannot be read")
         else:
             if (header.count, header.crc32c) != (entry.count, entry.payload_crc):
-                report.problem(f"entry {index}: its batch header is of another batch")
+                report.problem(f"entry {index}: its batch header belongs to another batch")
         stored = offsets.take(pair_key(self._row.generation, entry.base_offset))
         if stored is None:
             report.problem(f"offset {entry.base_offset} is missing from the offset index")
         elif payload is not None and stored != encode_offset(replace(entry, payload=payload)):
-            report.problem(f"the offset index says something else of offset {entry.base_offset} than the log")
+            report.problem(f"the offset index and the log disagree about offset {entry.base_offset}")
         self._check_second(entry, times)
 
     def _check_second(self, entry: LogEntry, times: _CompanionRows) -> None:
@@ -252,7 +252,9 @@ class _Check:
 
     def _surplus_second(self, key: bytes, value: bytes) -> None:
         if value_number(value) >= self._row.anchor.offset:
-            self._report.problem(f"the time index has second {pair_number(key, self._row.generation)}, the log has not")
+            self._report.problem(
+                f"the time index has second {pair_number(key, self._row.generation)}, but the log does not"
+            )
 
     # -- derived state -----------------------------------------------------------------------------------------------
 
@@ -281,7 +283,7 @@ class _Check:
             report.notes.append("producers' state was not compared: the log no longer goes back to its first entry")
         if replayed is not None and replayed != self._stored:
             kind, key = min(key for key, _ in replayed.items() ^ self._stored.items())
-            report.problem(f"derived state is not what a replay gives: {kind.name.lower()} {key.hex()}")
+            report.problem(f"derived state differs from a replay of the log: {kind.name.lower()} {key.hex()}")
 
     def _replay(self, entry: LogEntry) -> None:
         until = max(self._applied, self._row.commit_index) if self._row.group == CONTROLLER_GROUP else self._applied

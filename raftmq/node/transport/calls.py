@@ -128,7 +128,7 @@ class ForwardChannel:
             raise ConnectionError(f"all {FORWARD_CONNECTIONS_MAX} connections are at their limit of {limit} streams")
         now = asyncio.get_running_loop().time()
         if self._is_closed or now >= deadline:
-            raise ConnectionError(self._failure or "it does not answer")
+            raise ConnectionError(self._failure or "the node does not answer")
         is_due = not self._failure or now >= self._dialled_at + REDIAL_S
         if self._dialling is None or (is_due and self._dialling.done()):
             self._dialled_at = now
@@ -136,7 +136,7 @@ class ForwardChannel:
         until = min(deadline, self._dialled_at + REDIAL_S) if self._failure else deadline
         done, _ = await asyncio.wait((self._dialling,), timeout=max(0.0, until - now))
         if self._failure or not done:
-            raise ConnectionError(self._failure or "it does not answer")
+            raise ConnectionError(self._failure or "the node does not answer")
 
     async def _dial(self) -> None:
         try:
@@ -157,7 +157,7 @@ def why_not(error: OSError | RaftmqError, timeout_s: float) -> str:
 def _parsed(parse: Callable[[bytes], _Message], answer: bytes) -> _Message:
     with suppress(DecodeError):
         return parse(answer)
-    raise grpc_status.decode("INTERNAL", "the answer cannot be parsed", ())
+    raise grpc_status.decode("INTERNAL", "the response cannot be parsed", ())
 
 
 async def identify(

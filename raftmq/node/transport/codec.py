@@ -264,7 +264,7 @@ def _sound(faults: list[str], decode: Callable[[_Wire], _Domain], wire: _Wire) -
 
 def _number(value: int, what: str, limit: int = NUMBER_MAX) -> int:
     if value > limit:
-        raise MalformedFrame(f"{what} {value} is above {limit}")
+        raise MalformedFrame(f"{what} {value} exceeds the maximum of {limit}")
     return value
 
 
@@ -283,7 +283,7 @@ def _group(value: int) -> GroupId:
 def node_id(value: int) -> NodeId:
     """Validate a node id from the wire. Raises MalformedFrame unless it is between 1 and 2**31 - 1."""
     if not 1 <= value <= NODE_MAX:
-        raise MalformedFrame(f"{value} is no node")
+        raise MalformedFrame(f"{value} is not a valid node id")
     return NodeId(value)
 
 
@@ -323,10 +323,12 @@ def _decode_heartbeat_ack(wire: peer_pb2.NodeHeartbeatAck) -> NodeHeartbeatAck:
 
 def _decode_terms(wire: peer_pb2.LedSet) -> dict[GroupId, Term]:
     if len(wire.groups) != len(wire.terms):
-        raise MalformedFrame(f"{len(wire.groups)} groups with {len(wire.terms)} terms")
+        raise MalformedFrame(
+            f"a heartbeat needs one term per group, but lists {len(wire.groups)} groups with {len(wire.terms)} terms"
+        )
     terms = dict(zip(wire.groups, wire.terms, strict=True))
     if len(terms) != len(wire.groups):
-        raise MalformedFrame("a group twice in a led set")
+        raise MalformedFrame("a heartbeat lists the same Raft group twice")
     if terms:  # there may be thousands of groups: check only the largest values
         _group(max(wire.groups))
         _term(max(wire.terms))
@@ -346,12 +348,14 @@ def _decode_notice(wire: peer_pb2.LeaderNotice) -> LeaderNotice:
 def _decode_message(wire: peer_pb2.RaftMessage, source: ReplicaId, target: ReplicaId) -> GroupMessage:
     sender, receiver = wire.source, wire.target
     if (sender.node, sender.store) != source:
-        raise MalformedFrame(f"message from n{sender.node}/{sender.store:x}, not from {source}")
+        raise MalformedFrame(
+            f"the message is from n{sender.node}/{sender.store:x}, but arrived on the stream of {source}"
+        )
     if (receiver.node, receiver.store) != target:
-        raise MalformedFrame(f"message to n{receiver.node}/{receiver.store:x}, not to {target}")
+        raise MalformedFrame(f"the message is for n{receiver.node}/{receiver.store:x}, but it reached {target}")
     name = wire.WhichOneof("body")
     if name is None:
-        raise MalformedFrame("message without a body that is known here")
+        raise MalformedFrame("the Raft message has a missing or unknown body")
     address = source, target, Term(_number(wire.term, "term", TERM_MAX))
     return GroupMessage(GroupId(_number(wire.group, "group")), _DECODERS[name](address, getattr(wire, name)))
 
@@ -375,7 +379,8 @@ def _decode_append_entries(address: _Address, wire: peer_pb2.AppendEntries) -> M
     for entry in entries:
         if entry.index != index + 1 or not term <= entry.term <= message.term:
             raise MalformedFrame(
-                f"entry ({entry.index}, term {entry.term}) after ({index}, term {term}) in term {message.term}"
+                f"entry ({entry.index}, term {entry.term}) cannot follow ({index}, term {term}) in an append of "
+                f"term {message.term}"
             )
         index, term = entry.index, entry.term
     return message

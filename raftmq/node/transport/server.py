@@ -36,7 +36,7 @@ arrived and this much time has passed since its last acknowledgement. Heartbeats
 _REASONS_LOGGED_MAX = 256
 _NOTHING = Frame()
 
-PLACE = " at its port for other nodes: clients take its `client_port`"
+PLACE = " on its peer port: clients must connect to its `client_port`"
 
 ForwardHandler = Callable[[peer_pb2.ForwardRequest], Awaitable[peer_pb2.ForwardResponse]]
 """Handles a forwarded call. It raises RaftmqError; any other exception is a bug."""
@@ -217,7 +217,7 @@ class PeerServer:
     def _read_hello(self, first: bytes, connection: InboundConnection) -> tuple[PeerInfo, Channel]:
         message = parse_frame(first)
         if not message.HasField("hello"):
-            raise HelloRefused("a stream begins with a hello")
+            raise HelloRefused("a peer stream must begin with a hello message")
         hello = message.hello
         sender = getattr(hello, "from")  # `from` is a Python keyword
         peer = PeerInfo(node_id(sender.node), StoreId(sender.store), BootCount(hello.boot_count))
@@ -229,21 +229,26 @@ class PeerServer:
     def _check_hello(self, hello: peer_pb2.Hello, peer: PeerInfo) -> None:
         newest = self._boots.get(ReplicaId(peer.node, peer.store), 0)
         if hello.protocol_version != PROTOCOL_VERSION:
-            raise HelloRefused(f"protocol {hello.protocol_version}, this node speaks {PROTOCOL_VERSION}")
+            raise HelloRefused(
+                f"the peer uses protocol version {hello.protocol_version}, but this node uses {PROTOCOL_VERSION}"
+            )
         if not self.cluster_id:
             raise HelloRefused(f"node {self._me.node} is not in a cluster yet")
         if hello.cluster_id != self.cluster_id:
             raise HelloRefused(f"node {self._me.node} is in another cluster")
         if hello.to_node != self._me.node:
-            raise HelloRefused(f"this is node {self._me.node}, not {hello.to_node}")
+            raise HelloRefused(f"the stream is for node {hello.to_node}, but it reached node {self._me.node}")
         if peer.node == self._me.node:
-            raise HelloRefused(f"this is node {self._me.node} too")
+            raise HelloRefused(f"both ends of the connection have node id {self._me.node}")
         if hello.channel not in [int(channel) for channel in Channel]:
-            raise HelloRefused(f"channel {hello.channel} is not known here")
+            raise HelloRefused(f"the peer requested the unknown channel {hello.channel}")
         if not (1 <= peer.store <= NUMBER_MAX and 1 <= peer.boot <= NUMBER_MAX):
-            raise HelloRefused("store and boot count of the sender are missing or too large")
+            raise HelloRefused("the sender's store id or boot count is missing or too large")
         if peer.boot < newest:
-            raise HelloRefused(f"boot {peer.boot} of node {peer.node} is over, it has said hello with {newest}")
+            raise HelloRefused(
+                f"boot count {peer.boot} of node {peer.node} is stale: the node has already connected with "
+                f"boot count {newest}"
+            )
 
     def rejection(self, reason: str, connection: InboundConnection) -> RaftmqError:
         """Count and log the rejection of a stream, and return its error."""
@@ -284,7 +289,7 @@ class PeerServer:
         if problem := self._security.caller_problem(call.connection.names, node):
             raise PermissionDenied(problem)
         if cluster_id is not None and (not self.cluster_id or cluster_id != self.cluster_id):
-            raise NotReady(f"node {self._me.node} is not in that cluster", field="cluster_id")
+            raise NotReady(f"node {self._me.node} is not in the cluster that the request names", field="cluster_id")
 
     async def _forward(self, request: peer_pb2.ForwardRequest, call: Request) -> None:
         self._check_caller(call, request.from_node, request.cluster_id)

@@ -59,14 +59,14 @@ def decode_part(wire: peer_pb2.SnapshotPart) -> SnapshotPart:
             case "end":
                 return SnapshotEnd(wire.end.digest)
     except (CorruptEntry, ValueError) as error:
-        raise MalformedFrame(f"a part of a snapshot: {error}") from None
-    raise MalformedFrame("a part of a snapshot without content")
+        raise MalformedFrame(f"a snapshot part is invalid: {error}") from None
+    raise MalformedFrame("a snapshot part has no content")
 
 
 def requested(wire: peer_pb2.FetchSnapshotRequest) -> tuple[GroupId, LogIndex]:
     """Return the group and the first entry requested. Raises MalformedFrame."""
     if wire.group > NUMBER_MAX or wire.from_index > NUMBER_MAX:
-        raise MalformedFrame(f"group {wire.group} or index {wire.from_index} is above {NUMBER_MAX}")
+        raise MalformedFrame(f"group {wire.group} or index {wire.from_index} exceeds the maximum of {NUMBER_MAX}")
     return GroupId(wire.group), LogIndex(wire.from_index)
 
 
@@ -90,13 +90,16 @@ def _encode_head(head: SnapshotHead) -> peer_pb2.SnapshotHead:
 def _decode_head(wire: peer_pb2.SnapshotHead) -> SnapshotHead:
     numbers = (wire.index, wire.raft_start, wire.first_index)
     if not all(INDEX_MIN <= number <= NUMBER_MAX for number in numbers) or wire.raft_start > wire.index:
-        raise MalformedFrame(f"a snapshot of entries {wire.raft_start} to {wire.index}, from {wire.first_index} on")
+        raise MalformedFrame(
+            f"a snapshot has an invalid index range: entries {wire.raft_start} to {wire.index}, sent from "
+            f"{wire.first_index} on"
+        )
     if not wire.anchor_term <= wire.term <= TERM_MAX or wire.term == 0:
-        raise MalformedFrame(f"a snapshot of terms {wire.anchor_term} to {wire.term}")
+        raise MalformedFrame(f"a snapshot has an invalid term range: {wire.anchor_term} to {wire.term}")
     if max(wire.anchor_offset, wire.anchor_log_tick, wire.anchor_wall_ms) > NUMBER_MAX:
-        raise MalformedFrame("a snapshot's anchor has numbers that are too large")
+        raise MalformedFrame("the offset or a timestamp at the start of a snapshot's log is too large")
     if not len(wire.chain) == len(wire.anchor_chain) == CHAIN_BYTES:
-        raise MalformedFrame(f"a chain hash has {CHAIN_BYTES} bytes")
+        raise MalformedFrame(f"a chain hash must be {CHAIN_BYTES} bytes long")
     return SnapshotHead(
         SnapshotMeta(LogIndex(wire.index), Term(wire.term), membership_from_proto(wire.membership)),
         wire.chain,

@@ -11,7 +11,7 @@ from raftmq.node.broker.security.redaction import redacted, retell_results, rete
 from raftmq.v1 import exchanges_pb2
 
 FULL = QueueFull(
-    "with this batch queue group audit would have 5 records before it, its settings allow 4",
+    "with this batch queue group audit would have 5 records in its backlog (limit 4)",
     retry_after_ms=100,
     metadata={"queue_group": "audit", "limit": "4"},
 )
@@ -28,7 +28,7 @@ def test_names_are_left_out_unless_they_may_be_seen() -> None:
     seen = redacted(FULL, sees_audit)
     assert (seen.message, seen.metadata) == (FULL.message, FULL.metadata)
     hidden = redacted(FULL, lambda *_: False)
-    assert hidden.message == "with this batch a group would have 5 records before it, its settings allow 4"
+    assert hidden.message == "with this batch a group would have 5 records in its backlog (limit 4)"
     assert (hidden.metadata, hidden.retry_after_ms) == ({"limit": "4"}, 100)
     told = redacted(BEHIND, sees_audit)
     assert (told.message, told.metadata) == ("its topic allows 4; a group is furthest behind", {})

@@ -389,7 +389,7 @@ def test_leadership_is_handed_to_an_in_sync_replica_only(partition: Partition) -
     partition.run(100_000)
     with pytest.raises(PreconditionFailed):
         partition.host(lead).transfer(GROUP, NodeId(gone))
-    with pytest.raises(PreconditionFailed, match=f"node {lead} leads it already"):
+    with pytest.raises(PreconditionFailed, match=f"node {lead} is already the leader"):
         partition.host(lead).transfer(GROUP, NodeId(lead))
     assert partition.host(lead).transfer(GROUP, None) == other
     partition.until(lambda: partition.group(other, GROUP).can_serve(), seconds=2)

@@ -32,5 +32,7 @@ def test_callers_are_told_which_of_both_it_is() -> None:
     assert "election" in no_leader("orders/0", THREE, silence.__getitem__).message
     silence[3] = SILENT_AFTER_MS
     lost = no_leader("orders/0", THREE, silence.__getitem__).message
-    assert lost.startswith("orders/0 has lost its quorum: of its replicas on nodes 1, 2, 3 those on 2, 3 do not answer")
+    assert lost.startswith(
+        "orders/0 has lost its quorum: it has replicas on nodes 1, 2, 3, and those on 2, 3 do not answer"
+    )
     assert "election" not in lost

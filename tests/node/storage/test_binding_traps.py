@@ -177,7 +177,7 @@ def test_a_key_outside_of_its_range_is_an_error(database: Database) -> None:
     with database.scan(Family.LOG, number(0), number(9)) as cursor:
         cursor._end = number(3)
         assert [cursor.next() for _ in range(3)] == [(number(at), b"value") for at in range(3)]
-        with pytest.raises(StorageError, match="came upon"):
+        with pytest.raises(StorageError, match="out-of-range key"):
             cursor.next()
 
 

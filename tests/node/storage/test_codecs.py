@@ -93,7 +93,7 @@ def test_a_key_of_another_length_is_refused(key: bytes) -> None:
 
 
 def test_a_key_of_another_generation_is_refused() -> None:
-    with pytest.raises(StorageError, match="scan of generation 3 came upon generation 4"):
+    with pytest.raises(StorageError, match="scan of generation 3 returned a key of generation 4"):
         keys.pair_number(keys.pair_key(Generation(4), 1), Generation(3))
     with pytest.raises(StorageError, match="scan of generation 3"):
         keys.state_suffix(keys.state_key(Generation(4), StateKind.APPLIED, b""), Generation(3), StateKind.APPLIED)
@@ -136,7 +136,7 @@ def test_equal_replica_rows_have_equal_bytes(members: list[ReplicaId]) -> None:
 def test_a_replica_row_of_another_format_is_refused(fmt: int) -> None:
     message = storage_pb2.ReplicaRow.FromString(encode_replica(row()))
     message.format = fmt
-    with pytest.raises(StorageError, match=f"format {fmt}, this version reads 1"):
+    with pytest.raises(StorageError, match=f"format {fmt}, but this version reads 1"):
         decode_replica(message.SerializeToString())
 
 
@@ -148,7 +148,7 @@ def test_a_replica_row_with_an_unknown_field_is_refused() -> None:
 def test_a_learner_that_votes_is_refused() -> None:
     message = storage_pb2.ReplicaRow.FromString(encode_replica(row()))
     message.memberships[0].membership.learners.add(node=1, store=1001)
-    with pytest.raises(StorageError, match="bad configuration"):
+    with pytest.raises(StorageError, match="invalid Raft configuration"):
         decode_replica(message.SerializeToString())
 
 

@@ -170,7 +170,7 @@ def test_links_are_refused(path: Path, tmp_path: Path) -> None:
     RocksStore(path, node=NODE).close()
     link = tmp_path / "link"
     link.symlink_to(path)
-    with pytest.raises(StorageRefused, match="real directory"):
+    with pytest.raises(StorageRefused, match="not a symbolic link"):
         RocksStore(link, node=NODE)
     (path / "db").rename(tmp_path / "elsewhere")
     (path / "db").symlink_to(tmp_path / "elsewhere")
@@ -219,7 +219,7 @@ def edit_identity(path: Path, value: bytes | None) -> None:
 def test_another_format_is_refused(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     edit_identity(path, b"\0\2 something newer")
-    with pytest.raises(StorageRefused, match="has format 2, this version reads 1"):
+    with pytest.raises(StorageRefused, match="has format 2, but this version reads 1"):
         RocksStore(path, node=NODE)
 
 
@@ -242,7 +242,7 @@ def test_a_replica_whose_promises_cannot_be_read_keeps_the_node_from_starting(pa
 def test_a_database_that_forgot_its_name_is_refused(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     edit_identity(path, None)
-    with pytest.raises(StorageRefused, match="does not know whose it is"):
+    with pytest.raises(StorageRefused, match="has no node identity"):
         RocksStore(path, node=NODE)
 
 

@@ -98,7 +98,7 @@ def assert_dead(store: RocksStore) -> None:
         lambda: store.state(GENERATION, StateKind.APPLIED),
     ]
     for call in calls:
-        with pytest.raises(StorageError, match="has failed before"):
+        with pytest.raises(StorageError, match="after an earlier failure"):
             call()
 
 
@@ -223,7 +223,7 @@ def test_an_entry_under_the_key_of_another_is_refused(store: RocksStore) -> None
     log.noop()
     store.write([put(log.entries[:4])])
     forge(store, Family.LOG, pair_key(GENERATION, 9), log.entries[4].row)
-    with pytest.raises(StorageError, match="the row of entry 9 holds entry 5"):
+    with pytest.raises(StorageError, match="the key of log entry 9 holds entry 5"):
         list(store.scan_headers(GENERATION, LogIndex(1)))
 
 
@@ -240,10 +240,10 @@ def test_a_hole_in_the_offsets_is_an_error(store: RocksStore) -> None:
 def test_a_replica_row_under_the_key_of_another_group_is_refused(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     forge(store, Family.RAFT, group_key(GroupId(6)), encode_replica(row(5)))
-    with pytest.raises(StorageError, match="the row of group 6 is of group 5"):
+    with pytest.raises(StorageError, match="stored for group 6 belongs to group 5"):
         store.replicas()
     store.close()
-    with pytest.raises(StorageRefused, match="the row of group 6 is of group 5"):
+    with pytest.raises(StorageRefused, match="stored for group 6 belongs to group 5"):
         RocksStore(path, node=NODE)
 
 

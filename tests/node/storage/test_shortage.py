@@ -116,7 +116,7 @@ def test_a_write_that_met_a_full_disk_is_final_and_the_next_process_goes_on(
         store.write([put(log.entries[2:])])
         with pytest.raises(StorageExhausted):
             store.sync()
-    with pytest.raises(StorageExhausted, match="has failed before"):
+    with pytest.raises(StorageExhausted, match="after an earlier failure"):
         store.write([])
     store.close()
     again = RocksStore(path, node=NODE)

@@ -121,7 +121,7 @@ def test_half_a_snapshot_is_nobodys_damage(flushed: Path, tmp_path: Path) -> Non
     store.close()
     report = verify(path)
     assert report.is_sound
-    assert any("a snapshot was on its way" in note for note in notes(report))
+    assert any("a snapshot was being received" in note for note in notes(report))
     assert not any("belongs to no replica" in note for note in notes(report))
 
 
@@ -144,14 +144,14 @@ def test_what_is_no_data_directory_is_refused(tmp_path: Path) -> None:
     file.write_text("")
     with pytest.raises(StorageRefused, match="there is no directory"):
         verify(file)
-    with pytest.raises(StorageRefused, match="not raftmq's"):
+    with pytest.raises(StorageRefused, match="not a raftmq data directory"):
         verify(tmp_path)
     assert sorted(child.name for child in tmp_path.iterdir()) == ["file"]
 
 
 def test_a_link_is_refused(flushed: Path, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(flushed)
-    with pytest.raises(StorageRefused, match="not a link"):
+    with pytest.raises(StorageRefused, match="not a symbolic link"):
         verify(tmp_path / "link")
 
 
@@ -170,7 +170,7 @@ def test_a_later_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with monkeypatch.context() as later:
         later.setattr(rows, what, 9)
         make_disk(tmp_path / "data")
-    with pytest.raises(StorageRefused, match="format 9, this version reads 1"):
+    with pytest.raises(StorageRefused, match="format 9, but this version reads 1"):
         verify(tmp_path / "data")
 
 
@@ -264,7 +264,7 @@ def test_one_slot_of_the_marker_may_be_torn_and_not_both(flushed: Path, tmp_path
 def test_the_marker_of_another_disk_is_found(flushed: Path, killed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     shutil.copy(killed / "marker", path / "marker")
-    assert any("it is of store" in error for error in errors(verify(path)))
+    assert any("it belongs to store" in error for error in errors(verify(path)))
 
 
 ENTRIES = real_log(40, seed=GROUP)
@@ -286,7 +286,7 @@ CASES: dict[str, tuple[Callable[[RocksStore, Any], object], str]] = {
     ),
     "other offset row": (
         lambda _, b: b.put(Family.OFFSETS, pair_key(GENERATION, ROW.base_offset), rows.encode_offset(ENTRIES[5])),
-        f"the offset index says something else of offset {ROW.base_offset}",
+        f"the offset index and the log disagree about offset {ROW.base_offset}",
     ),
     "wrong second": (
         lambda _, b: b.put(Family.TIMES, pair_key(GENERATION, 1_700_000_002), b"\0" * 7 + b"\x01"),
@@ -294,16 +294,19 @@ CASES: dict[str, tuple[Callable[[RocksStore, Any], object], str]] = {
     ),
     "missing state": (
         lambda s, b: [b.delete(Family.STATE, key) for key in _producers(s)],
-        "derived state is not what a replay gives: producer",
+        "derived state differs from a replay of the log: producer",
     ),
     "state beyond the log": (
         lambda _, b: [b.delete(Family.LOG, pair_key(GENERATION, index)) for index in (39, 40)],
         "derived state is at log index 40, the log ends at 38",
     ),
-    "undecodable row": (lambda _, b: b.put(Family.RAFT, group_key(GROUP), b"\xff"), f"group {GROUP}: a replica's row"),
+    "undecodable row": (
+        lambda _, b: b.put(Family.RAFT, group_key(GROUP), b"\xff"),
+        f"group {GROUP}: a replica's stored metadata",
+    ),
     "row of another group": (
         lambda s, b: b.put(Family.RAFT, group_key(GROUP), rows.encode_replica(s.replicas()[2])),
-        f"its row is of group {TRIMMED}",
+        f"stored metadata belongs to group {TRIMMED}",
     ),
     "no identity": (lambda _, b: b.delete(Family.NODE, IDENTITY_KEY), "the identity row is missing"),
     "bad identity": (lambda _, b: b.put(Family.NODE, IDENTITY_KEY, b"\0\x01" + b"x" * 41), "identity row checksum"),

@@ -43,7 +43,7 @@ def make_disk(path: Path, *, is_truncated: bool) -> list[bytes]:
 @pytest.mark.parametrize(
     ("is_truncated", "lost", "problem"),
     [
-        (False, Table.QUOTA.key(""), "derived state is not what a replay gives"),
+        (False, Table.QUOTA.key(""), "derived state differs from a replay of the log"),
         (True, Table.TOPIC.key(1), "derived state cannot be read"),
         (True, b"", "there is no derived state, and the log begins at entry 22"),
     ],

@@ -58,21 +58,21 @@ async def accepted(channel: aio.Channel, greeting: bytes) -> RawCall:
 BAD_HELLOS = {
     "another cluster": (hello(cluster_id="cluster-b"), "another cluster"),
     "no cluster": (hello(cluster_id=""), "another cluster"),
-    "another target": (hello(to_node=3), "this is node 2, not 3"),
-    "itself": (hello(node=2), "this is node 2 too"),
-    "another protocol": (hello(version=2), "protocol 2"),
-    "no protocol": (hello(version=0), "protocol 0"),
+    "another target": (hello(to_node=3), "is for node 3, but it reached node 2"),
+    "itself": (hello(node=2), "both ends of the connection have node id 2"),
+    "another protocol": (hello(version=2), "protocol version 2"),
+    "no protocol": (hello(version=0), "protocol version 0"),
     "no channel": (hello(channel=0), "channel 0"),
     "unknown channel": (hello(channel=7), "channel 7"),
-    "no node": (hello(node=0), "0 is no node"),
-    "node out of range": (hello(node=2**31), "is no node"),
-    "no store": (hello(store=0), "store and boot"),
-    "store out of range": (hello(store=2**63), "store and boot"),
-    "no boot": (hello(boot=0), "store and boot"),
-    "boot out of range": (hello(boot=2**63), "store and boot"),
-    "a frame instead": (wire(heartbeat(1)), "begins with a hello"),
+    "no node": (hello(node=0), "0 is not a valid node id"),
+    "node out of range": (hello(node=2**31), "is not a valid node id"),
+    "no store": (hello(store=0), "store id or boot count"),
+    "store out of range": (hello(store=2**63), "store id or boot count"),
+    "no boot": (hello(boot=0), "store id or boot count"),
+    "boot out of range": (hello(boot=2**63), "store id or boot count"),
+    "a frame instead": (wire(heartbeat(1)), "must begin with a hello"),
     "no frame": (b"\xff\xff", "Error parsing"),
-    "nothing": (b"", "begins with a hello"),
+    "nothing": (b"", "must begin with a hello"),
 }
 
 
@@ -127,7 +127,7 @@ async def test_a_boot_that_is_over_is_refused(node: Node, channel: aio.Channel) 
     call = open_stream(channel)
     await call.write(hello(boot=4))
     assert await code(call) is REFUSED
-    assert "boot 4 of node 1 is over" in str(await call.details())
+    assert "boot count 4 of node 1 is stale" in str(await call.details())
 
 
 async def test_another_store_of_a_node_has_boots_of_its_own(node: Node, channel: aio.Channel) -> None:

@@ -122,7 +122,7 @@ VIOLATIONS = {
 async def test_a_violation_ends_the_connection_and_its_calls(name):
     wire = echoing()
     wire.connection.data_received(VIOLATIONS[name])
-    assert "does not speak HTTP/2" in wire.connection.reason
+    assert "violated the HTTP/2 protocol" in wire.connection.reason
     assert not wire.connection.calls
     assert wire.take()[-17:][3] == frames.GoAwayFrame.type
 
@@ -157,7 +157,7 @@ async def test_who_asks_on_and_reads_no_answer_is_cut_off(monkeypatch):
     wire.connection.data_received(GREETING)
     wire.connection.pause_writing()
     wire.connection.data_received(frames.PingFrame(0).serialize() * 11)
-    assert "reads no answer" in wire.connection.reason
+    assert "without reading the responses" in wire.connection.reason
 
 
 async def test_answers_that_are_not_taken_get_no_more_room():
@@ -173,7 +173,7 @@ async def test_answers_that_are_not_taken_get_no_more_room():
     await asyncio.sleep(0)
     assert wire.take() == http2.window_update(1, CALL_WINDOW)
     wire.connection.data_received(part * 9)
-    assert "beyond its window" in wire.connection.reason
+    assert "beyond its flow control window" in wire.connection.reason
     await waits
 
 

@@ -117,7 +117,7 @@ BUGS: list[tuple[Callable[[Patch], None], RetentionPlan, str]] = [
     (trim_what_is_kept_for_ever, KEEPS_ALL, "L13"),
     (trim_before_it_is_old, BY_AGE, "L13"),
     (start_later_than_any_trim, KEEPS_ALL, "L13"),
-    (never_let_a_start_stand, FORGETFUL, "whose records can still be read"),
+    (never_let_a_start_stand, FORGETFUL, "whose records must still be readable"),
 ]
 
 

@@ -152,7 +152,9 @@ class _SliceBuilder:
         entries = self._store.read_entries(order.generation, order.first, LogIndex(order.end - 1), SLICE_BYTES)
         for entry in entries:
             if entry.next_offset > order.before:
-                raise StorageError(f"entry {entry.index} is to be compacted, which ends after offset {order.before}")
+                raise StorageError(
+                    f"cannot compact entry {entry.index}: it ends after the target offset {order.before}"
+                )
             if not moving.add(entry):
                 break
             last = entry
@@ -524,7 +526,9 @@ class IncomingSegment:
         with _as_entries():
             for offset, value in records:
                 if not self._next <= offset < self.row.before:
-                    raise CorruptSegment(f"offset {offset} came where {self._next} to {self.row.before} should be")
+                    raise CorruptSegment(
+                        f"expected a record with an offset in [{self._next}, {self.row.before}), but got {offset}"
+                    )
                 self._next = Offset(offset + 1)
                 kept, digest = decode_kept(value), hash_of_record(offset, value)
                 self._so_far = self._so_far.changed(kept.count, len(value), int.from_bytes(digest, "big"))
@@ -541,7 +545,9 @@ class IncomingSegment:
     def finish(self) -> tuple[bytes, bytes]:
         """Return the segment's row after the last record. Raises CorruptEntry if records are missing or different."""
         if self._so_far != self.row:
-            raise CorruptEntry(f"the records of the compacted segment are {self._so_far}, not {self.row}")
+            raise CorruptEntry(
+                f"the received compacted segment does not match its summary: got {self._so_far}, expected {self.row}"
+            )
         return ROW, self.row.encode()
 
 

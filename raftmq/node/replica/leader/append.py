@@ -98,12 +98,12 @@ class PendingAck:
         if self.index <= applied:
             where = "" if self.base_offset is None else f" at offset {self.base_offset}"
             return DeadlineExceeded(
-                f"committed{where}, but not every in-sync replica confirmed it in time",
+                f"the batch was committed{where}, but not every in-sync replica confirmed it in time",
                 outcome=Outcome.APPLIED,
                 metadata={} if self.base_offset is None else {"base_offset": str(self.base_offset)},
             )
         return DeadlineExceeded(
-            f"appended at log index {self.index}, but not committed in time: it may still be",
+            f"the batch was appended at log index {self.index}, but not committed in time: it may still be committed",
             outcome=Outcome.UNKNOWN,
             metadata={"log_index": str(self.index)},
         )

@@ -164,7 +164,7 @@ class DepthLimiter:
         alone = Depth(batch.count, size, 0).beyond(limit)
         if alone is not None:
             raise MessageTooLarge(
-                f"the batch has {alone[1]} {alone[0]}, the topic allows a partition {alone[2]}", field="batch"
+                f"the batch has {alone[1]} {alone[0]}, but the topic's limit per partition is {alone[2]}", field="batch"
             )
         depth = measured(extents, low, end, self._in_flight_bytes, wall_ms).with_batch(batch.count, size)
         if limit.overflow is Overflow.DROP_LOWEST_PRIORITY:
@@ -190,7 +190,7 @@ class DepthLimiter:
     def _sample(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> None:
         self._turn += 1
         if self._turn % room.limit.sample_one_in:
-            raise self._dropped(batch, room, full, f"of {room.limit.sample_one_in} batches one is taken")
+            raise self._dropped(batch, room, full, f"only one in {room.limit.sample_one_in} batches is accepted")
 
     def _by_priority(self, batch: CheckedBatch, room: DepthContext, depth: Depth) -> None:
         # Without this, a batch larger than its share (with a small limit, even one record) would never be accepted.
@@ -208,7 +208,7 @@ class DepthLimiter:
         measure, depth, limit = full
         behind = room.behind()
         return QueueFull(
-            f"with this batch the partition would have {depth} {measure}, its topic allows {limit}"
+            f"with this batch the partition would have {depth} {measure}, but its topic allows {limit}"
             + (f"; {behind} is furthest behind" if behind else ""),
             retry_after_ms=RETRY_AFTER_MS,
             metadata=_described(room.limit, full) | ({"behind": behind} if behind else {}),
@@ -220,7 +220,8 @@ class DepthLimiter:
         room.overflows.drop(self._group, room.limit.overflow, batch.count)
         measure, depth, limit = full
         return OverflowDropped(
-            f"dropped, as the topic wants it: {why} where a partition has {depth} {measure} of {limit}",
+            f"the topic's overflow policy dropped the batch: {why} at a partition depth of {depth} "
+            f"{measure} (limit {limit})",
             metadata=_described(room.limit, full),
         )
 
@@ -228,7 +229,7 @@ class DepthLimiter:
 def _group_full(group: QueueGroupDepth, full: tuple[str, int, int]) -> QueueFull:
     measure, depth, limit = full
     return QueueFull(
-        f"with this batch queue group {group.name} would have {depth} {measure} before it, its settings allow {limit}",
+        f"with this batch queue group {group.name} would have {depth} {measure} in its backlog (limit {limit})",
         retry_after_ms=RETRY_AFTER_MS,
         metadata=_described(group.limit, full) | {"queue_group": group.name},
     )

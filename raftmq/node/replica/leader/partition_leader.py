@@ -77,7 +77,7 @@ class AlreadyProcessed(Exception):
     """Nothing was proposed, because `keys` were already marked as processed."""
 
     def __init__(self, keys: frozenset[bytes]) -> None:
-        super().__init__(f"{len(keys)} keys were processed before")
+        super().__init__(f"{len(keys)} keys were already processed")
         self.keys = keys
 
 
@@ -114,7 +114,9 @@ class SettledBatches:
             self._in_flight.popleft()
         effects = _effects(settled)
         if self._replica.commands or not all(effects.isdisjoint(other.effects) for other in self._in_flight):
-            raise Unavailable("earlier settlements on this partition are in flight: try again", retry_after_ms=1)
+            raise Unavailable(
+                "earlier queue operations on this partition are still in flight: try again", retry_after_ms=1
+            )
         objection = self._machine.queues.objection(settled, stamp[0])
         if objection:
             raise LeaseExpired(objection)
@@ -161,7 +163,9 @@ ADMISSION_TICKS = 16
 def _as_api_error(error: raft.NotLeader | raft.TooMuchUncommitted) -> RaftmqError:
     if isinstance(error, raft.NotLeader):
         return NoLeader("leadership is being handed over: try again")
-    return Overloaded("too much is waiting for a quorum on this partition", retry_after_ms=OVERLOAD_RETRY_MS)
+    return Overloaded(
+        "too much uncommitted data is waiting for replication on this partition", retry_after_ms=OVERLOAD_RETRY_MS
+    )
 
 
 class PartitionLeader:
@@ -264,7 +268,8 @@ class PartitionLeader:
         offset = self.group.end_offset
         if request.expected_offset not in (None, offset):
             raise UnexpectedOffset(
-                f"the next record gets offset {offset}, not {request.expected_offset}", field="expected_offset",
+                f"the partition's next offset is {offset}, but the request expected {request.expected_offset}",
+                field="expected_offset",
                 metadata={"log_end_offset": str(offset)},
             )  # fmt: skip
         index = self._propose_batch(batch, room, draft)
@@ -341,7 +346,7 @@ class PartitionLeader:
     def _admit(self, acks: Acks, min_in_sync: int, now: Tick) -> None:
         """Raise an error unless this leader can accept records now."""
         if self._overlay is None:
-            raise InvalidArgument("the controller's group takes no records", field="topic")
+            raise InvalidArgument("records cannot be appended to the controller's Raft group", field="topic")
         if not self.current:
             raise NotLeader("this node does not lead the partition")
         if not self.group.can_serve():
@@ -352,7 +357,7 @@ class PartitionLeader:
                 lacking = sorted({voter.node for voter in self.group.voters()} - set(nodes_of(members)))
                 raise NotEnoughReplicas(
                     f"{len(members)} of the replicas are in sync (nodes {list(nodes_of(members))}, but not {lacking}), "
-                    f"min_in_sync_replicas asks for {min_in_sync}",
+                    f"but min_in_sync_replicas requires {min_in_sync}",
                     metadata={"in_sync": str(len(members)), "min_in_sync_replicas": str(min_in_sync)},
                 )
 
@@ -399,7 +404,7 @@ class PartitionLeader:
         state = self._overlay.producer(op.producer_id, log_tick)
         joined(state, op.producer_id, op.producer_epoch, log_tick)
         if not self.enlistments.is_known(state, op.producer_epoch, enlistment):
-            raise NotReady("the transaction is not open here (any more): try again", field="transaction")
+            raise NotReady("the transaction is not open in this partition: try again", field="transaction")
 
     def note_reserve(self, op: Reserve, index: LogIndex, log_tick: int) -> None:
         """Record that the proposed entry `index` acknowledges messages within their transaction."""

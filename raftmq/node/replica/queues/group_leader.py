@@ -263,7 +263,9 @@ class QueueGroupLeader:
                     batch = None
                     continue
                 if batch is None:
-                    raise NotLeader("a record that was granted is not here: leadership has moved on")
+                    raise NotLeader(
+                        "a leased record cannot be read on this node, because the partition's leader has changed"
+                    )
                 base, after = batch.base_offset, batch.next_offset
             if not batch.is_readable:
                 unreadable.append(offset)
@@ -333,7 +335,7 @@ class QueueGroupLeader:
             left_ms = max(1, deadline - leader.clock.tick())
             statuses = await self.settle(replace(acks, tokens=tokens, processed_keys=others_keys, timeout_ms=left_ms))
             if Status.LEASE_EXPIRED in statuses:
-                detail = "the lease is over of a message whose work was done before"
+                detail = "the lease has expired for a message whose key was already processed"
                 raise LeaseExpired(detail, outcome=Outcome.UNKNOWN)  # other messages were acknowledged
         return found
 
@@ -379,7 +381,7 @@ class QueueGroupLeader:
         if not leader.machine.log_start_offset <= offset < leader.machine.next_offset:
             raise OffsetOutOfRange(f"there is no record at offset {offset}", field="offset")
         if offset >= leader.next_offset:
-            raise NotReady(f"a transaction is open that began before offset {offset}", field="offset")
+            raise NotReady(f"a transaction that began before offset {offset} is still open", field="offset")
         await self.lookahead.through(offset, timeout_ms)
         (answer,) = await leader.execute_all([commands.Cancel(self.queue, offset)], timeout_ms)
         if not isinstance(answer, Rejected):
@@ -580,7 +582,9 @@ async def _granted(answer: asyncio.Future[tuple[Granted, bytes]], limit_ms: int)
         async with asyncio.timeout(limit_ms / 1000):
             return await asyncio.shield(answer)
     except TimeoutError:
-        raise DeadlineExceeded("the log did not grant what is ready in time", outcome=Outcome.NOT_APPLIED) from None
+        raise DeadlineExceeded(
+            "messages are ready, but their lease was not committed in time", outcome=Outcome.NOT_APPLIED
+        ) from None
     except LeadershipLost as lost:
         raise NotLeader(lost.message) from None  # if a lease was granted, nobody knows its secret
 

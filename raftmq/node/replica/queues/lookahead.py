@@ -151,5 +151,5 @@ class Lookahead:
                 while (state := self._group.state) is None or state.frontier <= offset:
                     await self.step(offset + 1)
         except TimeoutError:
-            detail = "the group did not come to know the record in time"
+            detail = "the queue group did not enqueue the record in time"
             raise DeadlineExceeded(detail, outcome=Outcome.NOT_APPLIED) from None

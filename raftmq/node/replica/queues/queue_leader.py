@@ -169,7 +169,7 @@ class QueueLeader:
                     return [await self.execute(ops[0], enlistment)]
                 answers = await asyncio.gather(*(self.execute(op, enlistment) for op in ops), return_exceptions=True)
         except TimeoutError:
-            raise DeadlineExceeded("it was appended, but not committed in time") from None
+            raise DeadlineExceeded("the queue operation was appended, but not committed in time") from None
         errors = [answer for answer in answers if isinstance(answer, BaseException)]
         if errors:
             raise _error_of_all(errors, is_partial=len(errors) < len(answers))
@@ -200,7 +200,9 @@ class QueueLeader:
             else:
                 appended.set_result(None)
 
-        late = DeadlineExceeded("earlier requests to the queue took all the time", outcome=Outcome.NOT_APPLIED)
+        late = DeadlineExceeded(
+            "the request timed out while waiting for earlier requests to the queue", outcome=Outcome.NOT_APPLIED
+        )
         timer = self._loop.call_later(
             max(0, deadline - self.clock.tick()) / 1000, partial(complete_future, appended, late)
         )
@@ -278,7 +280,12 @@ class QueueLeader:
         draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
         if draft.size > OP_BYTES_MAX:
             _log.warning("an entry would be too large for the other nodes", group=self.partition, bytes=draft.size)
-            _fail(callbacks, MessageTooLarge(f"this would take {draft.size} bytes of the log, at most {OP_BYTES_MAX}"))
+            _fail(
+                callbacks,
+                MessageTooLarge(
+                    f"the request needs a log entry of {draft.size} bytes, but the limit is {OP_BYTES_MAX}"
+                ),
+            )
             return
         try:
             index = self._replica.propose_command(draft, partial(self._applied, callbacks))
@@ -286,7 +293,10 @@ class QueueLeader:
             _fail(callbacks, NotLeader("leadership is being handed over"))
             return
         except raft.TooMuchUncommitted:
-            _fail(callbacks, Overloaded("too much is waiting for a quorum", retry_after_ms=OVERLOAD_RETRY_MS))
+            _fail(
+                callbacks,
+                Overloaded("too much uncommitted data is waiting for replication", retry_after_ms=OVERLOAD_RETRY_MS),
+            )
             return
         for submitted in taken:
             if isinstance(submitted.op, Reserve):
@@ -403,7 +413,7 @@ def _error_of_all(errors: Sequence[BaseException], *, is_partial: bool) -> BaseE
     if not is_partial or not isinstance(first, RaftmqError):
         return first
     if isinstance(first, NotLeader):
-        return LeadershipLost("leadership was lost when some of it had been done", outcome=Outcome.UNKNOWN)
+        return LeadershipLost("leadership was lost after part of the request had been applied", outcome=Outcome.UNKNOWN)
     partial_error = first.copy()
     partial_error.outcome = Outcome.UNKNOWN
     return partial_error

@@ -45,7 +45,8 @@ async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Stat
     state, producer_id = group.state, request.producer_id
     if state is not None and state.leases.reserved_records[producer_id] + len(request.tokens) > RESERVED_MAX:
         raise PreconditionFailed(
-            f"a transaction acknowledges at most {RESERVED_MAX} messages of a partition: end it first", field="tokens"
+            f"a transaction can acknowledge at most {RESERVED_MAX} messages per partition: commit or abort it first",
+            field="tokens",
         )
     leases = by_lease(request.tokens)
     ops = [
@@ -57,7 +58,10 @@ async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Stat
     ]  # fmt: skip
     answers = await group.leader.execute_all(ops, request.timeout_ms, request.enlistment)
     if Rejected(RejectReason.FENCED) in answers:
-        raise NotReady("the transaction has ended here, or the one before it has not: try again", field="transaction")
+        raise NotReady(
+            "the transaction has already ended in this partition, or the previous one is still open: try again",
+            field="transaction",
+        )
     return statuses_of(len(request.tokens), leases, answers)
 
 

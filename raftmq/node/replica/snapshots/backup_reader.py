@@ -81,7 +81,7 @@ class LogCopies:
         while index <= last:
             entries = (await self.entries(replica.id, index, last, PART_BYTES)).entries
             if not entries.entries:
-                raise NotReady(f"the log of group {replica.id} was trimmed, or replaced by a snapshot, under the read")
+                raise NotReady(f"the log of group {replica.id} was trimmed or replaced by a snapshot during the read")
             index = LogIndex(entries.entries[-1].index + 1)
             yield entries
 
@@ -95,7 +95,7 @@ class LogCopies:
             for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
                 replica = _present(self._replicas, group_id)
                 if replica.machine.applied_index < last or replica.node.persisted_index < last:
-                    raise NotReady(f"this replica holds entry {last} of group {group_id}, or knows of it, only later")
+                    raise NotReady(f"this replica has not yet persisted and applied entry {last} of group {group_id}")
                 expect_metadata_entry(replica.row, first)
                 if first < replica.row.raft_start:
                     return LogPart(SnapshotEntries(()), replica.row.raft_start)
@@ -106,7 +106,7 @@ class LogCopies:
                 else:
                     await self._throttle(sum(entry.size for entry in entries))
                     return LogPart(SnapshotEntries(tuple(entries)), replica.row.raft_start)
-        raise NotReady(f"the log of group {group_id} was trimmed, or replaced by a snapshot, under the read")
+        raise NotReady(f"the log of group {group_id} was trimmed or replaced by a snapshot during the read")
 
     async def _throttle(self, size: int) -> None:
         """Wait until the rate limit allows `size` more bytes, after those of all other readers."""
@@ -124,7 +124,7 @@ class LogCopies:
             if cut is not None:
                 return replica, cut
             await asyncio.sleep(CUT_PAUSE_S)
-        raise NotReady(f"the replica of group {group_id} on this node is behind entry {at_least}")
+        raise NotReady(f"the replica of group {group_id} on this node has not reached entry {at_least} yet")
 
     def _judge(self, replica: Replica, first: LogIndex, loss: DataLoss, is_last: bool) -> None:
         """Treat a second failed read as damage, unless the entries were trimmed or replaced by a snapshot meanwhile."""
@@ -144,7 +144,9 @@ class _Places:
     @contextmanager
     def taken(self) -> Iterator[None]:
         if self._taken >= AT_ONCE:
-            raise Overloaded(f"this node reads {self._taken} {self._what} for backups already", retry_after_ms=RETRY_MS)
+            raise Overloaded(
+                f"this node is already reading {self._taken} {self._what} for backups", retry_after_ms=RETRY_MS
+            )
         self._taken += 1
         try:
             yield
@@ -170,5 +172,5 @@ def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:
     """Return the local replica. Raises NotReady if there is none in service."""
     replica = replicas.group(group_id)
     if replica is None or replica.is_out_of_service:
-        raise NotReady(f"this node has no replica of group {group_id} that could be read now")
+        raise NotReady(f"this node has no replica of group {group_id} that can be read now")
     return replica

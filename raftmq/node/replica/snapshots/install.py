@@ -64,7 +64,9 @@ class IncomingSnapshot:
         metadata. Raises CorruptEntry.
         """
         if head.first_index != head.raft_start:
-            raise CorruptEntry(f"a snapshot from entry {head.first_index} on has nothing before it here")
+            raise CorruptEntry(
+                f"the snapshot resumes at entry {head.first_index}, but this node does not have its earlier entries"
+            )
         self._segment = IncomingSegment(head.base) if head.base else None
         self.generation = generation
         self.extents = Extents()
@@ -170,7 +172,9 @@ class IncomingSnapshot:
         if self._end is not None:
             chain, offset, term = self._end.chain, self._end.next_offset, self._end.term
         if entry.index != self.next_index or entry.index > self.meta.index:
-            raise CorruptEntry(f"entry {entry.index} came where {self.next_index} to {self.meta.index} should be")
+            raise CorruptEntry(
+                f"expected snapshot entries {self.next_index} to {self.meta.index}, but got entry {entry.index}"
+            )
         if not chain_follows(chain, entry) or entry.base_offset != offset or entry.term < term:
             raise CorruptEntry(f"entry {entry.index} does not continue the snapshot's log")
         if not self._runs or self._runs[-1][0] != entry.term:
@@ -186,7 +190,7 @@ class IncomingSnapshot:
             raise CorruptEntry(f"the snapshot's log does not end with entry {meta.index} of term {meta.term}")
         configured = self._configured
         if configured is not None and decode_membership(configured.inline) != meta.membership:
-            raise CorruptEntry(f"the snapshot's configuration is not the one of entry {configured.index}")
+            raise CorruptEntry(f"the snapshot's Raft configuration differs from the one in entry {configured.index}")
         if digest(self._rows) != expected:
             raise CorruptEntry("the snapshot's state fails its checksum")
         try:
@@ -195,7 +199,10 @@ class IncomingSnapshot:
             raise CorruptEntry(f"the snapshot's state cannot be read: {error}") from error
         state = (self.machine.applied_index, self.machine.next_offset)
         if state != (meta.index, end.next_offset) or not self._begins_right():
-            raise CorruptEntry(f"the snapshot's state is of entry and offset {state}, its log ends with {meta.index}")
+            raise CorruptEntry(
+                f"the snapshot's state at (index, offset) {state} does not match its log, which ends "
+                f"at entry {meta.index}"
+            )
         self.is_whole = True
 
     def _begins_right(self) -> bool:
@@ -317,5 +324,5 @@ class SnapshotInstaller:
             known = self._snapshots[replica.id] = IncomingSnapshot(self._owner.new_generation(), part, kind)
             self._owner.write(replica.set_installing(known.generation))
         if known is None:
-            raise CorruptEntry("a snapshot begins with its head")
+            raise CorruptEntry("the first part of a snapshot must be its header")
         return known

@@ -196,7 +196,7 @@ class SnapshotSender:
             if cut is not None:
                 return group, cut
             await asyncio.sleep(CUT_PAUSE_S)
-        raise Unavailable(f"this node has no replica of group {group_id} that could be copied now")
+        raise Unavailable(f"this node has no replica of group {group_id} that can be copied now")
 
     async def _read(self, group_id: GroupId, cut: OutgoingSnapshot, index: LogIndex) -> list[LogEntry]:
         for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
@@ -206,11 +206,13 @@ class SnapshotSender:
                 replica = self._replicas.group(group_id)
                 # The row names the new generation as soon as a snapshot takes the place of this one.
                 if replica is None or replica.row.generation != cut.generation or replica.row.raft_start > index:
-                    raise Unavailable(f"entry {index} of group {group_id} was trimmed meanwhile") from None
+                    raise Unavailable(
+                        f"entry {index} of group {group_id} was trimmed during the snapshot transfer"
+                    ) from None
                 if is_last:
                     self._replicas.rebuilder.found(replica, loss.message)
                     raise
-        raise AssertionError("the last try answers or raises")
+        raise AssertionError("unreachable: the last attempt must return or raise")
 
 
 class SnapshotReceiver:
@@ -259,8 +261,8 @@ class SnapshotReceiver:
                     async with asyncio.timeout(WRITTEN_TIMEOUT_S):
                         await written
                 except TimeoutError:
-                    raise Unavailable("the disk of this node takes too long") from None
-        raise Unavailable("the stream ended before the snapshot did")
+                    raise Unavailable("writing the snapshot to this node's disk timed out") from None
+        raise Unavailable("the stream ended before the snapshot was complete")
 
 
 def _set_done(future: asyncio.Future[None]) -> None:

@@ -161,7 +161,7 @@ class Call:
 
     def receive_headers(self, headers: Headers, *, is_last: bool) -> None:
         if self._has_read_all:
-            raise Violation("headers after the end of a call")
+            raise Violation("received headers after the end of a call")
         if is_last:
             self._has_read_all = True
             self.on_end(headers)
@@ -173,7 +173,7 @@ class Call:
         self.received_bytes += size
         self._owed += size
         if self._has_read_all or self._owed > CALL_WINDOW:
-            raise Violation("data after the end of a call, or beyond its window")
+            raise Violation("received data after the end of a call or beyond its flow control window")
         if not self._unfinished.held:
             self._read(data)
         elif (whole := self._unfinished.add(data)) is not None:
@@ -191,7 +191,7 @@ class Call:
                 return
             is_compressed, size = _PREFIX.unpack_from(data, at)
             if is_compressed or size > MAX_MESSAGE_BYTES:
-                too_large = MessageTooLarge(f"a message has {size} bytes, at most {MAX_MESSAGE_BYTES}")
+                too_large = MessageTooLarge(f"a message has {size} bytes, but the limit is {MAX_MESSAGE_BYTES}")
                 self.on_error(InvalidArgument("nodes do not compress messages") if is_compressed else too_large)
                 return
             body, after = at + _PREFIX.size, at + _PREFIX.size + size

@@ -152,7 +152,7 @@ class Connection(asyncio.Protocol):
 
     def on_call(self, number: int, headers: Headers) -> None:
         """Called when the peer starts a call."""
-        raise Violation("headers of a call that nobody has begun")
+        raise Violation("received headers for a stream that was never opened")
 
     # -- beginning and end ---------------------------------------------------------------------------------------------
 
@@ -197,7 +197,7 @@ class Connection(asyncio.Protocol):
     def retire(self) -> None:
         self.is_retired = True
         if not self.calls:
-            self.close("the connection has served its time")
+            self.close("the connection was retired")
 
     def use_keepalive(self, send: Callable[[], None]) -> None:
         """Call `send` instead of sending a PING, and count only ``keepalive_acked`` as an answer.
@@ -266,12 +266,12 @@ class Connection(asyncio.Protocol):
             self._read(data)
         except (Violation, HyperframeError, HPACKError) as error:
             self.write(frames.GoAwayFrame(0, 0 if self._dials else self.newest_call, PROTOCOL_ERROR).serialize())
-            self.close(f"the other side does not speak HTTP/2 as it should: {error}")
+            self.close(f"the other side violated the HTTP/2 protocol: {error}")
 
     def _read(self, data: bytes | bytearray) -> None:
         if self._preface:
             if not self._preface.startswith(data[: len(self._preface)]):
-                raise Violation("it does not begin with the preface")
+                raise Violation("the connection does not begin with the HTTP/2 preface")
             self._preface, data = self._preface[len(data) :], data[len(self._preface) :]
         if self._unfinished.held:
             if (whole := self._unfinished.add(bytes(data))) is None:
@@ -286,7 +286,7 @@ class Connection(asyncio.Protocol):
             length_and_kind, flags, call = HEAD.unpack_from(data, at)
             length, kind = length_and_kind >> 8, length_and_kind & 0xFF
             if length > FRAME_BYTES_MAX or not (self._has_settings or kind == _Settings.type):
-                raise Violation(f"a frame of type {kind} with {length} bytes")
+                raise Violation(f"a frame of type {kind} with {length} bytes is too long or precedes SETTINGS")
             body, after = at + HEAD.size, at + HEAD.size + length
             if after > end:
                 if kind == DATA and self._headers is None and not flags & PADDED:
@@ -318,18 +318,18 @@ class Connection(asyncio.Protocol):
             self._owed = 0
         if flags & PADDED:
             if not size or body[0] >= size:
-                raise Violation("more padding than frame")
+                raise Violation("a frame's padding is longer than the frame")
             body = body[1 : size - body[0]]
         if (call := self.calls.get(number)) is not None:
             call.receive(body, size, is_last=bool(flags & END_STREAM))
         elif not 0 < number <= self.newest_call:  # otherwise it was in flight when the call ended here
-            raise Violation("data of a call that nobody has begun")
+            raise Violation("received data for a stream that was never opened")
 
     def _on_frame(self, frame: frames.Frame) -> None:
         if self.is_paused:
             self._unread += 1
             if self._unread > UNREAD_ANSWERS_MAX:
-                raise Violation("it asks on, and reads no answer")
+                raise Violation("the peer keeps sending frames without reading the responses")
         if self._headers is not None or isinstance(frame, frames.HeadersFrame | frames.ContinuationFrame):
             self._on_headers(frame)
         elif isinstance(frame, frames.PingFrame):
@@ -348,7 +348,7 @@ class Connection(asyncio.Protocol):
         elif isinstance(frame, frames.GoAwayFrame):
             self._on_go_away(frame.last_stream_id)
         elif isinstance(frame, frames.PushPromiseFrame):
-            raise Violation("a push")
+            raise Violation("HTTP/2 server push is not allowed")
 
     def _on_headers(self, frame: frames.Frame) -> None:
         first = self._headers
@@ -357,9 +357,9 @@ class Connection(asyncio.Protocol):
         elif first is not None and isinstance(frame, frames.ContinuationFrame) and frame.stream_id == first.stream_id:
             first.data = bytes(first.data) + frame.data
         else:
-            raise Violation("a block of headers is not in one piece")
+            raise Violation("the frames of a header block are not contiguous")
         if len(first.data) > HEADERS_BYTES_MAX:
-            raise Violation(f"more than {HEADERS_BYTES_MAX} bytes of headers")
+            raise Violation(f"a header block has more than {HEADERS_BYTES_MAX} bytes")
         if "END_HEADERS" not in frame.flags:
             return
         self._headers = None
@@ -377,14 +377,14 @@ class Connection(asyncio.Protocol):
         if owner is not None:
             owner.window += credit
             if owner.window > NUMBER_MAX:
-                raise Violation("a window that is too large")
+                raise Violation("a flow control window exceeds the maximum size")
             self.flush()
 
     def _on_settings(self, settings: dict[int, int]) -> None:
         window = settings.get(_Settings.INITIAL_WINDOW_SIZE, self.call_window)
         frame_bytes = settings.get(_Settings.MAX_FRAME_SIZE, self.frame_bytes)
         if window > NUMBER_MAX or not FIRST_FRAME_BYTES <= frame_bytes <= LARGEST_FRAME_BYTES:
-            raise Violation("settings that are out of range")
+            raise Violation("a SETTINGS frame has values that are out of range")
         for call in self.calls.values():
             call.window += window - self.call_window  # it may be negative now
         self.call_window, self.frame_bytes = window, min(frame_bytes, FRAME_BYTES_MAX)

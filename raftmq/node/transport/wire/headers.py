@@ -73,7 +73,7 @@ def status_in(headers: Headers) -> WireStatus:
         if is_http_error(headers):
             message = f"a proxy or another server answered with HTTP status {headers[':status'][:3]}"
             return WireStatus(_CODES_OF_HTTP.get(headers[":status"], "UNKNOWN"), message, ())
-        return WireStatus("UNAVAILABLE", "the answer has ended without a status of gRPC", ())
+        return WireStatus("UNAVAILABLE", "the response ended without a gRPC status", ())
     found: list[Trailer] = []
     for name, value in headers.items():
         with suppress(binascii.Error, ValueError):

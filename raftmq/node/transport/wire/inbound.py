@@ -42,7 +42,7 @@ class InboundConnection(Connection):
 
     def on_call(self, number: int, headers: Headers) -> None:
         if number % 2 == 0:
-            raise Violation("a call with an even number")
+            raise Violation("a client must use odd HTTP/2 stream ids")
         self.newest_call, self.request_headers = number, headers
         if len(self.calls) >= CALLS_MAX:
             self.reset(number, REFUSED_STREAM)

@@ -112,7 +112,7 @@ class OutboundCall(Call):
 
     def __init__(self, connection: OutboundConnection, method: str, metadata: bytes = b"") -> None:
         if not connection.has_free_stream:
-            raise ConnectionError(connection.reason or "the connection takes no more calls")
+            raise ConnectionError(connection.reason or "the connection accepts no more calls")
         connection.newest_call += 2 if connection.newest_call else 1
         super().__init__(connection, connection.newest_call)
         if self.number == NUMBER_MAX:
@@ -188,5 +188,5 @@ async def ask(connection: OutboundConnection, method: str, request: bytes) -> by
     finally:
         call.cancel()
     if first is None or second is not None:
-        raise grpc_status.decode("INTERNAL", "the call has not had one answer", ())
+        raise grpc_status.decode("INTERNAL", "a unary call must have exactly one response", ())
     return first
