@@ -104,7 +104,8 @@ NEW_ID_WITHIN_MS = 10_000
 
 
 class Links(Transport, Protocol):
-    """A node's connections to other nodes: frames (``interfaces.Transport``), forwarded calls and snapshots."""
+    """A node's connections to other nodes, which carry Raft traffic (``interfaces.Transport``), forwarded calls and
+    snapshots."""
 
     def set_peers(self, peers: Mapping[NodeId, tuple[str, int]]) -> None: ...
     def redial_now(self, node: NodeId) -> None: ...
@@ -139,7 +140,7 @@ async def _accepts_nothing(_host: str, _port: int) -> bool:
 
 @frozen
 class ProcessProbes:
-    """Functions that report what only the surrounding process knows. The defaults suit the simulator."""
+    """Callbacks through which a node reads status that only its server process has. The defaults suit the simulator."""
 
     unready: Callable[[], Sequence[str]] = tuple
     """Returns the readiness checks that fail, one line each."""
@@ -157,7 +158,7 @@ NO_PROBES = ProcessProbes()
 
 
 class BackgroundTask(Protocol):
-    """A part that works in the background for as long as the node runs."""
+    """A component of a node that runs in the background for as long as the node does."""
 
     async def run(self) -> None:
         """Run until cancelled. An exception stops the node."""
@@ -449,7 +450,7 @@ class NodeCore(ReplicaEvents):
 
     @property
     def missing(self) -> str:
-        """Which nodes do not respond and what to do about it, while this node knows no controller leader."""
+        """Describe which nodes are down and what to do about it, while this node knows of no controller leader."""
         return self._discovery.missing
 
     def start(self) -> None:
@@ -637,7 +638,8 @@ class NodeCore(ReplicaEvents):
         return [node for node in self._peers.dialled if not self._links.is_connected(node)]
 
     def identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
-        """Respond to ``Identify`` with this node's cluster, and whether the cluster knows the sender's disk."""
+        """Respond to a peer's ``Identify`` call with this node's cluster, and whether the cluster knows the sender's
+        disk."""
         sender = getattr(request, "from")  # a keyword in Python
         known = self.controller.image.admits(ReplicaId(NodeId(sender.node), StoreId(sender.store)))
         if request.HasField("at") and request.seed_digest == self._formation.seed_digest:

@@ -45,7 +45,7 @@ class StorageRefused(Exception):
 
 @frozen
 class Anchor:
-    """Describes the last entry before a log's first entry, which may have been removed."""
+    """Describes the entry just before the start of a log. That entry itself may have been removed."""
 
     term: Term = Term(0)
     chain: bytes = CHAIN_START
@@ -56,7 +56,8 @@ class Anchor:
 
 @frozen
 class ReplicaRow:
-    """The row of a replica in the ``raft`` family. A node reads it before it reads the replica's log."""
+    """The stored metadata of a replica, such as its Raft hard state and configurations, in the ``raft`` column family.
+    A node reads it before it reads the replica's log."""
 
     group: GroupId
     generation: Generation
@@ -82,7 +83,8 @@ class ReplicaRow:
 
 @frozen
 class PutEntries:
-    """Append entries to a replica's log (contiguous), with their payloads and offset rows."""
+    """A write operation that appends contiguous entries to a replica's log, with their payloads and offset index
+    rows."""
 
     generation: Generation
     entries: tuple[LogEntry, ...]
@@ -99,8 +101,8 @@ class TruncateFrom:
 
 @frozen
 class TrimPoint:
-    """The beginning of a log: the index of its first entry, the offset of its first record, and the wall-clock time
-    stamp of the entry before (0 if there was none)."""
+    """The start of a log: the index of its first entry, the offset of its first record, and the wall-clock timestamp of
+    the entry before (0 if there was none)."""
 
     index: LogIndex
     offset: Offset
@@ -122,14 +124,14 @@ class TrimBefore:
 
 @frozen
 class PutReplica:
-    """Write the row of a replica."""
+    """A write operation that stores a replica's metadata (``ReplicaRow``)."""
 
     row: ReplicaRow
 
 
 @frozen
 class DropReplica:
-    """Remove a replica and all rows of its generation."""
+    """A write operation that deletes a replica and all data stored under its generation."""
 
     group: GroupId
     generation: Generation
@@ -137,7 +139,7 @@ class DropReplica:
 
 @frozen
 class PutState:
-    """Write a row of derived state, or remove it if ``value`` is None."""
+    """A write operation that stores one key of a state machine's state, or removes it if ``value`` is None."""
 
     generation: Generation
     kind: StateKind
@@ -156,7 +158,7 @@ class PutHeld:
 
 @frozen
 class PutNode:
-    """Write a row of the ``node`` family, such as the cluster id or the formation."""
+    """A write operation that stores a node-wide value, such as the cluster id, in the ``node`` column family."""
 
     name: str
     value: bytes
@@ -191,8 +193,8 @@ class BatchRow:
 
 @frozen
 class LostTail:
-    """Records that this disk once lost synced writes, which may have included rows of replicas. The record is
-    permanent, whereas a replica is suspect only for a while.
+    """Records that this disk once lost synced writes, which may have included replica metadata. The record is
+    permanent, whereas a replica is marked as suspect only for a while.
 
     A replica of a group up to ``group`` that has no row on this disk may have voted: create it suspect, in ``term``.
     """
@@ -203,7 +205,8 @@ class LostTail:
 
 @frozen
 class StoreIdentity:
-    """Identifies a disk. ``suspect`` means that *this* open found synced writes missing that the tail marker lists."""
+    """Identifies a node's disk. ``suspect`` means that synced writes were found missing when the disk was opened *this*
+    time."""
 
     store_id: StoreId
     boot_count: BootCount
@@ -225,7 +228,7 @@ class Store(Protocol):
         """Return a row of the ``node`` column family, or None if it does not exist."""
 
     def replicas(self) -> list[ReplicaRow]:
-        """Return the rows of all replicas on this disk, sorted by group.
+        """Return the stored metadata of all replicas on this disk, sorted by Raft group.
 
         If the disk's identity is suspect, each row is suspect and has a raised term.
         """
@@ -246,14 +249,14 @@ class Store(Protocol):
         """Return the base offset of the first batch appended at or after `wall_ms`, or None if there is none."""
 
     def state(self, generation: Generation, kind: StateKind) -> Iterator[tuple[bytes, bytes]]:
-        """Yield keys and values of the derived state of one kind, sorted by key."""
+        """Yield the stored keys and values of one kind of state machine state, sorted by key."""
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows that ``PutHeld`` has written whose keys lie in [`begin`, `end`), sorted by key, as they are
-        when this is called. Rows behind a long run of deleted rows may be read at a later moment."""
+        """Yield the compacted segment's rows (``PutHeld``) whose keys lie in [`begin`, `end`), sorted by key, as they
+        are when this is called. Rows behind a long run of deleted rows may be read at a later moment."""
 
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the value of each of these rows, or None for a missing row."""
+        """Return the value of each of these keys in the compacted segment, or None for a missing key."""
 
     def write(self, ops: Sequence[WriteOp]) -> None:
         """Apply `ops` in order, all or none. Readers see the changes at once; they are durable after the next ``sync``.
@@ -267,9 +270,9 @@ class Store(Protocol):
         """Make every write before this call durable. Releases the GIL. Raises StorageError."""
 
     def settle(self) -> None:
-        """Make the tail marker of the last ``sync`` durable. The next ``sync`` does this too, so callers use this
-        method only after about 50 ms without writes. The same threading rules apply as for ``sync``. Raises
-        StorageError."""
+        """Sync the tail marker, the file that records how far the last ``sync`` got. The next ``sync`` does this too,
+        so callers use this method only after about 50 ms without writes. The same threading rules apply as for
+        ``sync``. Raises StorageError."""
 
     def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
         """Mark every replica as suspect, because this disk has lost votes or acknowledgements that it gave in any group
@@ -321,7 +324,7 @@ class SnapshotEntries:
 
 @frozen
 class SnapshotState:
-    """Rows of the derived state at ``meta.index``, sorted by kind and key."""
+    """A snapshot part with the state machine's keys and values at ``meta.index``, sorted by kind and key."""
 
     rows: tuple[tuple[StateKind, bytes, bytes], ...]
 
@@ -341,7 +344,7 @@ SnapshotPart = SnapshotHead | SnapshotSegment | SnapshotEntries | SnapshotState 
 
 
 class Channel(IntEnum):
-    """The streams from one node to another. Each stream has a separate connection."""
+    """Identifies one of the streams from one node to another. Each stream has a separate connection."""
 
     RAFT = 1
     BULK = 2
@@ -359,7 +362,7 @@ class DiskLevel(IntEnum):
 
 @frozen
 class LedSet:
-    """Groups that the sender leads and of which the receiver has a replica, with their terms."""
+    """The Raft groups that a heartbeat's sender leads and of which its receiver has a replica, with their terms."""
 
     version: int
     terms: dict[GroupId, Term]
@@ -373,8 +376,8 @@ ListenerAddresses = tuple[tuple[str, str, int], ...]
 
 @frozen
 class NodeHeartbeat:
-    """A heartbeat between nodes, for all groups together. ``led`` is None if the receiver has acknowledged
-    ``led_version`` already."""
+    """One heartbeat from a node to a peer that covers all their Raft groups. ``led`` lists the groups that the sender
+    leads, and is None if the receiver has already acknowledged ``led_version``."""
 
     sequence: int
     led_version: int
@@ -430,7 +433,8 @@ class GroupMessage:
 
 @frozen
 class Frame:
-    """Everything that a node sends to another node in one round. Heartbeats and votes precede appends."""
+    """One batch of the heartbeats and Raft messages that a node sends to another node in one round. Heartbeats and
+    votes precede appends."""
 
     heartbeat: NodeHeartbeat | None = None
     heartbeat_ack: NodeHeartbeatAck | None = None
@@ -440,7 +444,7 @@ class Frame:
 
 @frozen
 class PeerInfo:
-    """Identifies the sender of a frame, by the first message of the stream."""
+    """The identity of the peer that sent a frame, taken from the first message of its stream."""
 
     node: NodeId
     store: StoreId

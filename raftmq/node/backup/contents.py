@@ -44,7 +44,7 @@ METADATA_GENERATION = Generation(CONTROLLER_GROUP + 1)
 
 
 class MetadataLog:
-    """Builds the metadata image from the parts of a backup's metadata file.
+    """Rebuilds the cluster metadata by replaying the parts of a backup's metadata file.
 
     If the cluster had truncated its metadata log, the file starts with a snapshot: head, state, end, and the entries up
     to the index of the state. Otherwise it starts with the first entry of the log. Later entries follow in both cases.
@@ -66,7 +66,8 @@ class MetadataLog:
         return LogIndex(self._machine.applied_index + 1)
 
     def take(self, part: SnapshotPart) -> None:
-        """Add the next part. Raises CorruptEntry, or PoisonEntry for entries that this version does not understand."""
+        """Apply the next part of the metadata file. Raises CorruptEntry, or PoisonEntry for entries that this version
+        does not understand."""
         if self.snapshot is not None and not self.snapshot.is_whole:
             self._continue_snapshot(self.snapshot, part)
         elif isinstance(part, SnapshotEntries):
@@ -218,7 +219,8 @@ class PartitionParts:
 
 
 def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEntry, ...]]:
-    """Yield the entries between a partition's state and the cut, part by part. Raises DamagedBackup."""
+    """Yield the log entries between a partition's state snapshot and the backup's end point (the cut), part by part.
+    Raises DamagedBackup."""
     if held.tail is None:
         return
     head = next(read_parts(directory, held.file), None)
@@ -238,7 +240,7 @@ def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEnt
 
 
 def read_entries(directory: Path, held: PartitionContents) -> Iterator[LogEntry]:
-    """Yield all log entries of a partition, up to the cut. Raises DamagedBackup."""
+    """Yield all log entries that the backup holds for a partition. Raises DamagedBackup."""
     for part in read_parts(directory, held.file):
         if isinstance(part, SnapshotEntries):
             yield from part.entries
@@ -247,7 +249,8 @@ def read_entries(directory: Path, held: PartitionContents) -> Iterator[LogEntry]
 
 
 def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> LogMachine:
-    """Return the state at the start of a partition's file. Raises DamagedBackup, with `name` in the text."""
+    """Return the state snapshot at the start of a partition's backup file. Raises DamagedBackup, with `name` in the
+    message."""
     machine, state = new_machine(kind), takewhile(lambda part: not isinstance(part, SnapshotEnd), parts)
     try:
         machine.restore([row for part in state if isinstance(part, SnapshotState) for row in part.rows])
@@ -257,8 +260,8 @@ def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> Log
 
 
 def read_machine(directory: Path, held: PartitionContents) -> LogMachine:
-    """Return a partition's state at the cut, without reading the log before its tail. Raises DamagedBackup, and
-    NoBackup if this version does not understand the tail."""
+    """Return a partition's state machine at the backup's end point (the cut), by replaying only the entries after its
+    state snapshot. Raises DamagedBackup, and NoBackup if this version does not understand these entries."""
     machine = read_state(read_parts(directory, held.file), held.topic.kind, held.name)
     try:
         for entries in read_tail(directory, held):
@@ -299,7 +302,7 @@ class BackupCheck:
 
     @property
     def is_damaged(self) -> bool:
-        """Whether the backup is not what was written, and cannot be restored."""
+        """Whether the backup's files are corrupt, so that it cannot be restored."""
         return any(partition.problem for partition in self.partitions)
 
     @property
@@ -332,7 +335,8 @@ def _check(directory: Path, held: PartitionContents) -> PartitionCheck:
 
 
 def _end(directory: Path, held: PartitionContents) -> Offset:
-    """Return the partition's next offset, reading only the tail or the first row of the state."""
+    """Return the partition's next offset, reading only the entries after its state snapshot or the snapshot's first
+    row."""
     if held.tail is not None:
         return max(entries[-1].next_offset for entries in read_tail(directory, held))
     for part in read_parts(directory, held.file):

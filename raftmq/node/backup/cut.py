@@ -75,7 +75,8 @@ class _LoggedStep:
 
 
 class Tail:
-    """Replays the entries that follow the state of one log, and indexes what the rules need to know of them.
+    """Replays the log entries that follow one state snapshot, and indexes the transaction steps and offsets that decide
+    where the backup of that log ends.
 
     `stage` is the log's place in the order of reading (``job.in_stages``). `machine` is modified.
     """
@@ -120,7 +121,8 @@ class Tail:
                         self._note_row(result)
 
     def assume_dependencies(self) -> None:
-        """Apply rules 2 and 3 to the state itself, because it was read later than the states of later stages."""
+        """Record the committed offsets and dead-letter copies that the state snapshot itself depends on (rules 2 and
+        3), because it was read later than the states of later stages."""
         if isinstance(self.machine, GroupsMachine):
             for name, producer_id in self.machine.producers:
                 if (group := self.machine.groups.get(name)) is not None:
@@ -191,7 +193,8 @@ class Tail:
 
 
 class ConsistentCut:
-    """The tails of all logs, and the cut through them. See the module docstring."""
+    """Chooses the index at which the backup of each log ends, so that every transaction is included whole or not at
+    all. The module docstring has the rules."""
 
     def __init__(self) -> None:
         self.tails: dict[TopicPartition, Tail] = {}
@@ -205,12 +208,13 @@ class ConsistentCut:
         return bool(self._frontier)
 
     def needs_round(self) -> bool:
-        """Return whether a state has been added that shows steps which no round has considered."""
+        """Return whether the logs must be read again, because a newly added state snapshot shows transaction steps that
+        no round of reading has considered."""
         return any(tail.steps and tail.steps[0].index <= tail.cut for tail in self.tails.values())
 
     def advance(self, *, has_all_coordinators: bool) -> bool:
-        """Apply the rules after a round that has read the tails of all logs, stage by stage. Returns whether the cut
-        is final."""
+        """Move each log's end point forward as far as consistency requires, after a round that has read the tails of
+        all logs, stage by stage. Returns whether the cut is final."""
         before, tails = dict(self._frontier), list(self.tails.values())
         self._number_writes(tails)
         known = {producer_id for tail in tails for producer_id in tail.producers}
@@ -245,7 +249,7 @@ class ConsistentCut:
             tail.writes.clear()
 
     def _take_in(self, tail: Tail) -> None:
-        """Record the dependencies of the entries that the cut of `tail` has passed."""
+        """Record what other logs must include because of the entries of `tail` that are now in the backup."""
         while tail.steps and tail.steps[0].index <= tail.cut:
             one = tail.steps.popleft()
             self._frontier[one.producer_id] = max(one.step, self._frontier.get(one.producer_id, one.step))
@@ -259,12 +263,14 @@ class ConsistentCut:
                     other.cut = max(other.cut, other.last_plain_batch)
 
     def _last_earlier_step(self, tail: Tail) -> LogIndex:
-        """Return the index that rule 1 requires."""
+        """Return the index up to which this log must be included to contain all earlier steps of each producer (rule
+        1)."""
         earlier = (one for one in reversed(tail.steps) if one.step < self._frontier.get(one.producer_id, one.step))
         return next((one.index for one in earlier), tail.cut)
 
     def _last_required_offset(self, tail: Tail) -> LogIndex:
-        """Return the index that rule 2 requires. A client can commit any offset, so some may never be reached."""
+        """Return the index up to which this log must be included to contain the records below committed consumer
+        offsets (rule 2). A client can commit any offset, so some may never be reached."""
         required = self._required.get(tail.key, set())
         reached = {offset for offset in required if tail.stable and offset <= tail.stable[-1][0]}
         required -= reached
@@ -272,8 +278,9 @@ class ConsistentCut:
 
     @staticmethod
     def _follow_offsets(tails: Sequence[Tail]) -> None:
-        """Keep the whole tails of partitions that no rule concerns, if the cut of a group coordinator has moved. That
-        cut may have passed plain offset commits, and the results of those consumers should not be older."""
+        """Include all entries read from partitions that no consistency rule concerns, if the end point of a group
+        coordinator's log has moved. It may have passed plain offset commits, and the results of those consumers should
+        not be older."""
         if any(isinstance(tail.machine, GroupsMachine) and tail.cut > tail.start for tail in tails):
             for tail in tails:
                 if not tail.steps and not tail.routed:

@@ -86,7 +86,7 @@ class FileEntry:
 
 @frozen
 class MissingPartition:
-    """A partition that could not be read. A restored cluster has it, without records."""
+    """A partition that could not be read during the backup. It is restored as an empty partition."""
 
     group: int
     topic: str
@@ -163,7 +163,7 @@ def _checksum(content: Mapping[str, Any]) -> str:
 
 
 def path_of(directory: Path, group: GroupId, *, is_tail: bool = False) -> Path:
-    """Return the path of a group's file.
+    """Return the path of a Raft group's file in the backup.
 
     It is derived from the group's number, not from a name in the manifest, because the manifest may come from an
     untrusted source.
@@ -201,7 +201,7 @@ def end(directory: Path, manifest: Manifest) -> None:
 
 
 def discard(directory: Path, group: GroupId, *, is_tail: bool = False) -> None:
-    """Remove what has been written of a group, if anything."""
+    """Remove the backup files written so far for a Raft group, if any."""
     path_of(directory, group, is_tail=is_tail).unlink(missing_ok=True)
 
 

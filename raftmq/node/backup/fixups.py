@@ -29,7 +29,7 @@ _ABORT_ALL = Outcomes()
 
 
 class LogAppender:
-    """Appends entries to a restored log after the entry `end`, in a new term. The entries repeat the time stamps of
+    """Appends entries to a restored log after the entry `end`, in a new term. The entries repeat the timestamps of
     `end`, because every host must write the same entries."""
 
     def __init__(self, end: LogEntry) -> None:
@@ -38,7 +38,7 @@ class LogAppender:
         self._term = Term(end.term + 1)
 
     def add(self, kind: EntryKind, version: int, body: bytes, payload: bytes = b"", count: int = 0) -> LogEntry:
-        """Seal and append an entry. `payload` holds `count` records."""
+        """Append an entry with its offset and chain hash filled in. `payload` holds `count` records."""
         end = self.end
         self.end = seal(
             previous_chain=end.chain,
@@ -64,8 +64,8 @@ def adapt(
     outcomes: Outcomes = _ABORT_ALL,
     key: TopicPartition | None = None,
 ) -> None:
-    """Append what the log of partition `key` needs in the new cluster. `machine` is its state, and is not modified. See
-    ``regrouped`` for `ends`."""
+    """Append the entries that adapt the restored log of partition `key` to the new cluster. `machine` is its state, and
+    is not modified. See ``regrouped`` for `ends`."""
     match machine:
         case GroupsMachine():
             for command in regrouped(machine, ends, outcomes):

@@ -65,7 +65,8 @@ ROUNDS_MAX = 100
 
 
 class Source(Protocol):
-    """The cluster that is backed up. ``raftmq.client.cluster.Backups`` implements this. `node_id` 0 means any node."""
+    """The interface for reading from the cluster that is backed up. ``raftmq.client.cluster.Backups`` implements it.
+    `node_id` 0 means any node."""
 
     async def log_end(self, group_id: int) -> int: ...
     async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]: ...
@@ -181,7 +182,8 @@ class BackupJob:
         return manifest
 
     async def _take(self, stages: Sequence[Sequence[_PartitionTask]], wanted: Sequence[_PartitionTask]) -> bool:
-        """Read the partitions in `stages`, and find a cut through all of `wanted`. Returns whether it has moved."""
+        """Read the partitions in `stages`, and find a consistent end point (cut) for all logs in `wanted`. Returns
+        whether the cut has moved."""
         for stage in stages:
             await self._take_states(stage)
         has_moved = await self._find_cut(wanted)
@@ -241,8 +243,8 @@ class BackupJob:
     # -- partitions --------------------------------------------------------------------------------------------------
 
     async def _take_states(self, stage: Sequence[_PartitionTask]) -> None:
-        """Read the states of these partitions. Those that cannot be read are tried again for a while, all together;
-        then they have a `problem`."""
+        """Read the state snapshots of these partitions. Failed reads are retried together for a while, and then
+        recorded in each task's `problem`."""
         now = asyncio.get_running_loop().time
         left, until = [one for one in stage if not one.problem], now() + TIMEOUT_S
         while True:
@@ -316,7 +318,8 @@ class BackupJob:
         self.on_progress(self.progress)
 
     async def _take_log(self, one: _PartitionTask) -> bool:
-        """Copy the log up to the index of the state. Returns whether the state had to be read again."""
+        """Copy a partition's log up to the index of its state snapshot. Returns whether the snapshot had to be read
+        again."""
         for taken in range(RETAKEN_MAX):
             if one.is_gone or one.problem:
                 return taken > 0
@@ -366,11 +369,13 @@ class BackupJob:
 
     @property
     def _uses_transactions(self) -> bool:
-        """Whether there is a cut to find. The logs on a disk have no tails."""
+        """Whether the backup must search for a transactionally consistent cut. A backup of a stopped node's disk does
+        not, because no entries follow its state snapshots."""
         return TRANSACTIONS_TOPIC in self._metadata.image.topics and not isinstance(self.source, DiskSource)
 
     async def _find_cut(self, wanted: Sequence[_PartitionTask]) -> bool:
-        """Read tails until the cut is final. Returns whether any had to be read. Raises Unavailable."""
+        """Read new log entries until the backup has a transactionally consistent end point in every log. Returns
+        whether any had to be read. Raises Unavailable."""
         if not self._uses_transactions:
             return False
         self._track(wanted)
@@ -388,7 +393,7 @@ class BackupJob:
         )
 
     def _track(self, wanted: Iterable[_PartitionTask]) -> None:
-        """Give the cut a tail for each partition that has a state."""
+        """Add each partition whose state snapshot has been read to the search for a consistent cut."""
         tails = [self._tail(one) for one in wanted if one.is_readable]
         self._cut.tails = {tail.key: tail for tail in tails}
 
@@ -441,7 +446,7 @@ class BackupJob:
         return True
 
     def _finish_tails(self, wanted: Iterable[_PartitionTask]) -> tuple[FileEntry, ...]:
-        """Keep the tail files that reach into the cut, and remove the others."""
+        """Keep the files of post-snapshot entries that the consistent cut includes, and remove the others."""
         kept = []
         for one in sorted(wanted, key=lambda one: one.partition.group):
             if one.entry and one.tail and one.tail_file and one.tail.cut > one.tail.start:
@@ -556,7 +561,7 @@ def _decoded(data: bytes) -> SnapshotPart:
 
 
 def _checked(log: IncomingSnapshot, part: SnapshotPart) -> None:
-    """Add `part` to the partition's log. Raises DataLoss if it does not continue it."""
+    """Add `part` to the partition's log. Raises DataLoss if its entries do not follow from the previous ones."""
     try:
         log.take(part)
     except CorruptEntry as error:

@@ -34,7 +34,7 @@ PART_BYTES = 1024 * 1024
 
 
 class DiskSource:
-    """Implements ``job.Source`` for one disk, which it only reads."""
+    """Reads a stopped node's data directory as the source of a backup (``job.Source``), without modifying it."""
 
     def __init__(self, database: Database) -> None:
         self._database = database

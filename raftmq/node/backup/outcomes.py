@@ -63,7 +63,7 @@ class Outcomes:
 
 @dataclass(slots=True)
 class _Decision:
-    """A transaction that its coordinator has ended."""
+    """A transaction that its coordinator has committed or aborted."""
 
     epoch: int
     end: Position
@@ -165,7 +165,8 @@ class _Resolver:
                 yield from ((name, change, entry.wall_ms) for name, change in command.changes)
 
     def _add_row(self, name: str, row: Transaction, used_ms: int) -> None:
-        """Add a coordinator's state. It is exact, so it corrects what was collected from the log."""
+        """Add the transaction state from a coordinator's snapshot. It is exact, so it corrects what was collected from
+        the log."""
         for producer_id, step in coordinator_steps(row).items():
             producer = self._producer(producer_id)
             producer.name, producer.coordinator = name, step
@@ -184,7 +185,7 @@ class _Resolver:
             decisions[-1].participants = set(participants(row))
 
     def _read_markers(self) -> None:
-        """Collect the markers of the producers that have an open transaction somewhere."""
+        """Collect the commit and abort markers of the producers that have an open transaction in any partition."""
         wanted = {producer_id: producer for producer_id, producer in self._producers.items() if producer.open_in}
         used = {self._log_of(where) for producer in wanted.values() for where in producer.steps}
         for held in self._backup.partitions:
@@ -194,7 +195,7 @@ class _Resolver:
                         wanted[producer_id].markers[position] = commit
 
     def _log_of(self, where: Participant) -> Participant:
-        """Return the partition that stores a participant."""
+        """Return the partition whose log stores a transaction participant (a partition or a consumer group)."""
         topic = self._backup.metadata.image.topics.get(GROUPS_TOPIC)
         if not isinstance(where, str) or topic is None:
             return where
@@ -230,7 +231,8 @@ class _Resolver:
     def _decide_by_markers(
         self, producer_id: ProducerId, name: str, producer: _Producer, undecided: Mapping[Participant, Position]
     ) -> None:
-        """Commit the transactions whose decision the coordinator lacks, but another participant has."""
+        """Commit the transactions for which the coordinator's backup has no decision, but another participant has a
+        commit marker."""
         known = {decision.end for decision in producer.decisions if decision.participants}
         for where, (epoch, number) in undecided.items():
             ends = [end for end in producer.markers if (epoch, number) < end <= (epoch + 1, 0) and end not in known]
@@ -246,8 +248,9 @@ class _Resolver:
             self._unverified.add(name)
 
     def _lacks(self, where: Participant, decision: _Decision) -> bool:
-        """Return whether a participant without a trace of a transaction is behind it. It is not if it was deleted, is
-        reported as missing, or has lived long enough since to forget the producer."""
+        """Return whether a participant that has no trace of a transaction was backed up before the transaction reached
+        it. This is false if it was deleted, is reported as missing, or has lived long enough since to forget the
+        producer."""
         last_entry_ms = self._last_entry_ms.get(self._log_of(where))
         return last_entry_ms is not None and last_entry_ms < decision.wall_ms + EXPIRY_MS // 2
 

@@ -89,7 +89,7 @@ def plan(
 
 
 class _EventLog:
-    """Collects events, and applies them to the image."""
+    """Collects the metadata events for the restored cluster, and applies them to its metadata image."""
 
     def __init__(self, image: MetadataImage) -> None:
         self.image = image
@@ -143,7 +143,8 @@ def _replace_nodes(story: _EventLog, cluster: ClusterConfig, disks: Mapping[Node
 
 
 def _operate(story: _EventLog, kind: OperationKind, disk: ReplicaId, peer: tuple[str, int], wall_ms: int) -> None:
-    """Start an operation and end it at once: the start alone has the wanted effect on the image."""
+    """Record the start and the immediate end of a cluster operation. The start alone has the wanted effect on the
+    metadata."""
     number = story.image.next_operation_id
     story.add(
         events.OperationStarted(number, kind, disk.node, disk, GroupId(0), NodeId(0), *peer, 0, wall_ms),

@@ -223,7 +223,8 @@ def _write_metadata(writer: _Writer, backup: Backup, plan: RestorePlan) -> None:
 
 
 def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: LogAppender) -> ReplicaRow:
-    """Return the row of a replica whose log is fully committed. `configured` is the entry that names `members`."""
+    """Return the stored metadata of a replica whose log is fully committed. `configured` is the entry that names
+    `members`."""
     return replace(
         row,
         hard_state=HardState(log.end.term),

@@ -1,4 +1,5 @@
-"""A total order on the steps of a transactional producer, derived from the state of any log that it has touched.
+"""Orders the steps (writes, decisions and markers) of a transactional producer, so that a backup can compare how far
+each log has followed that producer.
 
 A producer runs one transaction at a time, and starts the next one only after every participant (a partition or a
 consumer group) has the marker of the previous one. Each end moves the producer to a new `Position`. Its steps therefore
@@ -52,7 +53,7 @@ class Phase(IntEnum):
 
 
 class Step(NamedTuple):
-    """A point in the history of a transactional producer. Later steps compare greater."""
+    """A point in the history of a transactional producer. Later steps compare as greater."""
 
     position: Position
     phase: Phase

@@ -48,7 +48,7 @@ class Listener:
             raise
 
     def close(self) -> None:
-        """Accept no more connections at a shared port. Idempotent."""
+        """Stop accepting connections on a port that serves both TLS and plain text. This is idempotent."""
         if self._shared is not None:
             self._shared.close()
 

@@ -85,7 +85,7 @@ class CallCounts:
 
 
 class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # cannot be subscripted when it runs
-    """Applies admission, limits and error mapping to every method, as the module docstring describes.
+    """Applies authentication, request limits and error mapping to every gRPC method on the client port.
 
     `admit` runs before the request is received. It raises a RaftmqError to reject the caller regardless of the request,
     and returns whether this caller's streams may stay idle indefinitely. See ``Arrivals`` for `budget`.
@@ -147,7 +147,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         return made
 
     def _guarded(self, method: str, behaviour: Behaviour) -> Behaviour:
-        """Wrap `behaviour` with the limit on concurrent calls and with error mapping."""
+        """Wrap a gRPC handler with the limit on concurrent calls and with error mapping."""
 
         async def admitted(request: Any, context: Context) -> Any:
             if self._in_flight >= self._limits.calls:
@@ -203,7 +203,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
 
 
 def _written(behaviour: Callable[[Any, Context], AsyncGenerator[Any, None]]) -> Behaviour:
-    """Adapt a behaviour that yields its responses to one that writes them."""
+    """Adapt a streaming gRPC handler that yields its responses to one that writes them."""
 
     async def call(request: Any, context: Context) -> None:
         async with aclosing(behaviour(request, context)) as responses:
@@ -214,7 +214,8 @@ def _written(behaviour: Callable[[Any, Context], AsyncGenerator[Any, None]]) -> 
 
 
 def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
-    """Wrap `behaviour` so that its errors end the call with a status. Cancellation propagates, as the client is gone.
+    """Wrap a gRPC handler so that its errors end the call with a status. Cancellation propagates, as the client is
+    gone.
 
     A stream's behaviour writes its responses itself and returns None.
     """
@@ -254,7 +255,8 @@ def status_of(method: str, error: Exception, counts: CallCounts) -> grpc_status.
 
 
 def told(method: str, error: Exception) -> types_pb2.Error:
-    """Return the client's view of `error` as a message, for failing one request among others in a stream."""
+    """Convert `error` to the error message that a client may see, in order to fail one request in a stream without
+    ending the stream."""
     message = grpc_status.to_message(public_error(method, error))
     forget_frames(error)
     return message

@@ -1,4 +1,4 @@
-"""A port whose server is created when the first client connects, so that an unused port costs a node nothing.
+"""A listener whose server is created when the first client connects, so that an unused port costs a node nothing.
 
 The port is bound at once, so a node that cannot bind it does not start. Until the server exists, connections wait in
 the kernel's backlog, and none is lost.
@@ -39,7 +39,7 @@ class Server(Protocol):
 
 
 class Site(Protocol):
-    """The application behind a `LazyPort`."""
+    """An application that creates the servers for a lazily started listener (`LazyPort`)."""
 
     def server(self, tls: MakeContext | None) -> Server:
         """Return a new server. `tls` creates its TLS contexts; without it, the server speaks plain text."""
@@ -49,7 +49,8 @@ SiteT = TypeVar("SiteT", bound=Site)
 
 
 class LazyPort(Generic[SiteT]):
-    """A `ClientPort` whose site is loaded when the first client connects. `load` must do slow work on a thread."""
+    """A client listener whose application is loaded when the first client connects. `load` must do slow work on a
+    thread."""
 
     def __init__(
         self,
@@ -82,7 +83,7 @@ class LazyPort(Generic[SiteT]):
         await self._port.renew()
 
     async def close(self) -> SiteT | None:
-        """Stop listening, and close the servers. Return the site for its owner to close, if it was loaded."""
+        """Stop listening, and close the servers. Return the application for its owner to close, if it was loaded."""
         self._port.shut()
         for server in self._port.servers:
             await server.close()
@@ -105,14 +106,15 @@ class LazyListener:
         self._server: Server | None = None
 
     async def start(self, host: str, port: int) -> int:
-        """Listen, and return the port. Raises OSError if the address is taken, or is no address of this machine."""
+        """Start listening, and return the port. Raises OSError if the address is in use or does not belong to this
+        machine."""
         self._sockets = await listening_sockets(host, port)
         self._waiting = asyncio.create_task(self._wait(), name="first connection")
         taken: int = self._sockets[0].getsockname()[1]
         return taken
 
     async def renew(self) -> None:
-        """Use a new TLS context for new connections. A server that is yet to be made will have the newest."""
+        """Use a new TLS context for new connections. A server that is created later also gets the newest context."""
         if self._server is not None:
             await self._server.renew()
 

@@ -20,7 +20,7 @@ MakeContext = Callable[[], ssl.SSLContext]
 
 
 class Served(Protocol):
-    """A server for the connections of a port."""
+    """The interface of a server that handles the connections of a client listener."""
 
     async def start(self, host: str, port: int) -> int:
         """Listen, and return the port. Raises OSError."""
@@ -33,7 +33,7 @@ ServedT = TypeVar("ServedT", bound=Served)
 
 
 class ClientPort(Generic[ServedT]):
-    """One port with a server for TLS, a server for plain text, or both.
+    """A client listener with a server for TLS, a server for plain text, or both.
 
     `serve` creates a server from a factory of TLS contexts, or from None for plain text. For `allow_anonymous`, see
     ``ServerTls.context``. The other arguments apply only while both are accepted: `plain_text` records the clients

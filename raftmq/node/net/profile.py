@@ -1,4 +1,4 @@
-"""The listener through which a client connected, as far as it affects authentication and advertised addresses."""
+"""Describes the listener through which a client connected, for authentication and for choosing advertised addresses."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ AT_ONCE_MIN = 4
 
 
 class Budget(Protocol):
-    """The part of ``MemoryBudget`` that this module uses."""
+    """The interface to the node's ``MemoryBudget`` that request admission needs."""
 
     limit: int
 
@@ -89,7 +89,7 @@ async def read(context: Context) -> bytes | None:
 
 
 class _Turn:
-    """One request's turn to be received, which lasts until the request arrives or gives the turn up."""
+    """A request's slot among those being received at once. It is held until the request arrives or releases it."""
 
     def __init__(self, turns: asyncio.Semaphore, budget: Budget, size: int, arrival: asyncio.Timeout) -> None:
         self.rejection: MemoryPressure | None = None

@@ -35,7 +35,8 @@ class PortListener:
         self._servers: list[asyncio.Server] = []
 
     async def start(self, host: str, port: int) -> int:
-        """Listen, and return the port. Raise OSError if the address is taken, or is no address of this machine."""
+        """Start listening, and return the port. Raises OSError if the address is in use or does not belong to this
+        machine."""
         self._servers = [await self._listen(**_where(host, port))]
         taken: int = self._servers[0].sockets[0].getsockname()[1]
         return taken
@@ -72,7 +73,7 @@ class PortListener:
         return servers
 
     async def close(self) -> None:
-        """Stop accepting connections. Those that are open are left to their owner."""
+        """Stop accepting connections. Open connections are not closed."""
         self.stop()
 
 

@@ -28,7 +28,8 @@ _origins: dict[str, str] = {}
 
 
 def origin(peer: str) -> str:
-    """Return the real client of a call in gRPC's format. `peer` is the value of ``context.peer()``."""
+    """Return the address of the real client of a call that may have been proxied, in gRPC's format. `peer` is the value
+    of ``context.peer()``."""
     return _origins.get(peer, peer)
 
 
@@ -51,8 +52,8 @@ def _peer(transport: asyncio.Transport, name: str) -> tuple[str, int]:
 
 
 class PlainTextClients:
-    """Tracks the hosts that are connected without TLS, and the latest `CLIENTS_MAX` that were within
-    `CLIENTS_KEPT_S`."""
+    """Tracks the hosts that are connected without TLS, and up to `CLIENTS_MAX` hosts that were connected without TLS
+    within the last `CLIENTS_KEPT_S` seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         """Start with no known clients. `clock` returns the time in seconds."""
@@ -77,8 +78,8 @@ class PlainTextClients:
 
 
 class SharedPort:
-    """A listener that proxies each connection to the loopback port `secured` or `plain`. Connections beyond
-    `connections_max` are rejected."""
+    """A listener that accepts both TLS and plain text, and proxies each connection to the matching loopback port,
+    `secured` or `plain`. Connections beyond `connections_max` are rejected."""
 
     def __init__(
         self,

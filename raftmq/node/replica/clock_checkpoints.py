@@ -1,4 +1,5 @@
-"""Writes the log tick into an idle log, so that pending timers make progress across restarts.
+"""Periodically writes the log's clock (the log tick) into an idle log, so that pending timers make progress across
+restarts.
 
 A new leader knows how long its predecessor led only from what its own process has seen (``log.LogEnd.start_term``). A
 process that has just started has seen nothing, and the only replica of a group is always in that position. So a leader
@@ -29,7 +30,7 @@ UNRECORDED_MIN_MS = 1_000
 
 
 def tick_draft(stamp: tuple[int, int]) -> Proposal:
-    """Return a proposal for an entry that only advances the log tick."""
+    """Return a proposal for an entry that only advances the log's clock."""
     return Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)
 
 

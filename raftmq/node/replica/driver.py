@@ -119,7 +119,8 @@ class FatalErrors:
 
 
 class Driver:
-    """Runs a ``ReplicaManager``. ``failed`` is called at most once, on the loop, when this process must not go on."""
+    """Runs the disk I/O and timers of a ``ReplicaManager`` on asyncio. ``failed`` is called at most once, on the event
+    loop, when this process must stop."""
 
     def __init__(self, store: Store, failed: Callable[[BaseException], None]) -> None:
         self.stats = DriverStats()
@@ -152,7 +153,7 @@ class Driver:
         self.wake()
 
     async def stop(self) -> None:
-        """Finish the queued rounds, then stop. No writes or responses follow."""
+        """Finish the queued disk writes, then stop. No writes or responses follow."""
         if self._stopped:
             return
         self._run_round()
@@ -163,7 +164,7 @@ class Driver:
 
     @property
     def queued_rounds(self) -> int:
-        """Rounds that wait for the storage thread."""
+        """The number of write batches (rounds) that are waiting for the storage thread."""
         return self._queue.qsize()
 
     async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
@@ -193,7 +194,8 @@ class Driver:
             raise Unavailable(f"{what} cannot be read on this node now: {error}") from error
 
     def wake(self) -> None:
-        """Schedule a round at the end of this pass of the event loop, or shortly after if the disk is syncing."""
+        """Schedule the replicas' pending work for the end of this event loop iteration, or shortly after if the disk is
+        syncing."""
         if self._round_due or self._stopped:
             return
         self._round_due = True
@@ -263,17 +265,19 @@ class Driver:
                 self._replicas.read_done(result)
 
     def _read_failed(self, order: ReadOrder, error: StorageError) -> None:
-        """Report unreadable rows. They cost one replica, not the node, because other replicas hold the same entries."""
+        """Report that a replica's log cannot be read. This affects only that replica, not the node, because other
+        replicas hold the same entries."""
         if not self._stopped and self._replicas is not None and self._replicas.read_failed(order, str(error)):
             _log.error("reading the log failed", group=order.group, first=order.first, error=str(error))
 
     def fatal(self) -> FatalErrors:
-        """Return a context manager for calls into the pump, which cannot continue safely after any exception."""
+        """Return a context manager that stops the node on any exception. Use it for calls into the replica manager,
+        which cannot continue safely after one."""
         return self._fatal_errors
 
     def fail(self, error: BaseException) -> None:
-        """Stop permanently because storage or the pump failed. Other components that see such a failure also call
-        this."""
+        """Stop permanently because storage or the replica manager failed. Other components that see such a failure also
+        call this."""
         if self._broken is None:
             self._broken = error
             self._end()
@@ -329,7 +333,8 @@ class Driver:
             _log.info("the disk keeps up again")
 
     def _next_rounds(self) -> list[Round] | None:
-        """Return the queued rounds, at least one and at most about ``WRITE_BYTES``, or None when the driver stops."""
+        """Return the queued write batches (rounds), at least one and at most about ``WRITE_BYTES``, or None when the
+        driver stops."""
         try:
             first = self._queue.get(timeout=IDLE_SETTLE_S if self._unsettled else None)
         except Empty:

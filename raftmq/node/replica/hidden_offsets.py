@@ -1,4 +1,5 @@
-"""Counts the offsets of a log that no reader is given: transaction markers and the records of aborted transactions.
+"""Counts the offsets of a log that consumers never receive: transaction markers and the records of aborted
+transactions.
 
 Depth limits must not count these offsets. A consumer cannot commit past a record that it never receives, so they could
 keep a partition full forever. The index is built from the headers of applied entries, like ``log.Extents``, and is
@@ -46,7 +47,8 @@ class _Run(NamedTuple):
 
 
 class HiddenOffsets:
-    """The hidden offsets of one replica's log. See the module docstring."""
+    """An index of the offsets in one replica's log that consumers never receive: transaction markers and aborted
+    records."""
 
     __slots__ = ("_merge_at", "_open", "_runs")
 
@@ -57,7 +59,7 @@ class HiddenOffsets:
         self._merge_at = MERGE_EVERY
 
     def __len__(self) -> int:
-        """Return the number of runs in memory."""
+        """Return the number of ranges of hidden offsets in memory."""
         return len(self._runs)
 
     def add(self, entry: LogEntry) -> None:
@@ -74,7 +76,7 @@ class HiddenOffsets:
             batches.append(batches.pop().joined(run) if batches and batches[-1].end == run.first else run)
 
     def drop_below(self, offset: int) -> None:
-        """Forget the runs that end at or before `offset`, where the log now begins."""
+        """Forget the ranges of hidden offsets that end at or before `offset`, where the log now begins."""
         del self._runs[: bisect_right(self._runs, offset, key=_END)]
 
     def visible(self, first: int, end: int) -> int:
@@ -89,7 +91,7 @@ class HiddenOffsets:
         return records - records_before, size - size_before
 
     def skip(self, offset: int) -> int:
-        """Return `offset`, or the end of the run that contains it if all of that run is hidden."""
+        """Return `offset`, or the end of the range that contains it if all offsets in that range are hidden."""
         at = bisect_right(self._runs, offset, key=_END)
         if at < len(self._runs) and (run := self._runs[at]).first <= offset and not run.visible:
             return run.end
@@ -117,7 +119,8 @@ class HiddenOffsets:
             self._merge()
 
     def _merge(self) -> None:
-        """Merge runs below the first open transaction. Records from there on may still be aborted."""
+        """Merge ranges of hidden offsets below the first open transaction. Records from there on may still be
+        aborted."""
         first, *others = self._runs
         decided = min((batches[0].first for batches in self._open.values()), default=self._runs[-1].end)
         kept = [first]

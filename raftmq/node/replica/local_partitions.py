@@ -92,8 +92,8 @@ class LocalPartitions(PartitionReader):
         return group is not None and group.is_leader
 
     def leader_of(self, group_id: GroupId) -> tuple[NodeId, Term] | None:
-        """Return the leader known from the local replica or from a notice, whichever has the newer term. A replica that
-        was removed from its group, or only partly added, hears nothing from the leader."""
+        """Return the group's leader according to the local replica or to a leader announcement, whichever has the newer
+        term. A replica that was removed from its group, or only partly added, hears nothing from the leader."""
         group = self.replicas.group(group_id)
         notice = self.replicas.leaders.get(group_id)
         if group is not None and group.halted is None and (notice is None or notice.term <= group.node.term):
@@ -284,8 +284,8 @@ class LocalPartitions(PartitionReader):
 
     @contextmanager
     def enlisting(self, group_id: GroupId, producer_id: ProducerId) -> Iterator[Enlistment]:
-        """Hold an enlistment while the coordinator is notified and the transaction's first batch is appended. Raises
-        NotLeader or NoLeader."""
+        """Hold the partition's registration in a transaction while the coordinator is notified and the first batch is
+        appended. Raises NotLeader or NoLeader."""
         enlistments = self._leader(group_id).enlistments
         enlistment = enlistments.begin(producer_id)
         try:
@@ -294,7 +294,8 @@ class LocalPartitions(PartitionReader):
             enlistments.end(enlistment)
 
     def in_transaction(self, group_id: GroupId, producer_id: ProducerId, epoch: int) -> bool:
-        """Whether this transaction is open here, so that its coordinator knows. Raises NotLeader, NoLeader."""
+        """Whether this transaction is open in the partition, which means that the partition is registered with its
+        coordinator. Raises NotLeader or NoLeader."""
         now, wall_ms = self._clock.tick(), self._clock.wall_ms()
         return self._leader(group_id).in_transaction(producer_id, epoch, now, wall_ms)
 

@@ -1,4 +1,5 @@
-"""The in-memory side of a log: sealing new entries (offsets, stamps, hash chain), the entry cache, and extents."""
+"""The in-memory side of a replica's log: assigning offsets, timestamps and chain hashes to new entries (sealing), the
+entry cache, and size summaries (extents)."""
 
 from __future__ import annotations
 
@@ -21,7 +22,8 @@ MAX_DRIFT_MS = 60_000
 
 
 class LogClock:
-    """The two clocks that a leader writes into its log. State machines know no other time.
+    """The monotonic clock (log tick) and the wall clock that a leader writes into its log entries. State machines use
+    no other time.
 
     *Log tick*: the milliseconds for which the group has had a leader. It stops while there is none, so whatever is
     measured in it (producer expiry, leases) can only last longer than requested, never shorter. A new leader continues
@@ -45,7 +47,7 @@ class LogClock:
         """How often the wall clock was too far off to be trusted."""
 
     def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
-        """Return the log tick and wall stamp for an entry created now."""
+        """Return the monotonic and wall-clock timestamps for an entry created now."""
         elapsed = max(0, now - self._began)
         expected = self._wall_began + elapsed
         if abs(wall_ms - expected) > MAX_DRIFT_MS:
@@ -61,7 +63,7 @@ MEMBERSHIP_VERSION = 1
 
 @frozen
 class Proposal:
-    """An entry that this node proposes: its place in the log is not known yet, so it is not sealed."""
+    """An entry that this node proposes. Its position in the log is not known yet, so it has no offset or chain hash."""
 
     version: int
     count: int
@@ -78,7 +80,8 @@ class Proposal:
 
 
 class LogEnd:
-    """Seals entries onto the end of one replica's log, and keeps the leader's clock for new entries."""
+    """Assigns offsets, timestamps and chain hashes to the entries appended to one replica's log, and keeps the leader's
+    clock for new entries."""
 
     offset: Offset
     """The offset of the next record."""
@@ -129,8 +132,8 @@ class LogEnd:
         self._clock = LogClock(now, wall_ms, self._term_tick, self._wall_ms)
 
     def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
-        """Return the log tick and wall stamp for a proposal made now. Only a leader may call this, and it must propose
-        in the order of the stamps."""
+        """Return the monotonic and wall-clock timestamps for a proposal made now. Only a leader may call this, and it
+        must propose in the order of the timestamps."""
         assert self._clock is not None, "only a leader stamps entries"
         return self._clock.stamp(now, wall_ms)
 
@@ -310,7 +313,8 @@ class EntryCache:
 
 
 class EntryCacheBudget:
-    """Limits the total size of all entry caches, in bytes. The least recently active group is evicted from first."""
+    """Limits the total size of all entry caches, in bytes. Entries of the least recently active Raft group are evicted
+    first."""
 
     STEPS = 8
     """Maximum number of groups to evict from in one call. Unapplied entries cannot be evicted, however often it is
@@ -370,7 +374,7 @@ unread part of the log is.
 
 @frozen
 class Extent:
-    """A summary of a run of consecutive entries."""
+    """A summary of a range of consecutive log entries, used to measure a log without reading it."""
 
     first_index: LogIndex
     last_index: LogIndex
@@ -401,7 +405,7 @@ class Extent:
 
 
 class Extents:
-    """The extents of a log's applied entries that are still on disk. Applied entries are never truncated."""
+    """Summaries (extents) of a log's applied entries that are still on disk. Applied entries are never truncated."""
 
     __slots__ = ("_extents", "hidden", "record_bytes", "restored_ms", "size")
 

@@ -1,4 +1,4 @@
-"""Periodic work for every replica: flushing derived state and trimming old records.
+"""Periodic work for every replica: writing the state machine's state to disk and trimming old records.
 
 The leader of a partition decides which records to remove, from the log alone. The decision is pure.
 
@@ -62,7 +62,7 @@ RECLAIM_BYTES = 1024 * 1024
 
 @frozen
 class Retention:
-    """The minimum that a topic retains. A value of 0 means no limit."""
+    """A topic's retention limits: how much of its log it keeps at least. A value of 0 means no limit."""
 
     age_ms: int = 0
     size_bytes: int = 0
@@ -86,7 +86,7 @@ def plan_trim(
     held_bytes_max: int,
     reclaim_bytes: int = RECLAIM_BYTES,
 ) -> TrimCommand | None:
-    """Return the trim to propose now, or None if it is not worthwhile.
+    """Return the log trim that retention calls for now, or None if it is not worthwhile.
 
     ``needed_from`` is the first entry that a lagging replica lacks. Up to ``held_bytes_max`` bytes of entries below the
     new log start are kept for it; beyond that it will need a snapshot.
@@ -102,7 +102,8 @@ def plan_trim(
 
 
 def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms: int) -> int:
-    """Return how many of the oldest extents have expired, including those that are already trimmed."""
+    """Return how many of the oldest extents (runs of log entries) are past retention, including those that are already
+    trimmed."""
     left, kept_from = extents.size, retention.kept_from
     for position in range(len(extents)):
         extent = extents[position]
@@ -116,7 +117,8 @@ def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms:
 
 
 def _released(extents: Extents, gone: int, needed_from: LogIndex, held_bytes_max: int) -> tuple[LogIndex, int]:
-    """Return the first entry to keep among the `gone` oldest extents, and the bytes before it."""
+    """Return the first entry that must stay on disk among the `gone` oldest extents (runs of log entries), and the
+    bytes before it."""
     position = extents.releasable(gone, needed_from, held_bytes_max)
     if position == 0:
         return LogIndex(0), 0
@@ -259,8 +261,8 @@ class LogMaintenance:
     # -- commands ----------------------------------------------------------------------------------------------------
 
     def propose(self, now: Tick, wall_ms: int) -> list[GroupId]:
-        """Propose the window changes and trims that are due in the partitions that this node leads. Return the groups
-        with a proposal."""
+        """Propose the deduplication window changes and log trims that are due in the partitions that this node leads.
+        Return the groups with a proposal."""
         proposed: list[GroupId] = []
         if now >= self._next_windows:
             self._next_windows = turn_after(now, self._flush_interval)
@@ -270,8 +272,8 @@ class LogMaintenance:
         return proposed
 
     def _set(self, group_id: GroupId, now: Tick, wall_ms: int) -> bool:
-        """Propose the partition's window if necessary. Only the leader changes it, so once it is right it stays right
-        until the settings or the leader change."""
+        """Propose the partition's deduplication window if necessary. Only the leader changes it, so once it is right it
+        stays right until the settings or the leader change."""
         group, window = self._hosted.get(group_id), self._windows[group_id]
         leadership = None if group is None else group.leadership
         if leadership is None or leadership.remembers(window):
@@ -290,8 +292,8 @@ class LogMaintenance:
         ]
 
     def checkpoint_clock(self, replica: Replica, now: Tick, wall_ms: int, *, hands_over: bool = False) -> bool:
-        """Propose a clock checkpoint if one is due (``clock_checkpoints``), and return whether it was proposed.
-        Coordinators have no tick command, so theirs is a trim that removes nothing."""
+        """Propose an entry that advances an idle log's clock if one is due (``clock_checkpoints``), and return whether
+        it was proposed. Coordinators have no tick command, so they use a trim that removes nothing."""
         if not replica.can_serve():
             return False
         stamp = replica.stamp(now, wall_ms)

@@ -52,7 +52,8 @@ AT_ONCE = 200
 
 
 class Worklist:
-    """The groups that have work, in order of arrival. Each round takes a limited number of them.
+    """The Raft groups that have pending work, in order of arrival. Each processing round takes a limited number of
+    them.
 
     After a node dies, or when a large topic is created, thousands of groups have work at once. A single round for all
     of them would delay everything else, including heartbeats, for longer than an election timeout. `wake` requests
@@ -64,7 +65,7 @@ class Worklist:
         self._waiting: dict[GroupId, None] = {}
 
     def add(self, group_id: GroupId) -> None:
-        """Schedule a group for a round."""
+        """Schedule a Raft group for processing."""
         self._waiting[group_id] = None
         self._wake()
 
@@ -114,7 +115,8 @@ class ReplicaSettings:
 
 
 class ReplicaManager:
-    """Hosts all replicas of one node, as the module docstring describes. It must be used from a single thread."""
+    """Hosts all Raft replicas of one node, and batches their disk writes and messages in rounds. It must be used from a
+    single thread."""
 
     def __init__(
         self,
@@ -186,7 +188,7 @@ class ReplicaManager:
 
     @property
     def leaders(self) -> dict[GroupId, LeaderNotice]:
-        """The newest notice of each group that this node has heard of."""
+        """The newest leader announcement that this node has received for each Raft group."""
         return self._leading.known
 
     @property
@@ -196,12 +198,13 @@ class ReplicaManager:
 
     @property
     def coordinated(self) -> Mapping[GroupId, Replica]:
-        """The internal groups that this node leads. It excludes user partitions, of which there may be thousands."""
+        """The internal Raft groups that this node leads. User partitions, of which there may be thousands, are
+        excluded."""
         return self._leading.coordinated
 
     @property
     def on_coordinating(self) -> list[Callable[[], None]]:
-        """Callbacks that run whenever a group is added to ``coordinated``."""
+        """Callbacks that run whenever this node becomes the leader of an internal Raft group."""
         return self._leading.on_coordinating
 
     @property
@@ -289,14 +292,14 @@ class ReplicaManager:
     # -- one pass --------------------------------------------------------------------------------------------------
 
     def touch(self, group_id: GroupId) -> None:
-        """Schedule a group for the next round."""
+        """Schedule a Raft group for processing in the next round."""
         if group_id in self._hosted:
             self._touch(group_id)
 
     def write(
         self, ops: Iterable[WriteOp], written: Callable[[], None] | None = None, *, must_sync: bool = False
     ) -> None:
-        """Add `ops` to the next round. `written` is called once they are written or, with `must_sync`, durable."""
+        """Add `ops` to the next disk write. `written` is called once they are written or, with `must_sync`, durable."""
         pending = self._outbox.round
         pending.ops.extend(ops)
         pending.must_sync = pending.must_sync or must_sync
@@ -305,7 +308,7 @@ class ReplicaManager:
         self._wake()
 
     def write_node(self, row: PutNode, durable: Callable[[], None]) -> None:
-        """Add a node row to the next round, and call ``durable`` once it is durable."""
+        """Add a node-wide value to the next disk write, and call ``durable`` once it is durable."""
         self.write([row], durable, must_sync=True)
 
     def round(self) -> tuple[Round | None, list[ReadOrder]]:
@@ -335,7 +338,8 @@ class ReplicaManager:
         return (None if outbox.round.is_empty else outbox.round), outbox.reads
 
     def persisted(self, done: Round) -> None:
-        """Report that `done` and all earlier rounds are durable, or written if they need no sync."""
+        """Report that the writes of round `done` and of all earlier rounds are durable, or written if they need no
+        sync."""
         generations: dict[GroupId, Generation] = {}
         for mark in done.marks:
             generations[mark.group] = mark.generation
@@ -478,7 +482,8 @@ class ReplicaManager:
                 self._wake()
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
-        """Handle a new stream to `node`. Earlier frames may be lost, and it may not know what this node leads."""
+        """Handle a new stream to `node`. Earlier frames may have been lost, so the peer may be unaware of which groups
+        this node leads."""
         self.heartbeats.reached(node)
         if channel is Channel.RAFT:
             self.adaptive_timeout.connected(node)
@@ -536,7 +541,7 @@ class ReplicaManager:
         self.events.group_progressed(replica)
 
     def campaign_allowed(self, replica: Replica) -> bool:
-        """Return whether `replica` may request votes now. If not, ``elections`` decides when."""
+        """Return whether `replica` may request votes now. If not, the limiter of concurrent elections decides when."""
         return self.elections.campaign_allowed(replica, self._clock.tick())
 
     def wall_ms(self, now: Tick) -> int:

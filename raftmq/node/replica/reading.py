@@ -52,7 +52,8 @@ def led(replicas: ReplicaManager, group_id: GroupId) -> Replica:
 
 
 async def until_serving(replicas: ReplicaManager, clock: Clock, group_id: GroupId, deadline: Tick) -> Replica:
-    """Return the replica like ``led``, waiting until a new leader is serving. Raises NoLeader after `deadline`."""
+    """Return the local replica if it leads the group, after waiting until a new leader can serve requests. Raises
+    NoLeader after `deadline`."""
     while not (group := led(replicas, group_id)).can_serve():
         serving: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         replicas.barriers.when_serving(group, partial(complete_future, serving))
@@ -180,7 +181,8 @@ class PartitionReader:
         return fetched
 
     def follows(self, group_id: GroupId) -> bool:
-        """Return whether the local replica follows a leader, and is in sync according to that leader's last notice."""
+        """Return whether the local replica follows a leader, and is in sync according to that leader's last
+        announcement."""
         replica = self.replicas.group(group_id)
         notice = self.replicas.leaders.get(group_id)
         return (
@@ -302,8 +304,8 @@ class PartitionReader:
         raise AssertionError("unreachable: the last attempt must return or raise")
 
     async def _visible(self, replica: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
-        """Wait until the record at `offset` is committed, and (`stable`) no transaction before it is open; False when
-        the time is over. Raises NotLeader."""
+        """Wait until the record at `offset` is committed and, with `stable`, no transaction before it is open. Return
+        False on timeout. Raises NotLeader."""
         seen: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         number = self.replicas.barriers.watch(replica, offset, partial(complete_future, seen), stable=stable)
         wait = asyncio.timeout(wait_ms / 1000)

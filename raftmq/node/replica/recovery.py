@@ -35,7 +35,7 @@ _Log = tuple[tuple[tuple[Term, LogIndex], ...], LogEntry | None, Extents, "Segme
 
 @frozen
 class ReplicaOpener:
-    """Opens replicas from their stored rows."""
+    """Opens replicas from their stored metadata and logs."""
 
     owner: ReplicaManager
     store: Store
@@ -65,7 +65,7 @@ class ReplicaOpener:
         return group
 
     def create(self, row: ReplicaRow) -> Replica:
-        """Create the replica for a `row` whose generation is new on this disk, without reading anything."""
+        """Create a new, empty replica from its metadata `row`, without reading from disk."""
         return self._assemble(row, machine_of(row.group, row.kind), ((), None, Extents(), None))
 
     def _assemble(self, row: ReplicaRow, machine: AnyMachine, log: _Log) -> Replica:
@@ -200,7 +200,8 @@ class ReplicaTombstones:
 
 
 class ReplicaRebuilder:
-    """Replaces a damaged replica with an empty, suspect one, and keeps the damaged data until it has caught up.
+    """Replaces a damaged replica with an empty one that is marked as suspect, and keeps the damaged data until the
+    replacement has caught up.
 
         damaged generation   |== what can still be read ==|x|====|   kept ............................ dropped
         new generation                                               | appends, or a snapshot | whole: suspect no more
@@ -239,12 +240,13 @@ class ReplicaRebuilder:
             self._owner.touch(replica.id)
 
     def look(self, replica: Replica) -> ReplicaRow | None:
-        """Return the row of the replacement for a replica that halted as damaged, or None if it stays halted."""
+        """Return the metadata of the replacement for a replica that halted because of damage, or None if it stays
+        halted."""
         replica.damage_noted()
         return self.start_over(replica.row, replica.halted or "")
 
     def start_over(self, row: ReplicaRow, reason: str) -> ReplicaRow | None:
-        """Return the row of the replica that replaces a damaged one, or None if it may not be rebuilt."""
+        """Return the metadata of the empty replica that replaces a damaged one, or None if it may not be rebuilt."""
         if not self._may(row):
             return None
         self._started_over.add(row.group)
@@ -291,7 +293,8 @@ class RecoveryParticipant:
         self._owner = owner
 
     def stand_back(self, terms: Mapping[GroupId, Term], now: Tick, durable: Callable[[], None]) -> None:
-        """Run step 1 in these groups. `durable` is called once all of them have persisted it."""
+        """Run step 1 of quorum recovery (``RaftNode.stand_back``), in which the local replicas of these groups become
+        suspect followers in the given terms. `durable` is called once all of them have persisted it."""
         for group_id, term in sorted(terms.items()):
             self._do(group_id, lambda group, term=term: group.node.stand_back(term, now))  # type: ignore[misc]
         self._owner.write([], durable, must_sync=True)
@@ -299,7 +302,8 @@ class RecoveryParticipant:
     def lead_alone(
         self, groups: Mapping[GroupId, tuple[Term, frozenset[ReplicaId]]], now: Tick, durable: Callable[[], None]
     ) -> None:
-        """Run step 2 in these groups, each with the given term and learners."""
+        """Run step 2 of quorum recovery: make the local replica the leader and only voter of each of these groups, with
+        the given term and learners."""
         for group_id, (term, learners) in sorted(groups.items()):
             self._do(
                 group_id,
@@ -323,7 +327,7 @@ class RecoveryParticipant:
 
 
 def held(replica: Replica) -> SurvivingReplica:
-    """Return the state of `replica` for a recovery survey."""
+    """Return the state of `replica` that the controller needs to plan the recovery from a lost quorum."""
     node = replica.node
     last_term = node.term_at(node.last_index)
     return SurvivingReplica(

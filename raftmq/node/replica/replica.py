@@ -68,7 +68,7 @@ acknowledged a moment later."""
 
 
 class Replica:
-    """One replica of one group on this node. See the module docstring."""
+    """One replica of a Raft group on this node. It connects the Raft core to the log and the state machine."""
 
     def __init__(
         self,
@@ -124,8 +124,8 @@ class Replica:
             self.halt(f"the other replicas have another history: {conflict}", is_damaged=True)
 
     def tick(self, now: Tick) -> bool:
-        """Run the replica's timers, and return whether it needs a round, which it mostly does not. All other work
-        follows from an input, which requests a round itself."""
+        """Run the replica's timers, and return whether they produced work, which is rare. All other work follows from
+        an input, which schedules the replica itself."""
         if not self.is_out_of_service:
             self.node.tick(now)
         leadership = self.leadership
@@ -142,7 +142,7 @@ class Replica:
         return index
 
     def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
-        """Return the log tick and wall stamp for a proposal made now. See ``LogEnd.stamp``."""
+        """Return the monotonic and wall-clock timestamps for a proposal made now. See ``LogEnd.stamp``."""
         return self._end.stamp(now, wall_ms)
 
     def propose_command(self, draft: Proposal, done: Callable[[object | RaftmqError], None]) -> LogIndex:
@@ -152,7 +152,7 @@ class Replica:
         return index
 
     def persisted(self, term: Term, index: LogIndex) -> None:
-        """Report that a round of this group is durable."""
+        """Report that a batch of this replica's writes is durable."""
         if self.halted is None:
             self.node.persisted(term, index)
 
@@ -175,12 +175,12 @@ class Replica:
 
     @property
     def is_out_of_service(self) -> bool:
-        """Whether the replica is halted or switching generations. It then ignores messages."""
+        """Whether the replica is halted or is switching to a received snapshot. It then ignores messages."""
         return self.halted is not None or self._is_switching
 
     @property
     def generations(self) -> list[Generation]:
-        """All generations on this disk that belong to this replica."""
+        """The ids (generations) of all copies of this replica's data on this disk."""
         known = {self.generation, self.row.generation, self.row.installing, self.row.damaged}
         return sorted(generation for generation in known if generation is not None)
 
@@ -206,7 +206,7 @@ class Replica:
 
     @property
     def end_offset(self) -> Offset:
-        """Offset that the next record proposed here gets: after everything in the log, committed or not."""
+        """The offset that the next proposed record will get, after all records in the log, committed or not."""
         return Offset(self._end.offset + self._drafted)
 
     @property
@@ -221,7 +221,8 @@ class Replica:
 
     @property
     def checkpoints_from(self) -> int | None:
-        """The log tick at the start of the term, if time before it may be missing. See ``LogEnd.checkpoints_from``."""
+        """The log's clock at the start of the term, if time that passed before it may be missing from the log. See
+        ``LogEnd.checkpoints_from``."""
         return self._end.checkpoints_from
 
     def voters(self) -> tuple[ReplicaId, ...]:
@@ -233,14 +234,15 @@ class Replica:
         return own if self.leadership is None else earlier(own, self.leadership.deadline())
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Return ``RaftNode.idle_while_alive``, or [] while out of service or a producer waits with a deadline."""
+        """Return the replicas that only need to stay alive for this one to need no timer
+        (``RaftNode.idle_while_alive``). Return [] while it is out of service or a producer waits with a deadline."""
         waits = self.is_out_of_service or (self.leadership is not None and self.leadership.deadline() is not None)
         return [] if waits else self.node.idle_while_alive(since)
 
     @property
     def needs_round(self) -> bool:
-        """Whether a round has work here: output of the Raft core, a commit, an append, a trim (``_trim``) or compaction
-        step that waited for the disk, or damage.
+        """Whether the replica has pending work: output of the Raft core, a commit, an append, a trim (``_trim``) or
+        compaction step that waited for the disk, or damage.
 
         If not, a completed sync has changed nothing else on a follower. On a leader a sync, like a follower's response,
         has then affected only the waiting producers and the in-sync set: its possible effects in the core are a commit,
@@ -306,7 +308,7 @@ class Replica:
         self.is_damaged = False
 
     def _take_all(self, outbox: RoundOutput) -> bool:
-        """Take every Ready, and return whether there was one."""
+        """Process all pending output (``Ready``) of the Raft core, and return whether there was any."""
         was_ready = False
         while self.halted is None and self.node.has_ready():
             self._take(self.node.ready(), outbox)
@@ -379,7 +381,7 @@ class Replica:
         return TruncateFrom(self.generation, index, first.base_offset)
 
     def _note_row(self, ready: Ready, outbox: RoundOutput) -> None:
-        """Keep the replica's row equal to hard state, configurations and suspicion; write it when it changed."""
+        """Update the replica's stored metadata if its hard state, configurations or suspect flag have changed."""
         commit = self._safe_commit(ready.committed_to)
         before, changed = self.row, row_after_ready(self.row, ready, commit)
         if changed is not before:
@@ -398,7 +400,8 @@ class Replica:
         )
 
     def flush(self, outbox: RoundOutput) -> None:
-        """Write derived state and the commit hint even without new entries, so that a restart replays less."""
+        """Write the state machine's state and the commit index to disk even without new entries, so that a restart
+        replays less."""
         self.flushed = self.machine.applied_index
         if self._is_switching:
             return  # the state machine is of a generation that is gone
@@ -424,15 +427,15 @@ class Replica:
         self._remove(last, outbox)
 
     def _compact(self, made: Slice, outbox: RoundOutput) -> None:
-        """Write a slice that the log cleaner has finished (``compaction.cleaner``)."""
+        """Write the result of a compaction step that the log cleaner has finished (``compaction.cleaner``)."""
         outbox.round.ops.append(PutHeld(self.generation, made.rows))
         if made.last is not None:
             self._remove(made.last, outbox)
         outbox.round.written += (partial(self._compacted, self.compaction_state, self.row.anchor.offset),)
 
     def _compacted(self, compaction_state: CompactionState, log_begins: Offset) -> None:
-        """Finish a written slice. Only now that readers find the records in the segment may the state machine forget
-        what applies to the log alone."""
+        """Finish a compaction step whose result is on disk. Only now that readers find the records in the compacted
+        segment may the state machine forget what applies to the log alone."""
         compaction_state.written()
         if compaction_state is self.compaction_state and isinstance(self.machine, PartitionMachine):
             self.machine.log_begins(log_begins)
@@ -496,7 +499,7 @@ class Replica:
             outbox.round.installed += ((self.id, self.row.generation),)
 
     def switched(self) -> None:
-        """Continue from the snapshot, now that the new generation is durable and the old one is gone."""
+        """Resume from an installed snapshot, now that its data is durable and the replica's old data is gone."""
         snapshot, self._snapshot = self._snapshot, None
         assert snapshot is not None
         assert self._is_switching
@@ -548,8 +551,8 @@ _membership_of = attrgetter("membership")
 
 
 def _may_change(row: ReplicaRow, ready: Ready) -> bool:
-    """Return whether `ready` may change `row`. It cannot if it only appends to a healthy replica's log, in the same
-    term and with a single configuration."""
+    """Return whether the Raft core's output `ready` may change the replica's metadata `row`. It cannot if it only
+    appends to a healthy replica's log, in the same term and with a single configuration."""
     return (
         ready.hard_state is not None
         or ready.truncate_from is not None

@@ -92,8 +92,8 @@ class ReadBack:
 
 
 class Replication:
-    """Sends a leader's entries to its followers: on the RAFT channel to those near the end of the log, otherwise on
-    BULK.
+    """Sends a leader's entries to its followers: on the RAFT channel to followers that are nearly caught up, and on the
+    BULK channel to the others.
 
     ``takes_records`` returns whether a node's disk has space for records. A node without space would discard them.
     """
@@ -127,7 +127,8 @@ class Replication:
             self._drop_spent()
 
     def _send(self, group: GroupId, order: AppendOrder, prepared: Prepared, outbox: RoundOutput) -> bool:
-        """Send the message for `order` if that is possible now, and return whether another one may follow it."""
+        """Send the AppendEntries message that `order` requests if that is possible now, and return whether another one
+        may follow it."""
         if order.first > order.last:
             return self._send_empty(group, order, outbox)
         target, links = order.target, outbox.links
@@ -157,7 +158,8 @@ class Replication:
         return last < order.last  # an append that reaches the end of the log also carries the commit index
 
     def _send_empty(self, group: GroupId, order: AppendOrder | None, outbox: RoundOutput) -> bool:
-        """Send an append without entries, and return True. Without an order, return False."""
+        """Send an AppendEntries message without entries, and return True. Return False if the Raft core requested
+        none."""
         if order is None:
             return False
         channel = Channel.RAFT
@@ -168,7 +170,7 @@ class Replication:
         return True
 
     def _from_disk(self, order: AppendOrder, max_bytes: int, outbox: RoundOutput) -> tuple[LogEntry, ...]:
-        """Return the entries that were read back for `order`. If there are none, request a read.
+        """Return the entries for `order` if they have been read from disk. Otherwise request a read.
 
         Raises CorruptEntry if one has another term than the core expects. An index alone does not identify an entry.
         """

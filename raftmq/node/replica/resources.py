@@ -63,7 +63,8 @@ class MemoryBudget:
         return max(self.limit - self._fixed, self.limit // LEAST_SHARE)
 
     def observe(self, resident: int) -> bool:
-        """Record the process's resident size in bytes, and return whether ``is_tight`` has changed."""
+        """Record the process's resident size in bytes, and return whether it has entered or left the low-memory state
+        (``is_tight``)."""
         self.resident = resident
         self._fixed = max(0, resident - self.used)
         was_tight, self._is_tight = self._is_tight, self.limit > 0 and self._fixed > self.limit * 3 // 4
@@ -71,7 +72,7 @@ class MemoryBudget:
 
     @property
     def is_tight(self) -> bool:
-        """Whether fixed memory takes more than three quarters of the limit."""
+        """Whether memory other than that of calls in flight takes more than three quarters of the limit."""
         return self._is_tight
 
     def check(self, size: int) -> None:
@@ -86,7 +87,7 @@ class MemoryBudget:
             )
 
     def take(self, size: int) -> None:
-        """Count `size` more bytes as in flight. ``give`` must follow."""
+        """Count `size` more bytes as in flight. The caller must release them later with ``give``."""
         self._calls += size
 
     def give(self, size: int) -> None:
@@ -197,7 +198,7 @@ def measure(path: Path, unflushed: int = 0) -> Space:
 
 
 class Watermark:
-    """Turns free-space measurements into a disk level, so that a node rejects records while it can still do everything
+    """Classifies free disk space by watermarks, so that a node rejects records while it still has space for everything
     else.
 
     A completely full disk stops a node, and RocksDB needs space even to delete. So there are two watermarks:
@@ -245,7 +246,7 @@ class Watermark:
         return DiskLevel.LOW if free < self._mark(floor, DiskLevel.LOW) else DiskLevel.AMPLE
 
     def _mark(self, mark: int, level: DiskLevel) -> int:
-        """Return the watermark at which `level` begins or, if it is in effect, ends."""
+        """Return the free-space threshold at which `level` begins or, if it is in effect, ends."""
         return mark + mark // 5 if self.level >= level else mark
 
 
@@ -343,8 +344,8 @@ class SpaceWatch:
 
 
 def accepts_message(level: DiskLevel, message: object) -> bool:
-    """Return whether a disk at `level` can take `message`. A full disk takes no records, even from a leader that does
-    not know of it yet. To the leader the message appears lost."""
+    """Return whether a disk at `level` can store the Raft message `message`. A full disk accepts no records, even from
+    a leader that is unaware that it is full. To the leader the message appears lost."""
     return level is not DiskLevel.FULL or not isinstance(message, AppendEntries) or not needs_room(message.entries)
 
 

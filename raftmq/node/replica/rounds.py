@@ -1,4 +1,5 @@
-"""The output of one round over the replicas: writes, messages and reads for the driver or the simulator to execute."""
+"""The output of one processing round over all replicas: writes, messages and reads for the driver or the simulator to
+execute."""
 
 from __future__ import annotations
 
@@ -98,7 +99,7 @@ class PersistMark:
 
 
 class Round:
-    """One batch for the disk, and what may happen only after it is durable.
+    """One batch of disk writes, and the actions that must wait until it is durable.
 
     Rounds are written and become durable in the order in which they were made; several may share one write and one
     sync. A round with ``must_sync`` False carries derived state only: it may become durable at any later time.

@@ -1,4 +1,5 @@
-"""Pure functions that compute a replica's new row, and the writes that go with it, from the old row."""
+"""Pure functions that compute a replica's new stored metadata (``ReplicaRow``), and the writes that go with it, from
+the old metadata."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def next_generation(rows: list[ReplicaRow]) -> Generation:
-    """Return a generation that is unused on this disk."""
+    """Return an unused generation, the id under which one copy of a replica's data is stored on this disk."""
     return Generation(max((max(row.generation, row.installing or 0, row.damaged or 0) for row in rows), default=0) + 1)
 
 
@@ -29,7 +30,7 @@ def fresh_row(
     departed: Term | None = None,
     kind: TopicKind = TopicKind.RECORDS,
 ) -> ReplicaRow:
-    """Return the row of a new replica with the group's initial configuration.
+    """Return the stored metadata of a new replica with the Raft group's initial configuration.
 
     ``lost`` describes what this disk is known to have lost. A replica of the group may have existed and voted, so the
     new one is then suspect, in a term above any that the old one can have voted in. ``departed`` is the term of an
@@ -43,15 +44,15 @@ def fresh_row(
 
 
 def may_rebuild(row: ReplicaRow, me: ReplicaId) -> bool:
-    """Return whether the other voters are a majority without `me`. If not, no leader could ever clear its suspect
-    state."""
+    """Return whether a damaged replica may be rebuilt, which requires the other voters to be a majority without `me`.
+    Otherwise no leader could ever clear its suspect state."""
     _, membership = row.memberships[-1]
     both = [voters for voters in (membership.voters, membership.outgoing) if voters]
     return all(2 * len(voters - {me}) > len(voters) for voters in both)
 
 
 def rebuilt_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, list[WriteOp]]:
-    """Return the row of an empty replacement replica in `generation`. The data of `row` is kept beside it.
+    """Return the metadata of an empty replacement replica in `generation`. The damaged data of `row` is kept beside it.
 
     The replica may have lost entries that it acknowledged, so it is suspect, in a term above every one in which it can
     have voted. No leader that relies on what it once held can continue, and only one that was elected without it can
@@ -72,8 +73,8 @@ def rebuilt_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, li
 
 
 def row_after_ready(row: ReplicaRow, ready: Ready, commit: LogIndex) -> ReplicaRow:
-    """Return the row with the hard state, suspect flag and configurations from `ready`, or `row` itself if nothing
-    changes. It keeps the newest configuration at or below `commit`, and all later ones."""
+    """Return the replica's metadata with the hard state, suspect flag and configurations from `ready`, or `row` itself
+    if nothing changes. It keeps the newest configuration at or below `commit`, and all later ones."""
     memberships = list(row.memberships)
     if ready.truncate_from is not None:
         memberships = [pair for pair in memberships if pair[0] < ready.truncate_from]
@@ -88,7 +89,8 @@ def row_after_ready(row: ReplicaRow, ready: Ready, commit: LogIndex) -> ReplicaR
 
 
 def trimmed_row(row: ReplicaRow, last: LogEntry, log_start: Offset) -> tuple[ReplicaRow, list[WriteOp]]:
-    """Return the row and writes that remove the entries up to `last`. Records are readable from `log_start` on."""
+    """Return the replica's new metadata and the writes that remove the entries up to `last`. Records are readable from
+    `log_start` on."""
     start = LogIndex(last.index + 1)
     anchor = Anchor(last.term, last.chain, last.next_offset, last.log_tick, last.wall_ms)
     new = replace(row, raft_start=start, anchor=anchor, log_start_offset=log_start)
@@ -101,19 +103,19 @@ def trimmed_row(row: ReplicaRow, last: LogEntry, log_start: Offset) -> tuple[Rep
 
 
 def drop_damaged(old: ReplicaRow, new: ReplicaRow) -> list[WriteOp]:
-    """Return the writes that drop a damaged generation once it is no longer needed."""
+    """Return the writes that delete a replica's damaged data once it is no longer needed."""
     return [] if old.damaged in (None, new.damaged) else [DropReplica(old.group, old.damaged)]
 
 
 def installing_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, list[WriteOp]]:
-    """Return the row and writes that must precede writing a snapshot to `generation`."""
+    """Return the replica's new metadata and the writes that must precede writing a snapshot to `generation`."""
     assert row.installing is None
     new = replace(row, installing=generation)
     return new, [PutReplica(new)]
 
 
 def not_installing_row(row: ReplicaRow) -> tuple[ReplicaRow, list[WriteOp]]:
-    """Return the row and writes that abandon a partly written snapshot, if there is one."""
+    """Return the replica's new metadata and the writes that abandon a partly written snapshot, if there is one."""
     if row.installing is None:
         return row, []
     new = replace(row, installing=None)
@@ -121,6 +123,6 @@ def not_installing_row(row: ReplicaRow) -> tuple[ReplicaRow, list[WriteOp]]:
 
 
 def installed_row(row: ReplicaRow, snapshot: IncomingSnapshot) -> tuple[ReplicaRow, list[WriteOp]]:
-    """Return the row and the single batch of writes that replace this generation with `snapshot`."""
+    """Return the replica's new metadata and the single batch of writes that replaces its data with `snapshot`."""
     new = snapshot.row(row)
     return new, [*snapshot.state_ops(), PutReplica(new), DropReplica(row.group, row.generation)]

@@ -1,4 +1,4 @@
-"""A scan that never holds the GIL for long, however many deleted rows lie between the live ones.
+"""A RocksDB range scan that never holds the GIL for long, however many deleted rows lie between the live ones.
 
 RocksDB steps over deleted rows one by one until it has compacted them away, and the binding holds the GIL for a whole
 ``seek`` or ``next``. Rewriting the keys of a compacted topic leaves long runs of such rows. The cursors here give up

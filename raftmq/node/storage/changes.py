@@ -46,7 +46,7 @@ from raftmq.node.storage.rows import encode_offset, encode_replica
 
 @dataclass(slots=True)
 class LogChange:
-    """What a batch does to one log: truncate what is stored, then append."""
+    """The changes that a write batch makes to one log: an optional truncation followed by appends."""
 
     truncate: TruncateFrom | None = None
     entries: list[LogEntry] = field(default_factory=list)
@@ -75,7 +75,7 @@ class Tail:
 
 
 class Tails:
-    """Ends of the logs on this disk, read once and then kept up to date with every write that succeeded."""
+    """Caches the end of each log on this disk. Each is read once and then updated after every successful write."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -95,8 +95,8 @@ class Tails:
                 self._known[generation] = tail
 
     def newest_before(self, generation: Generation, offset: Offset) -> tuple[int, int | None]:
-        """Return the newest stored bucket that starts below `offset`, or -1, and the first one that does not, or
-        None."""
+        """Return the newest second in the time index whose first record is below `offset`, or -1, and the first one
+        whose record is not, or None."""
         first: int | None = None
         with self._database.scan(Family.TIMES, *generation_range(generation), backwards=True) as cursor:
             for key, value in cursor:
@@ -164,7 +164,7 @@ class BatchBuilder:
                 self.batch.put(Family.NODE, node_key(name), value)
 
     def finish(self) -> Batch:
-        """Write out the logs' changes, which have been gathered until now."""
+        """Add the log changes collected so far to the write batch."""
         for generation, change in self._logs.items():
             dropped = generation in self.tails
             tail = Tail(None, -1) if dropped else self._stored_tails.get(generation)
@@ -177,8 +177,8 @@ class BatchBuilder:
         return self._logs.setdefault(generation, LogChange())
 
     def _drop(self, op: DropReplica) -> None:
-        """Delete a generation. The group's row is deleted too, unless a snapshot install has switched it to another
-        one."""
+        """Delete one copy (generation) of a replica's data. Its metadata is deleted too, unless a snapshot install has
+        switched it to another generation."""
         begin, end = generation_range(op.generation)
         for family in REPLICA_FAMILIES:
             self.batch.delete_range(family, begin, end)

@@ -13,7 +13,7 @@ _KIND_AT = 1
 
 
 def is_data_row(row: bytes) -> bool:
-    """Return whether an undecoded row claims to have a payload. The row's checksum catches a wrong claim."""
+    """Return whether an encoded log entry is marked as having a payload. Its checksum catches a wrong mark."""
     return len(row) > _KIND_AT and row[_KIND_AT] == EntryKind.DATA
 
 
@@ -26,7 +26,8 @@ def decode_entry(generation: Generation, row: bytes, payload: bytes | None) -> L
 
 
 def checked(generation: Generation, first: LogIndex, entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
-    """Yield `entries`, and raise StorageError at the first that does not continue a log from `first` on.
+    """Yield `entries`, and raise StorageError at the first that breaks the index sequence from `first` on or the hash
+    chain.
 
     The hash chain is checked from the second entry on, because only the caller knows what precedes the first.
     """

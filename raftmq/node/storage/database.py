@@ -1,4 +1,4 @@
-"""A safe wrapper around RocksDB. Only this module and options.py use the binding.
+"""A safe wrapper around RocksDB. Only this module and options.py use the RocksDB Python binding.
 
 It hides these pitfalls of the binding from its callers:
 
@@ -104,8 +104,8 @@ class TooManySkips(StorageError):
 
 
 class Cursor:
-    """Rows of one range, in key order (or backwards), as they were when it was made. `skips_max` limits the deleted
-    rows that one step may pass; 0 means no limit."""
+    """Iterates over the rows of one key range, forwards or backwards, as of the cursor's creation. `skips_max` limits
+    the deleted rows that one step may pass; 0 means no limit."""
 
     def __init__(
         self,
@@ -154,7 +154,7 @@ class Cursor:
             yield row
 
     def drop(self) -> None:
-        """Release the iterator. The caller must hold the gate."""
+        """Release the RocksDB iterator. The caller must hold the database's lock (the gate)."""
         self._iterator = None
 
     def _step(self, iterator: RdictIter) -> Row | None:
@@ -235,7 +235,7 @@ class Database:
         return self._failure is None and not self._closed
 
     def fail(self, what: str, error: Exception) -> StorageError | StorageExhausted:
-        """Latch a failure, and return the exception for the caller to raise."""
+        """Record a permanent failure of the database, and return the exception for the caller to raise."""
         if "Corruption" in str(error):
             self._failure = StorageError(f"{what}: {error}{_DAMAGED}")
         else:
@@ -244,14 +244,14 @@ class Database:
 
     @property
     def sequence(self) -> int:
-        """Number of the newest write, synced or not. Never falls, unless writes are lost."""
+        """The sequence number of the newest write, synced or not. It never decreases, unless writes are lost."""
         self.check()
         return self._rocks.latest_sequence_number()
 
     # -- writing -----------------------------------------------------------------------------------------------
 
     def batch(self) -> Batch:
-        """Return a new batch. Raises StorageStalled while it could not be written anyway."""
+        """Return a new write batch. Raises StorageStalled while RocksDB is throttling writes."""
         if wait_s := self._pace.wait_s():
             raise StorageStalled("RocksDB is throttling writes because its compactions are behind", wait_s)
         return Batch(self._handles)
@@ -395,7 +395,7 @@ class Database:
                 self.release(cursor)
 
     def release(self, cursor: Cursor) -> None:
-        """Release what a cursor pins. This is idempotent."""
+        """Release the resources that a cursor holds. This is idempotent."""
         with self._gate:
             cursor.drop()
             self._cursors.discard(cursor)

@@ -171,7 +171,7 @@ class DataDirectory:
 
 
 def _make(path: Path) -> None:
-    """Make `path`, and its parents, durably; whatever the umask, `path` itself with mode 0700."""
+    """Create `path` and its parents durably. `path` itself gets mode 0700, whatever the umask is."""
     if os.path.lexists(path):
         return
     for missing in reversed([parent for parent in path.parents if not parent.exists()]):

@@ -1,4 +1,4 @@
-"""Column families and their keys.
+"""The RocksDB column families and the encoding of their keys.
 
 Every key is made of fixed-width big-endian numbers, so that RocksDB's byte order is their numeric order and one
 generation of a replica is one contiguous range in each family it has rows in::
@@ -58,7 +58,8 @@ def pair_key(generation: Generation, number: int) -> bytes:
 
 
 def pair_number(key: bytes, generation: Generation) -> int:
-    """Return the number in a pair key. Raises StorageError if the key is malformed or of another generation."""
+    """Return the index, offset or second in a (generation, number) key. Raises StorageError if the key is malformed or
+    belongs to another generation."""
     if len(key) != _PAIR.size:
         raise StorageError(f"a stored key must be {_PAIR.size} bytes long, but this one has {len(key)}: {key.hex()}")
     found, number = _PAIR.unpack(key)
@@ -68,19 +69,19 @@ def pair_number(key: bytes, generation: Generation) -> int:
 
 
 def number_value(number: int) -> bytes:
-    """Encode a number as the value of a ``times`` row."""
+    """Encode an offset as a value of the time index (the ``times`` column family)."""
     return _ONE.pack(number)
 
 
 def value_number(value: bytes) -> int:
-    """Decode the number in a ``times`` row. Raises StorageError."""
+    """Decode the offset in a value of the time index. Raises StorageError."""
     if len(value) != _ONE.size:
         raise StorageError(f"a stored integer must be {_ONE.size} bytes long, but this one has {len(value)}")
     return int(_ONE.unpack(value)[0])
 
 
 def generation_range(generation: Generation) -> tuple[bytes, bytes]:
-    """Return the bounds [begin, end) of all keys of a generation."""
+    """Return the bounds [begin, end) of all keys of one copy (generation) of a replica's data."""
     assert 0 <= generation <= GENERATION_MAX, f"generation {generation} is out of range"
     return _ONE.pack(generation), _ONE.pack(generation + 1)
 
@@ -118,7 +119,7 @@ def held_key(generation: Generation, key: bytes) -> bytes:
 
 
 def held_suffix(key: bytes) -> bytes:
-    """Return the part of a ``held`` key that follows the generation."""
+    """Return a compacted segment key (``held`` column family) without its generation prefix."""
     return key[_ONE.size :]
 
 

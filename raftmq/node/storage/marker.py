@@ -32,12 +32,14 @@ _FORMAT = 1
 
 
 class MarkerLost(Exception):
-    """The tail marker is missing or unreadable. The message says why."""
+    """The tail marker file, which records how much of the database was synced, is missing or unreadable. The message
+    says why."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class MarkerRecord:
-    """The content of one slot, called a mark. The marks of one disk are ordered, and a later one compares greater.
+    """One record (mark) in the tail marker file, which says how much of the database was synced. The marks of one disk
+    are ordered, and a later one compares as greater.
 
     ``groups`` is one more than the highest group that ever had a replica here (0: none had).
     """
@@ -48,7 +50,7 @@ class MarkerRecord:
     groups: int
 
     def covers(self, term: Term, groups: int) -> bool:
-        """Return whether the ceilings are already at least `term` and `groups`."""
+        """Return whether this mark's upper bounds on terms and Raft groups are already at least `term` and `groups`."""
         return term <= self.term and groups <= self.groups
 
     @property
@@ -62,7 +64,7 @@ def encode_mark(store: StoreId, mark: MarkerRecord) -> bytes:
 
 
 def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
-    """Decode a slot. Raises MarkerLost if it does not start with an intact mark."""
+    """Decode one slot of the tail marker file. Raises MarkerLost if it does not start with an intact mark."""
     if len(slot) < _SLOT.size + _CRC.size:
         raise MarkerLost(f"a marker file slot of {len(slot)} bytes is too short")
     body = slot[: _SLOT.size]
@@ -142,7 +144,7 @@ class Marker:
 
 
 def sync_directory(path: Path) -> None:
-    """Make names in a directory durable. Raises OSError."""
+    """Sync a directory, so that files created or renamed in it are durable. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

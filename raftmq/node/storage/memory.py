@@ -46,7 +46,7 @@ from raftmq.node.storage.suspect_disks import first_mark, loss, next_boot, suspe
 
 @dataclass(slots=True)
 class MemoryLog:
-    """One generation's log. ``batches`` are its data entries."""
+    """The in-memory log of one copy (generation) of a replica. ``batches`` are its data entries."""
 
     entries: list[LogEntry] = field(default_factory=list)
     batches: list[LogEntry] = field(default_factory=list)
@@ -91,7 +91,7 @@ class MemoryLog:
 
 @dataclass(slots=True)
 class HeldRows:
-    """One generation's rows in the ``held`` family."""
+    """The in-memory keys and values of one replica's compacted segment (the ``held`` column family)."""
 
     values: dict[bytes, bytes] = field(default_factory=dict)
     keys: list[bytes] = field(default_factory=list)
@@ -116,7 +116,7 @@ class HeldRows:
 
 @dataclass(slots=True)
 class Image:
-    """Everything on the disk at one moment."""
+    """The contents of the simulated disk at one moment."""
 
     disk: DiskIdentity
     logs: dict[Generation, MemoryLog] = field(default_factory=dict)
@@ -190,7 +190,7 @@ class Disk:
     damaged: set[tuple[Generation, LogIndex]] = field(default_factory=set)
 
     def copy(self) -> Disk:
-        """Return a copy of the durable part."""
+        """Return a copy of the simulated disk that has only its synced writes."""
         sequence = self.sequence - (len(self.journal) - self.synced)
         journal = self.journal[: self.synced]
         return replace(self, base=self.base.copy(), journal=journal, sequence=sequence, damaged=set(self.damaged))
@@ -304,7 +304,7 @@ class MemoryStore:
 
     @property
     def unsynced(self) -> int:
-        """Batches written and not synced."""
+        """The number of batches that were written but not synced."""
         return len(self._disk.journal) - self._disk.synced
 
     @property
@@ -455,7 +455,7 @@ class MemoryStore:
             self._fail("a write failed")
 
     def sync(self) -> None:
-        """Make all writes durable, together with the mark of the previous sync."""
+        """Make all writes durable, together with the tail marker of the previous sync."""
         self._check()
         mark = self._disk.mark
         if not mark.covers(self._term, self._groups):

@@ -56,7 +56,7 @@ class OpenedDirectory:
 
 @frozen
 class _Found:
-    """The content of the marker file. If ``mark`` is None, ``problem`` says why."""
+    """The content of the tail marker file at open. If ``mark`` is None, ``problem`` says why it could not be read."""
 
     store_id: StoreId
     mark: MarkerRecord | None
@@ -78,7 +78,8 @@ def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning) -> OpenedD
 
 
 def read_replicas(database: Database) -> list[ReplicaRow]:
-    """Return every row of ``raft``, by group. Raises StorageError, which names the group if it is known."""
+    """Return the stored metadata of every replica, by Raft group. Raises StorageError, which names the group if it is
+    known."""
     rows = []
     with database.scan(Family.RAFT, b"", b"\xff" * 9) as cursor:
         for key, value in cursor:
@@ -111,7 +112,7 @@ def _find(directory: DataDirectory) -> _Found:
 
 
 def _identify(database: Database, directory: DataDirectory, node: NodeId, found: _Found) -> DiskIdentity:
-    """Return the identity row as the last open left it. On the first open its boot count is 0."""
+    """Return the disk's stored identity as the last open left it. On the first open its boot count is 0."""
     value = database.get(Family.NODE, IDENTITY_KEY)
     if value is None:
         if found.mark != FOUNDING:
@@ -129,8 +130,8 @@ def _identify(database: Database, directory: DataDirectory, node: NodeId, found:
 
 
 def _promises(database: Database, directory: DataDirectory, disk: DiskIdentity) -> list[ReplicaRow]:
-    """Return every row of ``raft``. Raises StorageRefused if one cannot be read; replica/recovery.py explains why that
-    cannot be repaired like other damage."""
+    """Return the stored metadata of every replica, including its term and vote. Raises StorageRefused if any cannot be
+    read; replica/recovery.py explains why that cannot be repaired like other damage."""
     try:
         return read_replicas(database)
     except UnknownFormat:
@@ -145,7 +146,8 @@ def _promises(database: Database, directory: DataDirectory, disk: DiskIdentity) 
 
 
 def suspect_all(database: Database, term: Term, boot_count: BootCount, rows: dict[bytes, bytes]) -> None:
-    """Mark every replica as suspect (``interfaces.Store.suspect_all``), and write `rows` to the ``node`` family."""
+    """Mark every replica as possibly having lost writes (``interfaces.Store.suspect_all``), and write `rows` to the
+    ``node`` column family."""
     value = database.get(Family.NODE, IDENTITY_KEY)
     assert value is not None, "an open database knows whose it is"
     before = decode_identity(value)
@@ -183,7 +185,8 @@ def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, fo
 
 
 def found(path: Path, store_id: StoreId) -> None:
-    """Perform the first step of a first open on `path`, with a given store id. The next open continues from there.
+    """Begin to initialise a new data directory at `path` with a given store id. The next open completes the
+    initialisation.
 
     No other disk may ever have had this id, because votes and acknowledgements are counted by it. Raises StorageRefused
     if the directory is unusable or not empty, and OSError.

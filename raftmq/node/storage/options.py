@@ -98,7 +98,8 @@ def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
 
 
 def forced() -> CompactOptions:
-    """Return options that also rewrite the lowest level. Only then are values moved out of old blob files."""
+    """Return compaction options that also rewrite RocksDB's lowest level. Only then are values moved out of old blob
+    files."""
     options = CompactOptions()
     options.set_bottommost_level_compaction(BottommostLevelCompaction.force())
     return options

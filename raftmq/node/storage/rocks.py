@@ -1,4 +1,5 @@
-"""``RocksStore``: a node's disk in one RocksDB, with a tail marker beside it. See the README of this package."""
+"""Stores a node's data in one RocksDB database, with a marker file that detects lost writes. See the README of this
+package."""
 
 from __future__ import annotations
 
@@ -35,7 +36,8 @@ _WORTH_FILES_BYTES = 2 * 1024 * 1024
 
 
 class RocksStore(StoredLogs):
-    """``interfaces.Store`` on a data directory. One process at a time; a failed write or sync is final.
+    """Implements ``interfaces.Store`` with RocksDB. Only one process may open it at a time, and a failed write or sync
+    makes it unusable.
 
     Reads may come from any thread, at any moment; after ``close`` they raise StorageError, and an iterator that
     was not finished by then does so at its next step.
@@ -79,7 +81,7 @@ class RocksStore(StoredLogs):
 
     @property
     def directory(self) -> Path:
-        """Where the node's files are."""
+        """The node's data directory."""
         return self._directory.path
 
     def node_value(self, name: str) -> bytes | None:
@@ -106,8 +108,9 @@ class RocksStore(StoredLogs):
         self._groups = max(self._groups, builder.groups)
 
     def sync(self) -> None:
-        """Make all writes durable. The marker is synced at most once per ``SETTLE_EVERY_S``, because syncing a second
-        file would delay every acknowledgement. Raised ceilings are the exception; see the README."""
+        """Make all writes durable. The tail marker file is synced at most once per ``SETTLE_EVERY_S``, because syncing
+        a second file would delay every acknowledgement. It is synced at once if its upper bounds on terms or groups
+        were raised; see the README."""
         sequence = self._database.sequence
         if sequence == self._marker.mark.sequence:
             self.settle()
@@ -139,7 +142,7 @@ class RocksStore(StoredLogs):
 
     @property
     def memory_bytes(self) -> int:
-        """The memory that `give_back` would free. Raises StorageError."""
+        """The bytes in RocksDB's memtables and block caches that `give_back` would free. Raises StorageError."""
         return self._database.unflushed_bytes + self._database.cached_bytes
 
     def give_back(self) -> None:

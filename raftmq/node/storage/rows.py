@@ -45,7 +45,8 @@ _CRC = struct.Struct(">I")
 
 
 def encode_replica(row: ReplicaRow) -> bytes:
-    """Serialise a row of ``raft``. Equal rows give equal bytes: members are sorted."""
+    """Serialise a replica's metadata for the ``raft`` column family. Members are sorted, so equal metadata gives equal
+    bytes."""
     message = storage_pb2.ReplicaRow(
         format=TRUNCATED_METADATA_FORMAT if row.group == CONTROLLER_GROUP and row.raft_start > 1 else REPLICA_FORMAT,
         group=row.group,
@@ -149,7 +150,7 @@ _OFFSET_FORMAT = 1
 
 @frozen
 class OffsetRow:
-    """Value of ``offsets``: where a batch lies, and what a reader needs of its header.
+    """An entry of the offset index: the log position of a batch, and the header fields that a reader needs.
 
     Layout, big-endian: format u8, index u64, count u32, term u64, wall_ms u64, payload_length u32,
     payload_crc u32, then the serialised batch header, then CRC-32C of everything before it u32.
@@ -165,7 +166,7 @@ class OffsetRow:
 
 
 def encode_offset(entry: LogEntry) -> bytes:
-    """Encode the ``offsets`` row of a data entry."""
+    """Encode the offset index entry for a batch in the log."""
     body = (
         _OFFSET.pack(
             _OFFSET_FORMAT, entry.index, entry.count, entry.term, entry.wall_ms, len(entry.payload), entry.payload_crc
@@ -196,7 +197,8 @@ _IDENTITY = struct.Struct(">HIQQBQQ")
 
 @frozen
 class DiskIdentity:
-    """The store's own row in ``node``. `boot_count` is that of the newest open."""
+    """The identity of a data directory, stored in the ``node`` column family. `boot_count` is that of the latest
+    open."""
 
     node: NodeId
     store_id: StoreId

@@ -43,7 +43,8 @@ def loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None
 
 @frozen
 class Suspicion:
-    """The changes that record a loss. They must be written in one batch, before anything else."""
+    """The changes that record that a disk has lost synced writes. They must be written in one batch, before anything
+    else."""
 
     rows: tuple[ReplicaRow, ...]
     lost: LostTail
@@ -52,7 +53,7 @@ class Suspicion:
 def suspect(
     rows: Sequence[ReplicaRow], mark: MarkerRecord | None, before: LostTail | None, known: Term = Term(0)
 ) -> Suspicion:
-    """Return the suspect rows and the record of a loss.
+    """Return the replicas' metadata with the suspect flag set, and the record that synced writes were lost.
 
     `mark` is None if the marker is unreadable or knows nothing of this loss. `before` is an earlier loss, and `known`
     is a term that other nodes report this disk may have reached.
@@ -81,7 +82,7 @@ def next_boot(mark: MarkerRecord | None, boot_count: BootCount) -> BootCount:
 def first_mark(
     disk: DiskIdentity, mark: MarkerRecord | None, rows: Sequence[ReplicaRow], sequence: int
 ) -> MarkerRecord:
-    """Return the first tail marker of this open, to be written after its batch is synced."""
+    """Return the first tail marker record after opening the disk, to be written once the opening batch is synced."""
     terms = [row.hard_state.term for row in rows]
     groups = [row.group + 1 for row in rows]
     if mark is not None:

@@ -1,4 +1,5 @@
-"""Verifies one replica. Its log is read from the start, and determines what all its other rows must be.
+"""Verifies one replica on disk. It reads the log from the start, and checks the replica's indexes, state and metadata
+against it.
 
 log       no missing index or offset, valid checksums and hash chain, terms and clocks that never decrease
 payload   present for exactly the data entries, with the right length and checksum
@@ -59,7 +60,7 @@ class LogReport:
 
 
 def check_replica(database: Database, row: ReplicaRow) -> LogReport:
-    """Read everything that belongs to the replica of `row`."""
+    """Read and verify all stored data of the replica that `row` describes."""
     report = LogReport(
         row.group, row.generation, row.suspect, row.raft_start, row.raft_start, row.anchor.offset, row.anchor.offset
     )
@@ -86,7 +87,7 @@ def check_replica(database: Database, row: ReplicaRow) -> LogReport:
 
 
 class _CompanionRows:
-    """Iterates over the rows of another family that accompany a log. Each must be taken in key order, or is reported as
+    """Iterates over the payload or index rows that accompany a log. Each must be taken in key order, or is reported as
     surplus."""
 
     def __init__(self, cursor: Cursor, surplus: Callable[[bytes, bytes], None]) -> None:
@@ -134,7 +135,8 @@ class _Check:
     # -- the log -----------------------------------------------------------------------------------------------------
 
     def log(self) -> None:
-        """Check every entry and its companion rows. Raises StorageError if a family cannot be read to its end."""
+        """Check every log entry with its payload and index rows. Raises StorageError if a column family cannot be read
+        to its end."""
         generation, report = self._row.generation, self._report
         low, high = generation_range(generation)
         families = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES)
@@ -331,7 +333,7 @@ class _Check:
             self._report.problem(f"the replica's row has another configuration for entry {entry.index} than the log")
 
     def row(self) -> None:
-        """Check the row's term, commit index and configurations against the log."""
+        """Check the replica's stored term, commit index and configurations against its log."""
         row, report, last = self._row, self._report, self._last
         if last is None:
             return

@@ -1,4 +1,5 @@
-"""Verifies the compacted segment of a partition. Its records are read once, and determine all its other rows.
+"""Verifies the compacted segment of a partition. It reads the records once, and checks the segment's indexes and
+summary against them.
 
 record      has a valid checksum and an offset within the segment, and its key's row points to it
 digest      the sum of the records' hashes, their number and their size match the segment's row

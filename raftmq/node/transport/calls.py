@@ -1,4 +1,4 @@
-"""Outbound calls to a peer other than frames: forwarded requests, Identify, and snapshot fetches."""
+"""Outbound calls to a peer other than the Raft stream: forwarded requests, Identify, and snapshot fetches."""
 
 from __future__ import annotations
 
@@ -111,7 +111,8 @@ class ForwardChannel:
             return await ask(connection, FORWARD, message)
 
     def _free_connection(self) -> OutboundConnection | None:
-        """Return the oldest connection with a free stream. Once that is half empty, retire the newer ones."""
+        """Return the oldest connection with a free HTTP/2 stream. Once fewer than half of its streams are in use,
+        retire the newer connections."""
         for position, connection in enumerate(self._connections, 1):
             if connection.has_free_stream:
                 if len(connection.calls) < connection.calls_max // 2:

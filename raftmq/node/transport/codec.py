@@ -1,4 +1,4 @@
-"""Encodes frames as protobuf, and decodes them.
+"""Encodes the batches of Raft messages and heartbeats between nodes (frames) as protobuf, and decodes them.
 
 Encoding cuts a frame into *pieces*: serialised frames that may be concatenated, because joining the bytes of two
 protobuf messages joins their repeated fields. So a queue holds bytes, its bounds are exact, and several pieces are sent
@@ -59,7 +59,7 @@ class MalformedFrame(ValueError):
 
 
 class Lane(IntEnum):
-    """The kind of a piece of a frame, in order of send priority."""
+    """The priority class of a part of a frame in the send queue, listed in order of priority."""
 
     HEARTBEAT = 0
     """In this lane and the next only the newest piece is sent, because it supersedes the earlier ones."""
@@ -80,7 +80,8 @@ class Piece:
 
 
 def encode_frame(frame: Frame) -> list[Piece]:
-    """Encode `frame` as pieces: one for every ``AppendEntries``, and at most one in each other lane."""
+    """Encode `frame` as separately queued parts: one for every ``AppendEntries``, and at most one for each other
+    priority class."""
     pieces: list[Piece] = []
     if frame.heartbeat is not None:
         beat = peer_pb2.Frame()

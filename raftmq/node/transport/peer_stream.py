@@ -90,8 +90,8 @@ class Route:
 
 @dataclass(slots=True)
 class LinkStats:
-    """Counters of one link since it was created. ``frames`` counts queued frames, and ``messages`` counts sent
-    messages, each of which may hold several frames."""
+    """Counters of one outgoing stream to a peer since it was created. ``frames`` counts queued frames, and ``messages``
+    counts sent messages, each of which may hold several frames."""
 
     node: NodeId
     channel: Channel

@@ -22,7 +22,7 @@ from raftmq.node.transport.resolver import resolve
 
 
 class ProbeResult(Enum):
-    """The result of a probe."""
+    """The result of checking whether a peer's process is still alive."""
 
     ALIVE = "alive"
     GONE = "gone"

@@ -37,7 +37,7 @@ class _Name:
 
 
 class Resolver:
-    """Looks a name up again for every dial, with at most one lookup in flight per host and port.
+    """Resolves a host name again for every connection attempt, with at most one lookup in flight per host and port.
 
     A stale address is safe to dial, because the hello and the certificate identify the node that responds.
     """

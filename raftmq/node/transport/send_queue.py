@@ -1,4 +1,4 @@
-"""The bounded send queue of one stream, with lanes by priority. This module does no I/O.
+"""The bounded priority queue of the data waiting to be sent on one peer stream. This module does no I/O.
 
     heartbeats and their acknowledgements   only the newest; sent first
     control                                 votes, responses, notices
@@ -34,7 +34,7 @@ class OutboxLimits:
 
 
 class SendQueue:
-    """A bounded queue of pieces, taken out as messages of about ``MESSAGE_BYTES``.
+    """A bounded queue of encoded frame parts, which are combined into messages of about ``MESSAGE_BYTES``.
 
     Invariant: ``pieces`` and ``bytes`` are what all lanes hold together. A frame that finds the queue empty always
     fits, so that any frame can be sent eventually.
@@ -107,7 +107,7 @@ class SendQueue:
         return taken[0] if len(taken) == 1 else b"".join(taken)
 
     def clear(self) -> None:
-        """Drop all pieces, because their stream has ended."""
+        """Drop all queued data, because the stream has ended."""
         self._newest.clear()
         self._control.clear()
         self._data.clear()

@@ -48,7 +48,7 @@ _log = structlog.get_logger(__name__)
 
 
 class HelloRefused(Exception):
-    """A stream's hello was rejected. The message goes to the peer's log."""
+    """A peer's handshake (hello) was rejected. The message goes to the peer's log."""
 
 
 @dataclass(slots=True)
@@ -65,7 +65,8 @@ class InboundStats:
 
 
 class _Stream(InboundCall):
-    """A call of ``Send``: a hello, then frames. On request, empty responses acknowledge the sender's keepalives."""
+    """An incoming ``Send`` stream from a peer: a handshake (hello), then frames. On request, empty responses
+    acknowledge the sender's keepalives."""
 
     def __init__(self, server: PeerServer, connection: InboundConnection, number: int) -> None:
         super().__init__(connection, number, SEND, server.counts)
@@ -153,7 +154,7 @@ class PeerServer:
 
     @property
     def boots(self) -> dict[ReplicaId, BootCount]:
-        """The highest boot count that each peer store has sent in a hello."""
+        """The highest boot count that each peer's disk has reported in a handshake."""
         return dict(self._boots)
 
     async def start(self) -> int:
@@ -190,7 +191,7 @@ class PeerServer:
     # -- streams ---------------------------------------------------------------------------------------------------
 
     def greet(self, stream: _Stream, first: bytes) -> None:
-        """Accept `stream` as the newest of its (node, channel), or end it."""
+        """Accept `stream` as the newest stream from its node on its channel, or reject it."""
         try:
             peer, channel = self._read_hello(first, stream.connection)
         except (HelloRefused, MalformedFrame) as error:

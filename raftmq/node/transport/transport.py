@@ -141,7 +141,7 @@ class GrpcTransport:
         return self._dropped_unknown
 
     async def close(self) -> None:
-        """End every link. Nothing is called back afterwards. Idempotent."""
+        """Close all streams to peers. No callbacks run afterwards. This is idempotent."""
         self.set_peers({})
         while self._closing:
             await asyncio.wait(self._closing)

@@ -67,7 +67,7 @@ class CompactionState:
         self._is_broken = True
 
     def is_due(self, replica: Replica) -> bool:
-        """Return whether there is compaction work to do, now or once the disk has caught up."""
+        """Return whether there is compaction work to do, now or once pending writes have reached the disk."""
         machine, segment = replica.machine, self.segment
         target = machine.compaction_target if isinstance(machine, PartitionMachine) else None
         if segment is None:
@@ -102,7 +102,7 @@ class CompactionState:
     # -- one slice ---------------------------------------------------------------------------------------------------
 
     def order(self, replica: Replica) -> CompactionStep | None:
-        """Plan and return the next step, or return None if no step can run now."""
+        """Plan and return the next compaction step, or return None if no step can run now."""
         machine = replica.machine
         if self._order is not None or self._unwritten or self._holds or self._is_broken or replica.is_out_of_service:
             return None
@@ -143,11 +143,12 @@ class CompactionState:
         return CompactionStep(replica.generation, segment, first, end, machine.compaction_target.before, aborted)
 
     def is_current(self, order: CompactionStep) -> bool:
-        """Return whether the result of `order` can still be used."""
+        """Return whether the result of the compaction step `order` can still be used."""
         return self._order is order
 
     def offer(self, made: Slice) -> bool:
-        """Queue a finished slice for the next round. Return False if its step has been withdrawn."""
+        """Queue the result of a compaction step for the next disk write. Return False if the step has been
+        withdrawn."""
         if self._order is not made.order:
             return False
         self._made = made
@@ -156,7 +157,7 @@ class CompactionState:
     # -- the replica's round -----------------------------------------------------------------------------------------
 
     def take(self) -> Slice | None:
-        """Return the slice to write in this round, if there is one."""
+        """Return the compaction result to write to disk in this round, if there is one."""
         made = self._made
         if made is not None:
             self.withdraw()
@@ -165,19 +166,20 @@ class CompactionState:
         return made
 
     def written(self) -> None:
-        """Record that the slice returned by ``take`` is on disk."""
+        """Record that the compaction result returned by ``take`` is on disk."""
         self._unwritten -= 1
         assert self.segment is not None
         self.readable_before = self.segment.before
 
     @property
     def lets_trim(self) -> bool:
-        """Whether entries with unreadable records may be removed from the log. The segment's records are older, so they
-        have to be removed first."""
+        """Whether entries below the log start offset may be removed from the log. The compacted segment's records are
+        older, so they have to be removed first."""
         return self.segment is None or not (self.segment.records or self._holds)
 
     def trimmed(self, before: Offset, log_start: Offset) -> SegmentRow:
-        """Update and return the row of the empty segment after the log was trimmed to begin at `before`."""
+        """Update and return the summary of the empty compacted segment after the log was trimmed to begin at
+        `before`."""
         assert self.lets_trim
         assert self.segment is not None
         assert before <= log_start
@@ -211,7 +213,7 @@ class LogCleaner:
             self._wake.set()
 
     async def run(self) -> None:
-        """Compute slices until cancelled."""
+        """Run compaction steps in the background until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             await self._wake.wait()
@@ -224,7 +226,7 @@ class LogCleaner:
                     await asyncio.sleep(max(self.REST_MIN_S, self.REST * (loop.time() - began)))
 
     async def _slice(self, group_id: GroupId) -> bool:
-        """Compute one slice if a step can run now. The round that writes it schedules the group again."""
+        """Run one compaction step if one can run now. The round that writes its result schedules the group again."""
         replica = self._replicas.group(group_id)
         compaction_state = None if replica is None else replica.compaction_state
         order = None if replica is None or compaction_state is None else compaction_state.order(replica)

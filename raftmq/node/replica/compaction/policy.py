@@ -104,7 +104,8 @@ def plan_compaction(
 
 
 def _ready(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int, quiet_ms: int) -> int:
-    """Return how many of the oldest extents the readers and the topic settings allow to be compacted."""
+    """Return how many of the oldest extents (runs of log entries) the readers and the topic settings allow to be
+    compacted."""
     end = max((at for at in range(len(extents)) if extents[at].record_bytes), default=0)
     if compaction.includes_newest and extents and extents.age_ms(extents[end], wall_ms) >= quiet_ms:
         end += 1
@@ -120,7 +121,8 @@ class Compactor:
     periodically."""
 
     def __init__(self, hold: Callable[[GroupId, Offset], bool]) -> None:
-        """Create the policy. See ``LogMaintenance.hold_before_trim`` for `hold`."""
+        """Create the compaction policy. `hold` copies records that queue groups still need out of the log (see
+        ``LogMaintenance.hold_before_trim``)."""
         self.settings: dict[GroupId, Compaction] = {}
         """The settings of the partitions of compacted topics."""
         self.little_ms = LITTLE_MS
@@ -129,8 +131,8 @@ class Compactor:
         """Groups with an undecided ``CompactCommand`` that this node proposed."""
 
     def propose(self, replica: Replica, stamp: tuple[int, int], needed_from: LogIndex, held_bytes_max: int) -> bool:
-        """Propose a target for `replica`, which this node leads, if one is due. Return whether it was proposed. `stamp`
-        is the stamp of a proposal made now."""
+        """Propose the offset up to which `replica`, which this node leads, is compacted, if compaction is due. Return
+        whether it was proposed. `stamp` holds the timestamps of a proposal made now."""
         machine, wanted = replica.machine, self.settings.get(replica.id)
         if wanted is None or replica.id in self._proposed or not isinstance(machine, PartitionMachine):
             return False
@@ -186,8 +188,8 @@ class Compactor:
         return following(target, before, index, gone, wall_ms)
 
     def _most(self, group_id: GroupId, machine: PartitionMachine) -> Offset:
-        """Return the highest possible target. Messages that queue groups have leased or delayed are copied out of the
-        log first, because they would hold back compaction."""
+        """Return the highest offset up to which the log can be compacted. Messages that queue groups have leased or
+        delayed are copied out of the log first, because they would hold back compaction."""
         most, queues = machine.compactable_before(), machine.queues
         if queues and most < (idle := min(machine.last_stable_offset, queues.done_below())):
             self._hold(group_id, idle)

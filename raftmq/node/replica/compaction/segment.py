@@ -80,7 +80,9 @@ Breathe = Callable[[], None]
 
 @frozen
 class CompactionStep:
-    """One compaction step, planned against the segment as it was at that time. It raises exactly one of F, T and L."""
+    """One planned compaction step. It does exactly one of three things: move log entries into the compacted segment,
+    remove tombstones, or remove records below the log start. It is planned against the segment as it was at that
+    time."""
 
     generation: Generation
     segment: SegmentRow
@@ -109,7 +111,8 @@ class Slice:
 
 
 def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
-    """Return the segment row of a generation, or None if it has no segment. Raises StorageError."""
+    """Return the stored summary of a replica's compacted segment, or None if this generation has no segment. Raises
+    StorageError."""
     (row,) = store.held_values(generation, [ROW])
     try:
         return None if row is None else SegmentRow.decode(row)
@@ -118,7 +121,8 @@ def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
 
 
 def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: None) -> Slice:
-    """Compute the next slice of `order`. `breathe` is called periodically. Raises StorageError."""
+    """Compute the changes for the next part of the compaction step `order`. `breathe` is called periodically to release
+    the GIL. Raises StorageError."""
     try:
         if order.log_start > order.segment.log_start:
             return _SliceBuilder(store, order, breathe).without_start()
@@ -130,7 +134,7 @@ def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: N
 
 
 class _SliceBuilder:
-    """Computes one slice."""
+    """Computes the changes to the compacted segment for one part of a compaction step."""
 
     def __init__(self, store: Store, order: CompactionStep, breathe: Breathe) -> None:
         self._store = store
@@ -144,8 +148,8 @@ class _SliceBuilder:
     # -- F -----------------------------------------------------------------------------------------------------------
 
     def with_entries(self) -> Slice:
-        """Move the records of the next entries. They are first reduced to the latest record per key, so that a
-        frequently written key costs only one change per slice."""
+        """Move the records of the next log entries into the compacted segment. They are first reduced to the latest
+        record per key, so that a frequently written key costs only one change per slice."""
         order = self._order
         moving = _MovedRecords(order)
         last: LogEntry | None = None
@@ -482,7 +486,7 @@ EXPIRED_MAX = 100_000
 
 
 class SegmentStore(Protocol):
-    """The part of a store that holds compacted segments."""
+    """The storage interface for reading compacted segments."""
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
 
@@ -506,7 +510,7 @@ class IncomingSegment:
     """Receives and verifies a compacted segment from another replica or from a backup."""
 
     def __init__(self, row: bytes) -> None:
-        """Prepare to receive the segment that the source's `row` describes.
+        """Prepare to receive a compacted segment. `row` is the sender's summary of it.
 
         Raises CorruptEntry if the row is invalid.
         """
@@ -521,7 +525,8 @@ class IncomingSegment:
         return not self._so_far.records
 
     def take(self, records: Sequence[tuple[Offset, bytes]]) -> tuple[tuple[bytes, bytes | None], ...]:
-        """Return the rows to write for the next records. Raises CorruptEntry if they cannot belong to this segment."""
+        """Verify the next records of the incoming segment, and return the keys and values to store. Raises CorruptEntry
+        if they cannot belong to this segment."""
         rows: Rows = []
         with _as_entries():
             for offset, value in records:
@@ -543,7 +548,8 @@ class IncomingSegment:
         return tuple(rows)
 
     def finish(self) -> tuple[bytes, bytes]:
-        """Return the segment's row after the last record. Raises CorruptEntry if records are missing or different."""
+        """Return the segment's summary after the last record. Raises CorruptEntry if records are missing or
+        different."""
         if self._so_far != self.row:
             raise CorruptEntry(
                 f"the received compacted segment does not match its summary: got {self._so_far}, expected {self.row}"

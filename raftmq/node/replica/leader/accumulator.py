@@ -58,7 +58,7 @@ class BatchAccumulator:
         )
 
     def add(self, append: PendingAppend) -> bool:
-        """Add a request, and return whether ``deadline`` has changed."""
+        """Add a request to the next shared entry, and return whether the earliest request deadline has changed."""
         request = append.request
         self._appends.append(append)
         self._count += request.records.count
@@ -78,7 +78,7 @@ class BatchAccumulator:
 
     @property
     def is_lingering(self) -> bool:
-        """Whether the entry is waiting for more requests until ``look_at``."""
+        """Whether the next shared entry is being delayed until ``look_at`` to collect more requests."""
         return self.look_at is not None and not self.is_urgent and len(self._appends) < self._expected
 
     def lingers(self, now: Tick, commit_ticks: int, shared_by: int) -> bool:

@@ -289,11 +289,13 @@ class InSyncSet:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether the log has been idle for so long that ``floor`` no longer changes with time."""
+        """Whether the log has been idle for so long that the index required of in-sync replicas (``floor``) no longer
+        changes with time."""
         return not self._growth
 
     def floor(self, now: Tick) -> LogIndex:
-        """Return the index that an in-sync replica must hold: the log's end ``lag_max`` plus one commit latency ago."""
+        """Return the index that a replica must hold to be in sync: where the log ended ``lag_max`` plus one commit
+        latency ago."""
         growth, since = self._growth, now - self._lag_max - self._commit_took
         while growth and growth[0][0] <= since:
             self._floor = growth.popleft()[1]
@@ -350,8 +352,8 @@ class GroupFollowers:
 
 @dataclass(slots=True)
 class Flow:
-    """Traffic counters of one group on this node as its leader, since the process started. They are updated per batch,
-    never per record."""
+    """Traffic counters of one Raft group while this node leads it, since the process started. They are updated per
+    batch, never per record."""
 
     batches: int = 0
     records: int = 0

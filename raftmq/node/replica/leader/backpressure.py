@@ -1,4 +1,5 @@
-"""Tracks which partitions led by this node are full and which group is behind, for limits, logging and status."""
+"""Tracks which partitions led by this node are full and which consumer or queue group is furthest behind, for depth
+limits, logging and status."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ PartitionOf = Callable[[GroupId], tuple[str, PartitionId] | None]
 
 @frozen
 class Full:
-    """An overflow: records arrived while a partition was full."""
+    """Records that a partition was full when records arrived."""
 
     at: Tick
     overflow: Overflow
@@ -62,7 +63,8 @@ class Backpressure:
         self._logged_at: dict[tuple[GroupId, str], Tick] = {}
 
     def room(self, group_id: GroupId, request: AppendRequest, now: Tick) -> DepthContext | None:
-        """Return the limits and positions to check `request` against, or None if it has no depth limit."""
+        """Return the depth limits and consumer positions to check `request` against, or None if it has no depth
+        limit."""
         limits = request.limits
         if not (limits.depth or limits.queue_groups):
             return None

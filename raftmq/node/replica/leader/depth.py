@@ -1,4 +1,5 @@
-"""Depth limits: the leader decides whether a batch fits in a partition before appending it. This module is pure.
+"""Depth (backlog) limits: the leader decides whether a batch fits in a partition before appending it. This module does
+no I/O.
 
     log        | trimmed |  read by all groups  |   depth: what counts   | the batch |
                          ^ log start            ^ low                    ^ end
@@ -106,7 +107,7 @@ class DepthContext:
 
 
 class DepthLimiter:
-    """Admits batches by depth during one term of leading one partition."""
+    """Enforces a partition's depth (backlog) limits on incoming batches during one leader term."""
 
     def __init__(self, group: GroupId) -> None:
         self._group = group
@@ -253,7 +254,8 @@ CHOSEN_AMONG = 100_000
 
 @frozen
 class QueueGroupDepth:
-    """The backlog of a queue group that has its own depth limit, and the records that it drops. This class is pure.
+    """Computes the backlog of a queue group that has its own depth limit, and which records it drops. This class does
+    no I/O.
 
     The backlog consists of the records that are ready, waiting behind their key, leased to workers, or not yet tracked
     by the group. Delayed records wait for a time and parked records wait for an operator, not for a worker. They may be
@@ -280,7 +282,7 @@ class QueueGroupDepth:
 
     @property
     def chooses(self) -> bool:
-        """Whether the group must track records before it can choose which of them to drop."""
+        """Whether the queue group must enqueue records before it can choose which of them to drop."""
         return self.limit.overflow in (Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
 
     @property
@@ -305,7 +307,8 @@ class QueueGroupDepth:
         return Depth(records, there.bytes * min(records, there.records) // max(1, there.records), there.age_ms)
 
     def value_bytes(self, extents: Extents, end: int) -> int:
-        """Return the size of the backlog's values before `end`. Unseen records are assumed to be like the others."""
+        """Return the total size of the values in the backlog before `end`. Records that are not enqueued yet are
+        assumed to be as large as the others."""
         state = self.state
         size = state.value_bytes(state.frontier, leased=self.counts_leased)
         return size + size * extents.hidden.visible(state.frontier, end) // max(1, self.known)
@@ -333,8 +336,8 @@ class QueueGroupDepth:
         return Offset(below) if below > self._idle(0) else None
 
     def least(self, extents: Extents, end: Offset, wall_ms: int) -> list[int]:
-        """Return the tracked records to drop for their low priority or for being outside the sample: as many as exceed
-        the limit, or all of that kind."""
+        """Return the enqueued records to drop because of their low priority or because sampling excludes them: as many
+        as exceed the limit, or all of that kind."""
         depth = self.depth(extents, end, 0, wall_ms)
         count = min(self.known - _fitting(self.limit, depth), self.at_once)
         if depth.beyond(self.limit) is None or count <= 0:
@@ -381,8 +384,8 @@ def rooms(
 
 
 def _of_the_oldest(limit: DepthLimit) -> DepthLimit:
-    """Return the limit beyond which the oldest records are dropped under any policy. Nothing else reduces the age, and
-    even a sample may be too large."""
+    """Return the limit beyond which the oldest records are dropped under any overflow policy. Nothing else reduces the
+    backlog's age, and even a sample may be too large."""
     match limit.overflow:
         case Overflow.SAMPLE:
             most = SAMPLED_UP_TO * limit.max_records, SAMPLED_UP_TO * limit.max_bytes
@@ -404,8 +407,8 @@ def _fitting(limit: DepthLimit, depth: Depth) -> int:
 
 
 def _is_sampled(offset: int, one_in: int) -> bool:
-    """Return whether `offset` is in the sample. The choice is stable, so a sample is not sampled again. It uses a hash,
-    because every n-th record might come from the same source."""
+    """Return whether the sampling overflow policy keeps the record at `offset`. The choice is stable, so a sample is
+    not sampled again. It uses a hash, because every n-th record might come from the same source."""
     return crc32(offset.to_bytes(8)) % one_in == 0
 
 
@@ -449,7 +452,8 @@ class ConsumedPositions:
         self._agreed: Starts = {}
 
     def announce(self, groups: Iterable[GroupId], now: Tick) -> Starts:
-        """Direct new groups past the records that all known groups have finished, and return the start offsets."""
+        """Set the start offset for new groups past the records that all known groups have finished, and return these
+        offsets."""
         starts: dict[GroupId, tuple[Term, Offset]] = {}
         for group in groups:
             found, done_below = self._find(group), self.done_below(group, now)
@@ -505,16 +509,17 @@ class ConsumedPositions:
         return None if queues is None or needed is None else self._agreeable(group, queues, needed, now)
 
     def done_below(self, group: GroupId, now: Tick) -> Offset | None:
-        """Return the offset below which records may be removed at once, because a queue group removes acknowledged
-        records and no other group has yet to receive them. Return None if no group requests that or the topic does not
-        allow it. The result never exceeds ``kept_from``."""
+        """Return the offset below which records may be removed at once, because a queue group deletes acknowledged
+        records and no other group still needs them. Return None if no group requests that or the topic does not allow
+        it. The result never exceeds ``kept_from``."""
         queues = self.queues(group)
         if queues is None or queues.needed_from() is None or not self._removes_acked(group):
             return None
         return self._agreeable(group, queues, queues.done_below(), now)
 
     def _agreeable(self, group: GroupId, queues: Queues, needed: Offset, now: Tick) -> Offset:
-        """Lower `needed` to the position of the slowest consumer group, if consumer groups count."""
+        """Lower the offset `needed` to the position of the slowest consumer group, if consumer groups must be waited
+        for."""
         if not queues.keeps_for_all():
             return needed
         consumers = self._of(group)

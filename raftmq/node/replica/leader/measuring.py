@@ -1,4 +1,4 @@
-"""Measures a range of a log in records, bytes and age, for the limits in ``depth``. Pure."""
+"""Measures a range of a log in records, bytes and age, for depth limits. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ class Depth:
         return Depth(self.records + count, self.bytes + size, self.age_ms)
 
     def beyond(self, limit: DepthLimit, part: int = 1, whole: int = 1) -> tuple[str, int, int] | None:
-        """Return (measure, depth, limit) if the depth exceeds `part` / `whole` of `limit`, and otherwise None."""
+        """Return (measure, depth, limit) if the depth exceeds the fraction `part` / `whole` of `limit`, and otherwise
+        None."""
         for measure, depth, most in (
             ("records", self.records, limit.max_records),
             ("bytes", self.bytes, limit.max_bytes),
@@ -41,7 +42,8 @@ class Depth:
 
 
 def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-    """Return the depth from `low` to `end`. `in_flight` is the number of appended bytes not yet in `extents`."""
+    """Return the record count, size and age of the log from offset `low` to `end`. `in_flight` is the number of
+    appended bytes not yet in `extents`."""
     if not extents.hidden:
         return _of_offsets(extents, low, end, in_flight, wall_ms)
     low = Offset(extents.hidden.skip(low))

@@ -74,7 +74,7 @@ Effect = tuple[QueueId, LeaseId, int] | tuple[QueueId, bytes]
 
 
 class AlreadyProcessed(Exception):
-    """Nothing was proposed, because `keys` were already marked as processed."""
+    """The batch was not appended, because its idempotency `keys` were already marked as processed."""
 
     def __init__(self, keys: frozenset[bytes]) -> None:
         super().__init__(f"{len(keys)} keys were already processed")
@@ -142,7 +142,8 @@ def _effects(settled: Sequence[Settle]) -> frozenset[Effect]:
 
 
 def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: Offset, wall_ms: int) -> list[Place]:
-    """Return the place of each of `ids`, given that those without an original are appended once each at `offset`."""
+    """Return the offset and append time for each record id in `ids`, given that ids which are not duplicates are
+    appended once each from `offset` on."""
     new: dict[str, Offset] = {}
     places: list[Place] = []
     for record_id, original in zip(ids, originals, strict=True):
@@ -169,8 +170,8 @@ def _as_api_error(error: raft.NotLeader | raft.TooMuchUncommitted) -> RaftmqErro
 
 
 class PartitionLeader:
-    """The leader's side of one Raft group for one term: who is in sync, which producers wait for an acknowledgement,
-    and which of their batches are in flight.
+    """The leader's state for one Raft group and term: the in-sync replicas, the producers that are waiting for an
+    acknowledgement, and their batches in flight.
 
     ``machine`` is None for the controller's group, which takes commands only.
     """
@@ -281,8 +282,8 @@ class PartitionLeader:
     def _append_named(
         self, append: PendingAppend, batch: CheckedBatch, now: Tick, stamp: tuple[int, int], room: DepthContext | None
     ) -> None:
-        """Append the records whose ids are new. The originals of the others may be uncommitted, but they come before
-        these in the log: so the request waits for one entry, its own or that of the newest original."""
+        """Append the records whose ids are not duplicates. The originals of the duplicates may be uncommitted, but they
+        come earlier in the log, so the request waits for one entry: its own or that of the newest original."""
         assert self._overlay is not None
         originals, offset = self._overlay.originals(batch.record_ids, stamp[0], batch.former_ids), self.group.end_offset
         places = _places(batch.record_ids, originals, offset, stamp[1])
@@ -413,7 +414,7 @@ class PartitionLeader:
             self._overlay.note_joined(op.producer_id, op.producer_epoch, index, log_tick)
 
     def in_transaction(self, producer_id: ProducerId, epoch: int, now: Tick, wall_ms: int) -> bool:
-        """Whether this transaction is open here, as far as this leader knows."""
+        """Whether this transaction is open in this partition, as far as this leader knows."""
         state = (
             None if self._overlay is None else self._overlay.producer(producer_id, self.group.stamp(now, wall_ms)[0])
         )
@@ -591,8 +592,8 @@ class PartitionLeader:
         return due if accumulator.deadline is None else earlier(due, earlier(accumulator.deadline, accumulator.look_at))
 
     def settled(self) -> bool:
-        """Return whether time alone can change nothing: no producer is waiting, and every voter holds the whole log or
-        has had enough time to."""
+        """Return whether the leader needs no timer: no producer is waiting, and every voter holds the whole log or has
+        had enough time to catch up."""
         node = self.group.node
         return (
             not self.pending_acks.size

@@ -1,4 +1,4 @@
-"""Enlists a partition in transactions, during one term of its leader.
+"""Tracks the registration (enlistment) of a partition with transaction coordinators during one leader term.
 
 A transaction may write only to partitions that its coordinator knows about. Otherwise nothing would ever end it there,
 and readers would wait forever. So the first batch waits while the coordinator is notified::
@@ -43,12 +43,14 @@ class TransactionEnd:
 
 
 class NotEnlisted(Exception):
-    """Nothing was appended: the coordinator has to know of the partition before the first batch of a transaction."""
+    """The batch was not appended, because the partition must be registered with the transaction coordinator before a
+    transaction's first batch."""
 
 
 @dataclass(slots=True, eq=False)
 class Enlistment:
-    """A reservation for the first batch of a producer's transaction in a partition."""
+    """A partition's registration with the transaction coordinator, held until the transaction's first batch is
+    appended."""
 
     producer_id: ProducerId
     is_void: bool = False
@@ -56,19 +58,21 @@ class Enlistment:
 
 
 class Enlistments:
-    """The enlistments that are waiting for their batch."""
+    """Tracks the transactions that are being registered with their coordinator and have not appended their first batch
+    yet."""
 
     def __init__(self) -> None:
         self._waiting: dict[ProducerId, list[Enlistment]] = {}
 
     def begin(self, producer_id: ProducerId) -> Enlistment:
-        """Start an enlistment. Call this before the request to the coordinator, and always call ``end`` afterwards."""
+        """Start registering the partition in a transaction. Call this before the request to the coordinator, and always
+        call ``end`` afterwards."""
         enlistment = Enlistment(producer_id)
         self._waiting.setdefault(producer_id, []).append(enlistment)
         return enlistment
 
     def end(self, enlistment: Enlistment) -> None:
-        """Invalidate an enlistment whose batch was appended or abandoned."""
+        """Invalidate a transaction registration whose first batch was appended or abandoned."""
         enlistment.is_void = True
         waiting = self._waiting.get(enlistment.producer_id, [])
         if enlistment in waiting:
@@ -77,25 +81,25 @@ class Enlistments:
             self._waiting.pop(enlistment.producer_id, None)
 
     def void(self, producer_id: ProducerId) -> None:
-        """Void the producer's enlistments, because its transaction has ended in this partition."""
+        """Invalidate the producer's pending registrations, because its transaction has ended in this partition."""
         for enlistment in self._waiting.pop(producer_id, []):
             enlistment.is_void = True
 
     def void_all(self) -> None:
-        """Void all enlistments, because this leader's term has ended."""
+        """Invalidate all pending transaction registrations, because this leader's term has ended."""
         for producer_id in list(self._waiting):
             self.void(producer_id)
 
     def expect(self, batch: CheckedBatch, state: ProducerState | None, enlistment: Enlistment | None) -> None:
-        """Raise NotEnlisted if `batch` is the first of its transaction and the coordinator may not know the
-        partition."""
+        """Raise NotEnlisted if `batch` is the first of its transaction and the partition may not be registered with the
+        coordinator."""
         if batch.transaction and not self.is_known(state, batch.producer_epoch, enlistment):
             raise NotEnlisted
 
     @staticmethod
     def is_known(state: ProducerState | None, epoch: int, enlistment: Enlistment | None) -> bool:
-        """Return whether the coordinator certainly knows that the transaction includes this partition: it is open here,
-        or `enlistment` is valid."""
+        """Return whether the partition is certainly registered with the transaction's coordinator: the transaction is
+        already open in it, or `enlistment` is valid."""
         if state is not None and state.epoch == epoch and state.transaction is not None:
             return True
         return enlistment is not None and not enlistment.is_void

@@ -1,4 +1,5 @@
-"""Measures the values of appended batches, for queue groups whose depth limit counts only values. This module is pure.
+"""Measures the record values in appended batches, for queue groups whose depth limit counts only values. This module
+does no I/O.
 
 A group knows the sizes of the records that it has enqueued. A limit that rejects producers must also count the newest
 batches, which it has not, so the leader notes their sizes when it admits them.
@@ -46,8 +47,8 @@ class AppendedValues:
         del self._batches[: self._position(below)]
 
     def since(self, offset: int, end: int) -> tuple[int, int]:
-        """Return the first offset from `offset` on that is in a noted batch, or else `end`, and the size of the values
-        from there on. A partly included batch counts in proportion."""
+        """Return the first offset from `offset` on that is in a recorded batch, or else `end`, and the size of the
+        values from there on. A partly included batch counts in proportion."""
         at = self._position(offset)
         if at == len(self._batches):
             return end, 0

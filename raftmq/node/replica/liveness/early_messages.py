@@ -25,7 +25,8 @@ class EarlyMessages:
         """Groups that already had buffered messages at the last heartbeat."""
 
     def keep(self, group_id: GroupId, message: Message) -> None:
-        """Buffer `message`, which has no replica to go to, if it may be for a new group."""
+        """Buffer a Raft message for which this node has no replica, if it may be for a Raft group that is about to be
+        created."""
         if group_id <= self._newest or message.term > 1:
             return
         if group_id in self._kept or len(self._kept) < GROUPS_MAX:

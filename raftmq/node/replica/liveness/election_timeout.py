@@ -51,7 +51,7 @@ AHEAD = 3
 
 
 class HeartbeatAcks:
-    """Tracks which heartbeats one peer has acknowledged, and how late. See ``LoopLag`` for `most`."""
+    """Tracks which heartbeats one peer has acknowledged, and how late. Measured delays are capped at `most`."""
 
     __slots__ = ("asked_at", "last", "lateness", "newest", "timed")
 

@@ -77,7 +77,7 @@ _UNKNOWN_PEER = PeerState()
 
 
 class NodeHeartbeats:
-    """The heartbeat state of one node towards all its peers. ``local_term(group)`` returns the term of the local
+    """Tracks the heartbeats between one node and all its peers. ``local_term(group)`` returns the term of the local
     replica, or None if there is none."""
 
     def __init__(
@@ -111,8 +111,9 @@ class NodeHeartbeats:
         old one."""
 
     def on_less_contact(self, listener: Callable[[NodeId, Collection[GroupId] | None], None]) -> None:
-        """Call `listener` with a node and groups (None for all) just before ``leader_contact`` or ``follower_contact``
-        stop vouching for that node's replicas. Silence is not reported; see ``is_steady``."""
+        """Call `listener` with a node and Raft groups (None for all) just before that node's heartbeats stop counting
+        as contact with its replicas (``leader_contact``, ``follower_contact``). Silence is not reported; see
+        ``is_steady``."""
         self._shaken = listener
 
     def set_disk(self, level: DiskLevel) -> None:
@@ -252,7 +253,7 @@ class NodeHeartbeats:
     def is_outdated(self, sender: PeerInfo, now: Tick) -> bool:
         """Return whether frames from `sender` must be ignored: it is an earlier process of its node, is not a member,
         or has just died and its last frames are still being read. The last case expires, because a process that keeps
-        sending is alive whatever the proof."""
+        sending is alive even if it was reported dead."""
         if self.peer(sender.node).boot != sender.boot:
             return True
         dead = self._dead.get(sender.node)
@@ -301,7 +302,8 @@ class NodeHeartbeats:
         return NodeHeartbeatAck(beat.sequence, peer.held_version, dict(sorted(peer.disputed.items()))), changed
 
     def term_changed(self, group: GroupId) -> None:
-        """Update the disputes after the local replica changed its term, or was created or removed."""
+        """Update the list of leadership claims that this node disputes, after the local replica changed its term, or
+        was created or removed."""
         for peer in self._peers.values():
             if group in peer.held:
                 self._dispute(peer, group)
@@ -448,7 +450,8 @@ class ReplicaTimers:
                 self.reschedule(group)
 
     def wake(self, node: NodeId, groups: Collection[GroupId] | None = None) -> None:
-        """Restart the timers of the groups that rest on `node`, or only of those in `groups` if given."""
+        """Restart the timers of the idle Raft groups that rely on heartbeats from `node`, or only of those in `groups`
+        if given."""
         resting = self._resting.pop(node, set())
         if groups is not None:
             self._resting[node] = resting
@@ -463,15 +466,17 @@ class ReplicaTimers:
                     self.reschedule(group)
 
     def wake_silent(self, now: Tick) -> None:
-        """Call ``wake`` for the nodes that have been silent for too long. Call this at every heartbeat."""
+        """Restart the timers of the idle Raft groups that rely on a node which has been silent for too long. Call this
+        at every heartbeat."""
         since = self._heard_since(now)
         for node in sorted(self._resting):
             if not self._heartbeats.is_steady(node, since):
                 self.wake(node)
 
     def _heard_since(self, now: Tick) -> Tick:
-        """Return the time since which a node must have been heard for groups to rest on it. That silence plus one
-        heartbeat interval must be less than the shortest current election timeout of any group."""
+        """Return the time since which a node must have been heard for idle groups that rely on it to keep their timers
+        suspended. That silence plus one heartbeat interval must be less than the shortest current election timeout of
+        any group."""
         return Tick(now - self._adaptive_timeout.shortest + 2 * self._interval)
 
     def _rests(self, replica: Replica, since: Tick) -> bool:

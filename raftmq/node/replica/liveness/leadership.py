@@ -90,7 +90,8 @@ class Barriers:
                 watches.pop(number)[2](True)
 
     def follows(self, group_id: GroupId) -> None:
-        """Fail the ``when_serving`` callbacks. This node may have been elected and deposed again at once."""
+        """Fail the callbacks that wait for this node to serve as leader, because it is now a follower. It may have been
+        elected and deposed again at once."""
         for done in self._serving.pop(group_id, []):
             done(False)
 
@@ -117,7 +118,8 @@ class ReplicaEvents:
         """Called when a local replica has applied entries or changed its role."""
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
-        """Fetch a snapshot: its parts go to ``ReplicaManager.installer``."""
+        """Called when a local replica must fetch a snapshot. The snapshot's parts go to
+        ``ReplicaManager.installer``."""
 
     def campaign_began(self, replica: Replica) -> None:
         """Called when a local replica requests votes in a new term. A failed pre-vote starts no term."""
@@ -129,10 +131,10 @@ class ReplicaEvents:
         """Called when a local replica stops leading, or now leads in another term."""
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
-        """Called when a damaged local replica restarts empty and suspect."""
+        """Called when a damaged local replica restarts empty. It is marked as suspect until it has caught up."""
 
     def history_conflict(self, replica: Replica, conflict: str) -> None:
-        """Called when other replicas contradict what is committed here.
+        """Called when other replicas contradict entries that the local replica has committed.
 
         ``replica_started_over`` follows if possible.
         """
@@ -252,7 +254,8 @@ class LeaderTable:
             self.learn(notice)
 
     def learn(self, notice: LeaderNotice) -> None:
-        """Accept a notice unless a newer one is known. Each term has one leader process, which numbers its notices."""
+        """Store a leader announcement unless a newer one is known. Each term has one leader process, which numbers its
+        announcements."""
         known = self.known.get(notice.group)
         if known is not None and known.term > notice.term:
             return
@@ -263,12 +266,13 @@ class LeaderTable:
         self._events.leader_known(notice)
 
     def take_notices(self) -> Frame:
-        """Return and clear the notices that are due to be sent to every other node."""
+        """Return and clear the leader announcements that are due to be sent to every other node."""
         untold, self.untold = self.untold, {}
         return Frame(notices=tuple(untold[group_id] for group_id in sorted(untold)))
 
     def mine(self) -> Frame | None:
-        """Return notices for all groups that this node leads, for a peer that may not know them."""
+        """Return leader announcements for all Raft groups that this node leads, for a peer that may have missed
+        them."""
         notices = tuple(notice for _, notice in sorted(self.known.items()) if notice.leader == self._me)
         return Frame(notices=notices) if notices else None
 
@@ -328,7 +332,7 @@ class ElectionLimiter:
         self._stand([group_id], now)
 
     def leave_to(self, group_id: GroupId, first: ReplicaId) -> None:
-        """Register a new group that `first` should lead."""
+        """Register a new Raft group in which another replica, `first`, should campaign first."""
         self._first_word[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
 
     def entered(self, replica: Replica) -> None:
@@ -344,11 +348,12 @@ class ElectionLimiter:
 
     @property
     def has_waiting(self) -> bool:
-        """Whether groups wait for a slot, which ``hold_next`` would give them."""
+        """Whether any Raft groups are waiting for a free election slot."""
         return bool(self._waiting)
 
     def campaign_allowed(self, replica: Replica, now: Tick) -> bool:
-        """Return whether the replica may campaign now. If not, it waits for ``hold_next`` or lets another go first."""
+        """Return whether the replica may start an election now. If not, it waits for a free election slot
+        (``hold_next``) or lets another replica go first."""
         if replica.id == CONTROLLER_GROUP or not self._can_win(replica, now):
             return True
         if replica.id in self._standing:
@@ -363,8 +368,8 @@ class ElectionLimiter:
         return True
 
     def hold_next(self, now: Tick) -> list[GroupId]:
-        """Campaign in groups that waited for a slot, as far as there are slots, unless another replica was quicker.
-        Returns these groups."""
+        """Start elections in the Raft groups that were waiting for an election slot, while slots are free, unless
+        another replica has already started one. Returns these groups."""
         held: list[GroupId] = []
         while self._waiting and self._has_place(now):
             group_id = next(iter(self._waiting))

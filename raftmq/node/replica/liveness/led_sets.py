@@ -1,4 +1,5 @@
-"""Sends a led set (see ``heartbeats``) to a peer at a cost that grows with the changes, not with the set.
+"""Sends the set of Raft groups that this node leads to a peer as deltas, so that the cost grows with the changes and
+not with the set.
 
 Each change creates a new version. A peer that has acknowledged a version is sent the current state of every group that
 has changed since. That delta is correct for the holder of *any* version from that one on, because a group that is not
@@ -21,7 +22,7 @@ _REMEMBERED = 64
 
 
 class LedGroups:
-    """The groups that this node leads and one other node holds."""
+    """The versioned set of Raft groups that this node leads and of which one peer has replicas."""
 
     def __init__(self, version: int = 1) -> None:
         self.version = version
@@ -49,7 +50,7 @@ class LedGroups:
         return LedSet(self.version, changes, self._since)
 
     def acknowledged(self, version: int) -> None:
-        """Forget what has changed up to `version`."""
+        """Forget the changes up to `version`, which the peer has acknowledged."""
         if version > self._since:
             self._since = version
             self._changed_in = {group: last for group, last in self._changed_in.items() if last > version}

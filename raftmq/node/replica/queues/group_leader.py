@@ -126,12 +126,13 @@ class QueueGroupLeader:
 
     @property
     def reads_ahead(self) -> bool:
-        """Whether records are enqueued as they arrive, to park them on time or to keep the group's depth accurate."""
+        """Whether records are enqueued as they arrive, in order to park (dead-letter) them on time or to keep the
+        group's depth accurate."""
         settings = self.record.settings
         return settings.at_expiry == "park" or bool(settings.delay_ms or settings.max_value_bytes)
 
     def update(self, record: QueueGroupRecord) -> None:
-        """Take over the settings of `record`, if they are newer."""
+        """Apply the queue group settings in `record`, if they are newer."""
         if record.version > self.record.version:
             if record.settings.delay_ms != self.record.settings.delay_ms:
                 self.lookahead.keep_delay()
@@ -195,8 +196,8 @@ class QueueGroupLeader:
         return 0 if state is None else state.ready + hidden.visible(state.frontier, self.leader.next_offset)
 
     def _leave(self, worker: str) -> None:
-        """End a worker's calls without messages, including those with a grant in flight, and remove it from the
-        line."""
+        """End a departing worker's receive calls without messages, including those with a grant in flight, and remove
+        it from the list of workers."""
         for call in [*self._pending, *self._granted]:
             if call.request.worker == worker and not call.is_abandoned:
                 self._abandon(call)
@@ -215,7 +216,7 @@ class QueueGroupLeader:
             receiving.cancel()
 
     def add_call(self, request: ReceiveRequest) -> PendingReceive:
-        """Queue a call among the pending ones."""
+        """Add a receive call to those that are waiting for messages."""
         loop, leader = asyncio.get_running_loop(), self.leader
         now = loop.time()
         pending = PendingReceive(request, loop.create_future(), now, leader.next_offset, leader.stamp()[1], now)
@@ -224,12 +225,12 @@ class QueueGroupLeader:
         return pending
 
     def end_wait(self, pending: PendingReceive) -> None:
-        """End a call's wait. It gets the messages of a grant in flight, or none."""
+        """Stop a receive call from waiting. It gets the messages of a grant that is already in flight, or none."""
         self._pending.mark_due(pending)
         self.leader.wake()
 
     def end_waits(self) -> None:
-        """End the waits of all pending calls."""
+        """Stop all pending receive calls from waiting for messages."""
         for pending in self._pending:
             self.end_wait(pending)
 
@@ -296,7 +297,7 @@ class QueueGroupLeader:
     # -- settle ------------------------------------------------------------------------------------------------------
 
     async def settle(self, request: SettleRequest) -> list[Status]:
-        """Settle messages and return the status of each."""
+        """Settle (for example, acknowledge or release) leased messages, and return the status of each."""
         tokens, leases = request.tokens, self._scope.without_foreign(by_lease(request.tokens), self.state)
         if request.undelivered and not self.leader.settings_context().has_sweeps:
             request = replace(request, undelivered=False)
@@ -342,7 +343,8 @@ class QueueGroupLeader:
     # -- other calls -------------------------------------------------------------------------------------------------
 
     async def execute(self, op: QueueOp, timeout_ms: int) -> QueueAnswer:
-        """Execute one op and return its result. The group is registered in the partition first if necessary."""
+        """Replicate one queue operation and return its result. The queue group is registered in the partition first if
+        necessary."""
         self.configure()
         (answer,) = await self.leader.execute_all([op], timeout_ms)
         return answer
@@ -395,7 +397,7 @@ class QueueGroupLeader:
     # -- serving pending calls ---------------------------------------------------------------------------------------
 
     def serve(self) -> None:
-        """Propose grants for the pending calls, and then any other work that is due."""
+        """Propose leases (grants) for the pending receive calls, and then any other work that is due."""
         state, self._is_held = self.state, False
         if self._pending:
             self.configure()
@@ -430,8 +432,9 @@ class QueueGroupLeader:
         return self._pending if self._line is None else PendingReceives(filter(self._is_served, self._pending))
 
     def _grant_ready(self, state: QueueGroup, calls: PendingReceives, wanted: int, urgent: int) -> None:
-        """Grant ready messages. Several calls share them, because the first would otherwise take all. A single call
-        gets whatever is ready when its grant is applied. See ``Sweeper.urgent_below`` for `urgent`."""
+        """Lease ready messages to the pending receive calls. Several calls share them, because the first would
+        otherwise take all. A single call gets whatever is ready when its grant is applied. See ``Sweeper.urgent_below``
+        for `urgent`."""
         tick, wall_ms = self.leader.stamp()
         left = state.grantable(tick) + self.lookahead.arriving - self._granting
         if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
@@ -455,13 +458,13 @@ class QueueGroupLeader:
             self._grant(pending, count)
 
     def _run_max(self, call: PendingReceive) -> int:
-        """Return the value of ``Grant.run_max`` for a call."""
+        """Return the maximum number of messages with one key to lease to a call. 0 means one."""
         run_max = call.request.run_max
         is_wanted = run_max > 1 and self.record.settings.ordered_by_key
         return run_max if is_wanted and self.leader.settings_context().has_sweeps else 0
 
     def _answer_due(self, state: QueueGroup | None) -> None:
-        """End calls whose time to wait is over, and for which nothing is in flight."""
+        """End the receive calls whose wait has timed out and that have no grant in flight."""
         for pending in [call for call in self._pending.due() if not self._may_get_some(state, call)]:
             self._pending.remove(pending)
             pending.answer.set_result((NOTHING, b""))
@@ -508,7 +511,8 @@ class QueueGroupLeader:
         self.leader.submit(grant, done)
 
     def close(self, error: RaftmqError) -> None:
-        """Fail pending calls with `error`, and those with a grant in flight if they get nothing by it."""
+        """Fail pending receive calls with `error`. Calls with a grant in flight fail too if it gives them no
+        messages."""
         self._closed = error
         self.fail_pending(error)
 
@@ -590,7 +594,8 @@ async def _granted(answer: asyncio.Future[tuple[Granted, bytes]], limit_ms: int)
 
 
 def due_in_ms(state: QueueGroup, tick: int, wall_ms: int) -> int | None:
-    """Return the time until a timer changes what a grant gets: 0 if it already has, or None if none will."""
+    """Return the time until a timer changes which messages can be leased: 0 if one already has, or None if none
+    will."""
     waits = (
         _until(state.next_tick(), tick), _until(state.next_wall(), wall_ms), _until(state.grantable_from(tick), tick)
     )  # fmt: skip

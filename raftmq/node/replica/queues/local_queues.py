@@ -1,4 +1,4 @@
-"""The queues of the partitions that this node leads: finds the leader of a partition's queues, or of one group."""
+"""Looks up the leader of a partition's queues, or of one queue group, among the partitions that this node leads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Enqueues a partition's records into one of its queue groups, ahead of the calls that receive them.
+"""Adds a partition's records to a queue group's delivery state (enqueues them) ahead of the receive calls that need
+them.
 
 The leader reads the attributes of the records (key, priority, times) for the group, because the state machine never
 decodes a batch. Only one enqueue is in flight at a time: a second one would be rejected, and a grant behind it would
@@ -61,11 +62,12 @@ class Lookahead:
 
     @property
     def is_reading(self) -> bool:
-        """Whether the records for an enqueue are still being read."""
+        """Whether the records that are about to be enqueued are still being read from the log."""
         return self.is_busy and not self._next
 
     def covered(self, state: QueueGroup) -> int:
-        """Return the offset below which an op submitted now will find the records enqueued."""
+        """Return the offset below which all records will be enqueued by the time an operation submitted now is
+        applied."""
         return max(state.frontier, self._next)
 
     def keep_delay(self) -> None:
@@ -80,8 +82,8 @@ class Lookahead:
         return next(former, self._group.record.settings.delay_ms)
 
     def for_calls(self, state: QueueGroup, wanted: int, urgent: int) -> None:
-        """Start an enqueue if calls for `wanted` messages would leave too few ready, or need the records before
-        `urgent`."""
+        """Start enqueueing records if receive calls for `wanted` messages would leave too few ready, or need the
+        records before `urgent`."""
         missing = wanted + AHEAD - state.ready
         if missing > 0:
             missing += STEP_AHEAD  # or each call would be followed by an entry that replaces what it took
@@ -92,7 +94,7 @@ class Lookahead:
             self.begin(state, missing)
 
     def begin(self, state: QueueGroup, count: int) -> None:
-        """Begin to enqueue about `count` records, if there are some, and nothing is in flight."""
+        """Start enqueueing about `count` records, if there are any and no enqueue is in flight."""
         leader = self._group.leader
         if not self.is_busy and state.frontier < leader.next_offset:
             self.is_busy = True

@@ -49,7 +49,7 @@ HELD_BYTES_MAX = 64 * 1024 * 1024
 
 @frozen
 class TopicGroups:
-    """The queue groups of a partition's topic, as the metadata has them."""
+    """The queue groups of a partition's topic, according to the cluster metadata."""
 
     groups: Sequence[QueueGroupRecord]
     known_below: int
@@ -143,7 +143,8 @@ class QueueMaintenance:
         self._tick(partition, leader)
 
     def _log_waiting(self, partition: GroupId, machine: PartitionMachine, record: QueueGroupRecord) -> None:
-        """Log once that a group is given no further records, because too many wait for others of their key."""
+        """Log once that a queue group enqueues no further records, because too many are blocked behind earlier records
+        with the same key."""
         key, state = (partition, record.id), machine.queues.groups.get(QueueId(record.id))
         if state is None or len(state.waiting) < WAITING_MAX:
             self._too_many_waiting.discard(key)
@@ -156,7 +157,8 @@ class QueueMaintenance:
     # -- time --------------------------------------------------------------------------------------------------------
 
     def _tick(self, partition: GroupId, leader: QueueLeader) -> None:
-        """Propose a tick entry if leases have expired, or records are due or expired."""
+        """Propose an entry that advances the queue's clock (a tick) if leases have expired, or records are due or
+        expired."""
         replica, stamp = self._replicas.led.get(partition), leader.stamp()
         if replica is None or partition in self._ticking or not leader.machine.queues.due().is_over(Now(*stamp)):
             return
@@ -184,7 +186,7 @@ class QueueMaintenance:
     def _relieve(
         self, partition: GroupId, records: Sequence[QueueGroupRecord], extents: Extents, leader: QueueLeader
     ) -> None:
-        """Begin to drop records of groups that are deeper than their limit."""
+        """Start dropping records from queue groups whose backlog exceeds their limit."""
         end, wall_ms = leader.next_offset, leader.stamp()[1]
         for record in records:
             key = partition, QueueId(record.id)
@@ -223,8 +225,9 @@ class QueueMaintenance:
     # -- holding -----------------------------------------------------------------------------------------------------
 
     def hold(self, partition: GroupId, below: Offset) -> bool:
-        """Start copying the records below an offset that queue groups still need. Return False if one does not fit or
-        cannot be read. It then stays in the log, with all later records."""
+        """Start copying the records below an offset that queue groups still need out of the log, so that it can be
+        trimmed. Return False if one does not fit or cannot be read. It then stays in the log, with all later
+        records."""
         machine = self._replicas.led[partition].machine
         assert isinstance(machine, PartitionMachine)
         size, offset = self._full.pop(partition, (machine.queues.held.bytes + 1, None))
@@ -253,7 +256,8 @@ class QueueMaintenance:
             return  # the trim will be tried again
 
     async def _enqueue_all(self, partition: GroupId, leader: QueueLeader, below: Offset) -> None:
-        """Enqueue all records before an offset in every group, because scheduled records have to be held too."""
+        """Enqueue all records before an offset in every queue group, because scheduled records also have to be copied
+        out of the log before a trim."""
         topic, below = self._groups_of(partition), min(below, leader.next_offset)
         for record in () if topic is None else topic.groups:
             group = leader.group(record)
@@ -261,8 +265,8 @@ class QueueMaintenance:
                 await group.lookahead.through(Offset(below - 1), STEP_TIMEOUT_MS)
 
     async def _hold_ops(self, partition: GroupId, leader: QueueLeader, pinned: Sequence[Offset]) -> list[Hold]:
-        """Return the ops that hold these records, up to the first that does not fit or cannot be read. The log is not
-        trimmed past that record."""
+        """Return the operations that copy these records out of the log, up to the first that does not fit or cannot be
+        read. The log is not trimmed past that record."""
         ops: list[Hold] = []
         size = leader.machine.queues.held.bytes
         for offset in pinned:

@@ -1,4 +1,4 @@
-"""Inspects the records of a queue group without leasing them, and redrives or drops parked records."""
+"""Inspects the records of a queue group without leasing them, and redrives or drops parked records (dead letters)."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Peeked:
 
 @frozen
 class PeekRequest:
-    """A request to list the records in one state, in offset order."""
+    """A request to list a queue group's records in one delivery state, in offset order."""
 
     state: RecordState
     """READY includes waiting records."""
@@ -79,7 +79,8 @@ class PeekRequest:
 
 @frozen
 class ParkedFilter:
-    """Selects parked records. Every condition must hold; an empty or None condition matches all records."""
+    """Selects parked records (dead letters). Every condition must hold; an empty or None condition matches all
+    records."""
 
     offsets: frozenset[int] = frozenset()
     reason: str = ""
@@ -103,7 +104,7 @@ class ParkedFilter:
 
 @frozen
 class RedriveRequest:
-    """A request to deliver parked records again."""
+    """A request to deliver parked records (dead letters) again."""
 
     filter: ParkedFilter
     messages: int
@@ -129,8 +130,8 @@ class RedriveCount:
 
 
 async def counted(group: QueueGroupLeader, timeout_ms: int) -> GroupDepth:
-    """Return ``QueueGroupLeader.depth`` after applying all earlier acknowledgements and all timers that are due. Raises
-    NotLeader or DeadlineExceeded."""
+    """Return the queue group's record counts by state, after applying all earlier acknowledgements and all timers that
+    are due. Raises NotLeader or DeadlineExceeded."""
     await group.leader.partitions.barrier(group.leader.partition, timeout_ms)
     await group.sweeper.catch_up()
     return group.depth()
@@ -227,7 +228,7 @@ def _describe(group: QueueGroup, state: RecordState, offset: int, now: tuple[int
 
 
 async def redrive(group: QueueGroupLeader, request: RedriveRequest) -> RedriveCount:
-    """Deliver parked records again, as far as the time allows."""
+    """Make parked records (dead letters) deliverable again, as many as the time limit allows."""
     loop, time_s = asyncio.get_running_loop(), request.timeout_ms / 1000
     ends, redriven = loop.time() + time_s, 0
     last_begin = ends - min(time_s * RESERVED, RESERVED_MAX_S)

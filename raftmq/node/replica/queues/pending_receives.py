@@ -87,7 +87,7 @@ class PendingReceives:
         return call in self._levels.get(call.request.priority, ())
 
     def add(self, call: PendingReceive) -> None:
-        """Add a new call. It goes first within its priority if its worker's turn is not over."""
+        """Add a new receive call. It goes first within its priority if its worker's turn is not over."""
         if self._turn_left > 0 and call.request.worker == self._turn_worker:
             self.appendleft(call)
         else:
@@ -118,7 +118,8 @@ class PendingReceives:
         self.wanted -= call.request.messages
 
     def shares(self, ready: int) -> Callable[[ReceiveRequest], int]:
-        """Return a function that gives a call's share of `ready` messages. A call without rivals gets all it can."""
+        """Return a function that gives a call's share of `ready` messages. A call that competes with no other gets all
+        it can."""
         weights = dict(self._weights)
 
         def share(request: ReceiveRequest) -> int:
@@ -128,13 +129,14 @@ class PendingReceives:
         return share
 
     def note_grant(self, request: ReceiveRequest, count: int) -> None:
-        """Count messages toward the turn of the worker that has got them."""
+        """Count leased messages toward the round-robin turn of the worker that received them."""
         if self._turn_left <= 0 or request.worker != self._turn_worker:
             self._turn_worker, self._turn_left = request.worker, request.weight
         self._turn_left -= count
 
     def mark_due(self, call: PendingReceive) -> None:
-        """End the wait of a call, which may have left this collection for a grant."""
+        """Mark a receive call's wait as ended. The call may already have left this collection because a grant is in
+        flight for it."""
         call.is_due = True
         if call in self:
             self._due[call] = None
@@ -146,8 +148,8 @@ class PendingReceives:
 
 
 def still_leased(state: QueueGroup | None, granted: Granted, secret: bytes, log_tick: int) -> Granted:
-    """Return `granted` for a retry, without the records that have left the lease since. They may be settled, or leased
-    to another worker."""
+    """Return `granted` for a retried receive call, without the records that are no longer under its lease. They may be
+    settled, or leased to another worker."""
     lease = None if state is None else state.leases.named(granted.lease, secret, log_tick)
     held = set(lease.open_offsets() if lease else ())
     return replace(granted, offsets=[offset for offset in granted.offsets if offset in held])
@@ -171,7 +173,8 @@ class ReceiveRetries:
             self._calls.popitem(last=False)
 
     def repeat(self, queue: QueueId, attempt_id: str) -> PendingReceive | None:
-        """Hand the call with this id over to a retry, and return it. Return None if it is unknown or over.
+        """Return the earlier receive call with this attempt id, so that a retry can take it over. Return None if it is
+        unknown or over.
 
         If the call has completed, the retry gets the same result, or an empty one if the messages were released since.
         Otherwise the previous caller gets an empty result.

@@ -62,7 +62,7 @@ Done = Callable[[QueueAnswer | RaftmqError], None]
 
 
 class Submitted(NamedTuple):
-    """An op that is waiting to be proposed, with its callback."""
+    """A queue operation that is waiting to be proposed to the Raft log, with its callback."""
 
     op: QueueOp
     done: Done
@@ -77,7 +77,8 @@ OnParked = Callable[[GroupId, QueueId], None]
 
 
 def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> int:
-    """Return the log tick of this moment: on the leader it passes even while nothing is appended."""
+    """Return the current time on the log's monotonic clock. On the leader it advances even while nothing is
+    appended."""
     return replica.stamp(clock.tick(), clock.wall_ms())[0] if replica.can_serve() else machine.log_tick
 
 
@@ -146,7 +147,8 @@ class QueueLeader:
     # -- ops ---------------------------------------------------------------------------------------------------------
 
     def submit(self, op: QueueOp, done: Done, enlistment: Enlistment | None = None) -> None:
-        """Add `op` to the next entry. A Reserve needs `enlistment` unless its transaction is open in this partition."""
+        """Add the queue operation `op` to the next log entry. A Reserve needs `enlistment` unless its transaction is
+        open in this partition."""
         if self.is_closed:
             done(_leadership_over())
             return
@@ -176,7 +178,8 @@ class QueueLeader:
         return [answer for answer in answers if not isinstance(answer, BaseException)]
 
     async def pass_time(self, timeout_ms: int) -> None:
-        """Propose a tick entry and wait until it is applied. Raises the same errors as ``execute_all``."""
+        """Propose an entry that advances the queue's clock, and wait until it is applied. Raises the same errors as
+        ``execute_all``."""
         await self.partitions.command(self.partition, tick_draft(self.stamp()), timeout_ms)
         self.wake()
 
@@ -215,7 +218,8 @@ class QueueLeader:
                 self._idle_callbacks.remove(on_idle)
 
     def when_idle(self, callback: IdleCallback) -> None:
-        """Call `callback` while no entry is in flight: after those that are now, and before ops that come later."""
+        """Call `callback` when no entry is in flight: after the entries now in flight, and before operations submitted
+        later."""
         if self.is_closed:
             callback(_leadership_over())
             return
@@ -225,7 +229,7 @@ class QueueLeader:
     # -- passes ------------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Schedule a pass that proposes whatever is possible, in the next iteration of the event loop."""
+        """Schedule the pending queue operations to be proposed in the next iteration of the event loop."""
         if not self._is_woken and not self.is_closed:
             self._is_woken = True
             self._loop.call_soon(self._pass)
@@ -237,7 +241,7 @@ class QueueLeader:
         task.add_done_callback(lambda done: self._tasks.pop(done, None))
 
     def stamp(self) -> tuple[int, int]:
-        """Return the current log tick and wall stamp."""
+        """Return the current monotonic and wall-clock timestamps for a log entry."""
         return self._replica.stamp(self.clock.tick(), self.clock.wall_ms())
 
     def _pass(self) -> None:
@@ -381,8 +385,8 @@ class QueueLeader:
 
     @property
     def next_offset(self) -> Offset:
-        """The offset up to which groups may enqueue records. Behind an open transaction, it is not known yet which
-        records are messages."""
+        """The offset up to which queue groups may enqueue records. After the start of an open transaction, it is not
+        known yet which records will be committed."""
         return self.machine.last_stable_offset
 
     async def _read(self, offset: Offset, max_bytes: int) -> list[BatchRow]:
@@ -402,7 +406,8 @@ def _fail(callbacks: list[Done], error: RaftmqError) -> None:
 
 
 def _error_of_all(errors: Sequence[BaseException], *, is_partial: bool) -> BaseException:
-    """Return the error for a call whose ops did not share an entry. It is NOT_APPLIED only if that holds for all ops.
+    """Return the error for a call whose operations were spread over several log entries. Its outcome is NOT_APPLIED
+    only if none of them was applied.
 
     `errors` are the errors of the failed ops, at least one. `is_partial` means that other ops succeeded.
     """

@@ -137,9 +137,9 @@ class Records:
         return wanted
 
     def _is_sequential(self, offset: Offset) -> bool:
-        """Whether a batch in memory ends at `offset`, or a little before: then the following ones will be read, too.
-        Reads for fair lanes, dead letters and retries are scattered, and decoding a MiB for each would keep the node
-        busy."""
+        """Whether the read at `offset` looks sequential, because a cached batch ends there or a little before. The
+        following batches are then read too. Reads for fair lanes, dead letters and retries are scattered, and decoding
+        a MiB for each would keep the node busy."""
         at = bisect_right(self._bases, offset) - 1
         return at >= 0 and (offset - self._batches[self._bases[at]].next_offset) * self.mean_bytes <= NEAR_BYTES
 
@@ -229,18 +229,19 @@ _UNREADABLE = 1 << 63
 
 
 def pack_held(batch: DecodedBatch, offset: Offset) -> bytes:
-    """Encode a record for holding outside the log, with its append time and whether it is readable."""
+    """Encode a record so that it can be kept after the log is trimmed, with its append time and whether it is
+    readable."""
     mark = 0 if batch.is_readable else _UNREADABLE
     return _WALL.pack(batch.wall_ms | mark) + batch.records[offset - batch.base_offset].SerializeToString()
 
 
 def held_wall_ms(held: bytes) -> int:
-    """Return the append time of a held record."""
+    """Return the append time of a record that is kept outside the log."""
     return int(_WALL.unpack_from(held)[0]) & ~_UNREADABLE
 
 
 def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
-    """Decode a held record as a batch of one."""
+    """Decode a record that is kept outside the log as a batch of one."""
     record = types_pb2.Record.FromString(held[_WALL.size :])
     (marked,) = _WALL.unpack_from(held)
     return DecodedBatch(offset, [record], marked & ~_UNREADABLE, len(held), not marked & _UNREADABLE)
@@ -309,7 +310,7 @@ def key_hash(record: types_pb2.Record) -> int:
 
 
 def lane_hash(record: types_pb2.Record, fair_by: str) -> int:
-    """Return the hash of the value that assigns a record to a lane, or 0 if it has none."""
+    """Return the hash of the value that assigns a record to a lane for fair delivery, or 0 if it has none."""
     if fair_by == "key":
         return key_hash(record)
     name = fair_by.removeprefix("header:")

@@ -78,7 +78,7 @@ class Received:
 
 
 class DeliveryToken(NamedTuple):
-    """The content of a delivery token: one message under one lease."""
+    """The decoded content of a delivery token, which identifies one message under one lease."""
 
     lease: int
     offset: int
@@ -91,7 +91,7 @@ Leases = dict[tuple[int, bytes], list[int]]
 
 @frozen
 class SettleRequest:
-    """A request to settle messages, all in the same way."""
+    """A request to settle leased messages in the same way, for example to acknowledge or release them all."""
 
     tokens: Sequence[DeliveryToken]
     kind: SettleKind

@@ -38,8 +38,8 @@ class LeaseScope:
         return self._prefix + entropy(SECRET_BYTES - SCOPE_BYTES)
 
     def without_foreign(self, leases: Leases, state: QueueGroup | None) -> Leases:
-        """Return `leases` with NO_LEASE in place of each lease that may belong to another group. The request still goes
-        through the log, so a deposed leader cannot answer it from outdated state."""
+        """Return `leases` with NO_LEASE in place of each lease that may belong to another queue group. The request
+        still goes through the log, so a deposed leader cannot answer it from outdated state."""
         checked: Leases = {}
         for (lease, secret), positions in leases.items():
             is_own = secret.startswith(self._prefix) or (state is not None and _exists(state, LeaseId(lease), secret))

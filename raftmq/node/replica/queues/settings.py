@@ -1,4 +1,4 @@
-"""The settings of a queue group, as one of its partitions keeps them."""
+"""Converts a queue group's settings to the form in which each partition stores them."""
 
 from __future__ import annotations
 
@@ -31,17 +31,19 @@ class SettingsContext(NamedTuple):
 
     @property
     def is_exact(self) -> bool:
-        """Whether all nodes support fractional shares of a drain rate."""
+        """Whether all nodes support dividing a queue group's delivery rate limit into fractional shares per
+        partition."""
         return self.cluster_version >= DRAIN_SHARED
 
     @property
     def has_sweeps(self) -> bool:
-        """Whether all nodes support sweeps, and releases that do not count as a delivery."""
+        """Whether all nodes support bulk removal of queue records (sweeps), and releases that do not count as a
+        delivery."""
         return self.cluster_version >= SWEEPS
 
     @property
     def rules(self) -> int:
-        """The newest rules that all nodes support. See ``QueueSettings.rules``."""
+        """The newest version of the queue rules that all nodes support. See ``QueueSettings.rules``."""
         if self.cluster_version >= DUE_TIMES:
             return DUE_RULES
         if self.cluster_version >= FIRST_DELIVERIES:
@@ -50,7 +52,7 @@ class SettingsContext(NamedTuple):
 
 
 def age_of(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int, int]:
-    """Return the ``age`` of the settings that ``settings_of`` would return, without building them."""
+    """Return the version tuple (``age``) of the settings that ``settings_of`` would return, without building them."""
     drain_parts = context.partitions if context.is_exact and group.settings.drain_per_s else 1
     return group.version, drain_parts, context.rules
 

@@ -37,7 +37,8 @@ one step."""
 
 
 async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Status]:
-    """Reserve messages for a transaction and return the status of each: OK or DUPLICATE if it is now reserved.
+    """Reserve messages so that they are acknowledged when a transaction commits. Return the status of each: OK or
+    DUPLICATE if it is now reserved.
 
     Raises FencedProducer, PreconditionFailed if there are too many, or NotReady if the partition first has to be
     enlisted, or enlisted again, with the coordinator. Nothing has happened in these cases.

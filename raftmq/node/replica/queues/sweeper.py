@@ -49,7 +49,7 @@ CATCH_UP_MS = 1_000
 
 
 class Sweeper:
-    """Sweeps one queue group during one leader term."""
+    """Removes (sweeps) the expired, excess and purged records of one queue group during one leader term."""
 
     def __init__(self, group: QueueGroupLeader) -> None:
         self._group = group
@@ -75,7 +75,8 @@ class Sweeper:
         return below if state.frontier < below and has_room(state) else 0
 
     def holds_back(self, state: QueueGroup, call: PendingReceive) -> bool:
-        """Return whether a sweep must run before the grant for `call`, and start it if so."""
+        """Return whether expired or excess records must be removed before messages are leased to `call`, and start the
+        removal if so."""
         is_too_old = self._may_be_too_old(state, call.wall_ms, call.horizon) or self._has_aged(state, call.wall_ms)
         if not is_too_old and self._fits_one_sweep(state):
             return False
@@ -83,7 +84,7 @@ class Sweeper:
         return True
 
     def before_grant(self, state: QueueGroup, call: PendingReceive) -> None:
-        """Submit the sweep of the records that were over the limit when `call` arrived."""
+        """Submit the removal of the records that exceeded the group's limit when `call` arrived."""
         if (op := self._overflow_op(state, call.horizon)) is not None:
             self._leader.submit(op, self._note_overflow)
 
@@ -116,12 +117,13 @@ class Sweeper:
     # -- on time -----------------------------------------------------------------------------------------------------
 
     def tend(self, state: QueueGroup) -> None:
-        """Start a sweep if one is due. This runs in each pass, after the calls were served."""
+        """Start removing expired or excess records if that is due. This runs in each pass, after the calls were
+        served."""
         if self.due_in_ms(state) == 0:
             self._begin(GRACE_MS)
 
     def due_in_ms(self, state: QueueGroup) -> int | None:
-        """Return the time until ``tend`` has work, or None if no timer is pending."""
+        """Return the time until the next removal of records is due, or None if no timer is pending."""
         if self._is_busy or not (self._group.is_watched or state.frontier < self._leader.machine.prioritized_below):
             return None
         wait, (tick, wall_ms), ttl_ms = inf, self._leader.stamp(), self._group.record.settings.message_ttl_ms
@@ -160,7 +162,7 @@ class Sweeper:
         self._leader.wake()
 
     async def _round(self, grace_ms: int, wanted_below: Callable[[QueueGroup], int]) -> None:
-        """Sweep everything that is due now. Expiry comes first, so that it frees space under the limit."""
+        """Remove all expired and excess records now. Expiry comes first, so that it frees space under the limit."""
         group, leader = self._group, self._leader
         end, now = leader.next_offset, Now(*leader.stamp())
         await self._expire(now.wall_ms - grace_ms, end)
@@ -179,7 +181,7 @@ class Sweeper:
             await work
 
     def _wanted_below(self, state: QueueGroup) -> int:
-        """Return the offset up to which records must be enqueued even without calls."""
+        """Return the offset up to which records must be enqueued even if no receive call is waiting."""
         if self._group.reads_ahead and has_room(state):
             return self._leader.next_offset
         return self.urgent_below(state)
@@ -191,12 +193,13 @@ class Sweeper:
 
     @property
     def _limits_values(self) -> bool:
-        """Whether the group has an exactly enforced limit on the size of its values, which only enqueues reveal."""
+        """Whether the queue group has an exactly enforced limit on the total size of its values. Sizes are known only
+        once records are enqueued."""
         settings = self._group.record.settings
         return bool(settings.max_value_bytes) and settings.drops_exactly
 
     def _fits_one_sweep(self, state: QueueGroup) -> bool:
-        """Return whether a single sweep is enough to bring the group within its limit."""
+        """Return whether a single removal operation is enough to bring the queue group within its limit."""
         most = swept_max(state, Cause.OVERFLOWED) - self._group.lookahead.arriving
         known = state.ready + len(state.waiting)
         if self._limits_values and known > most:
@@ -206,8 +209,8 @@ class Sweeper:
         return kept is None or known - kept <= most
 
     def _values_op(self, state: QueueGroup, horizon: int) -> Sweep:
-        """Return the sweep that enforces a limit on values. If the group cannot enqueue its unseen records, they are
-        assumed to be as large as the others."""
+        """Return the removal operation that enforces a limit on the total size of values. Records that the group cannot
+        enqueue are assumed to be as large as the others."""
         settings, leader = self._group.record.settings, self._leader
         unseen = 0 if has_room(state) else leader.extents.hidden.visible(state.frontier, leader.next_offset)
         known = state.ready + len(state.waiting)
@@ -227,8 +230,8 @@ class Sweeper:
         return room.fitting(leader.extents, leader.next_offset)
 
     def _overflow_op(self, state: QueueGroup, horizon: int) -> Sweep | None:
-        """Return the sweep of the excess records before `horizon`, or None. Unseen records count only if the group
-        cannot enqueue them, because some may not be messages."""
+        """Return the operation that removes the excess records before `horizon`, or None. Records that are not enqueued
+        count only if the group cannot enqueue them, because some may not be messages."""
         arriving = max(0, min(horizon, self._group.lookahead.covered(state)) - state.frontier)
         if self._limits_values:
             op = self._values_op(state, horizon)
@@ -259,25 +262,26 @@ class Sweeper:
         return self._oldest_ms
 
     def _may_be_too_old(self, state: QueueGroup, wall_ms: int, end: int) -> bool:
-        """Whether a record before `end` may have been too old at `wall_ms`, and has not expired."""
+        """Whether a record before `end` may have exceeded the maximum age at `wall_ms` without having been removed."""
         ttl_ms = self._group.record.settings.message_ttl_ms
         if not ttl_ms or wall_ms < self._oldest(state) + ttl_ms:
             return False
         return (wall_ms - ttl_ms > self._swept[0] or end > self._swept[1]) and _first_mortal(state) < end
 
     def _has_aged(self, state: QueueGroup, wall_ms: int) -> bool:
-        """Return whether a scheduled record was too old at `wall_ms`, and has not expired."""
+        """Return whether a scheduled record exceeded the maximum age at `wall_ms` and has not been removed."""
         ttl_ms, due_ms = self._group.record.settings.message_ttl_ms, state.aging.next_time()
         return bool(ttl_ms) and due_ms is not None and due_ms + ttl_ms <= wall_ms
 
     def _expiry_op(self, state: QueueGroup, below: int, wall_ms: int) -> Sweep:
-        """Return the sweep of the records before `below`, and of the scheduled ones that were too old at `wall_ms`."""
+        """Return the operation that expires the records before `below`, and the scheduled ones that exceeded the
+        maximum age at `wall_ms`."""
         ttl_ms = self._group.record.settings.message_ttl_ms
         due_by_ms = max(0, wall_ms - ttl_ms) if ttl_ms and state.settings.rules >= DUE_RULES else 0
         return Sweep(self._group.queue, Cause.EXPIRED, Offset(below), due_by_ms=due_by_ms)
 
     async def _expire(self, wall_ms: int, end: Offset) -> None:
-        """Let the records before `end` expire that were too old at `wall_ms`."""
+        """Expire the records before `end` that exceeded the maximum age at `wall_ms`."""
         group, leader, state = self._group, self._leader, self._group.state
         if state is None or not self._may_be_too_old(state, wall_ms, end):
             return None

@@ -21,7 +21,8 @@ GONE_AFTER_S = 5.0
 
 
 class WorkerLine:
-    """Workers in the order of their arrival; the first is active. Times are seconds of the loop's clock."""
+    """The workers of a single-active-worker queue group in order of arrival. The first is active. Times are seconds on
+    the event loop's clock."""
 
     def __init__(self, leases: Leases) -> None:
         granted = sorted((lease.origin or number, lease.worker) for number, lease in leases if lease.outstanding)
@@ -41,7 +42,7 @@ class WorkerLine:
         return next(iter(self._gone_at.values())) if len(self._gone_at) > 1 else inf
 
     def update(self, calling: Iterable[str], leases: Leases, now: float) -> None:
-        """Update the line. `calling` lists the workers of all pending calls, in order of arrival."""
+        """Update the list of workers. `calling` lists the workers of all pending calls, in order of arrival."""
         busy = dict.fromkeys(calling, inf)
         if (active := self.active) is not None and active in leases.holders:
             busy[active] = inf
@@ -49,7 +50,8 @@ class WorkerLine:
         self._gone_at = kept | busy
 
     def preempt(self, waiting: Sequence[ReceiveRequest], leases: Leases, *, is_granting: bool) -> None:
-        """Let the first of the `waiting` calls with the highest priority take over. Call this after ``update``."""
+        """Make the worker of the first highest-priority call in `waiting` the active one. Call this after
+        ``update``."""
         active = self.active
         self._priority = next((call.priority for call in waiting if call.worker == active), self._priority)
         rival = max(waiting, key=lambda call: call.priority, default=None)

@@ -31,7 +31,8 @@ RETRY_MS = 50
 
 @frozen
 class LogPart:
-    """Entries from the requested index on. There are none if the log begins later, at ``start``."""
+    """The log entries returned by one backup read. There are none if the log begins after the requested index, at
+    ``start``."""
 
     entries: SnapshotEntries
     start: LogIndex
@@ -50,7 +51,7 @@ class LogCopies:
         self._logs = _Places("logs")
 
     async def state(self, group_id: GroupId, at_least: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
-        """Yield the head, state and end of a snapshot taken after entry `at_least` was applied.
+        """Yield a snapshot of the state machine without its log, taken after entry `at_least` was applied.
 
         For a compacted partition the segment and the log follow, because they are only consistent together. For the
         metadata its short log follows. The caller must close the generator if it stops early.
@@ -155,7 +156,7 @@ class _Places:
 
 
 def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
-    """Raise PreconditionFailed if `row` belongs to the metadata, and the entry at `index` was truncated.
+    """Raise PreconditionFailed if `row` is the replica of the metadata log and the entry at `index` was truncated.
 
     Partitions answer such a read without entries. The backup command of releases before cluster version 13 expects the
     whole metadata log, and would repeat the read forever.

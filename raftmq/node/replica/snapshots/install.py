@@ -1,4 +1,5 @@
-"""Installs a snapshot: a new generation of the replica is filled beside the old one, and then replaces it atomically.
+"""Installs a snapshot: a new copy (generation) of the replica's data is written beside the old one, and then replaces
+it atomically.
 
     old generation   |=========== goes on: appends, votes, reads ===========| dropped
     new generation   |  segment, entries, part by part ... | state, row     | the replica
@@ -54,8 +55,8 @@ if TYPE_CHECKING:
 
 
 class IncomingSnapshot:
-    """A snapshot that is being received into ``generation``. It can be passed to ``Replica.install`` once
-    ``is_whole``."""
+    """A snapshot that is being received and written to disk under ``generation``. It can be passed to
+    ``Replica.install`` once ``is_whole`` is true."""
 
     def __init__(self, generation: Generation, head: SnapshotHead, kind: TopicKind | None) -> None:
         """Prepare to receive a snapshot.
@@ -85,7 +86,7 @@ class IncomingSnapshot:
 
     @property
     def end(self) -> LogEntry:
-        """The last entry."""
+        """The last log entry received for the snapshot."""
         assert self._end is not None
         return self._end
 
@@ -96,7 +97,7 @@ class IncomingSnapshot:
 
     @property
     def segment(self) -> SegmentRow | None:
-        """The row of the compacted segment, or None if the log was never compacted."""
+        """The summary of the snapshot's compacted segment, or None if the log was never compacted."""
         return None if self._segment is None else self._segment.row
 
     def continues(self, head: SnapshotHead) -> bool:
@@ -136,7 +137,8 @@ class IncomingSnapshot:
         return []
 
     def row(self, old: ReplicaRow) -> ReplicaRow:
-        """Return the row that replaces `old` after the install. The term, the vote and the suspect flag are kept."""
+        """Return the replica metadata that replaces `old` after the install. The term, the vote and the suspect flag
+        are kept."""
         return ReplicaRow(
             group=old.group,
             generation=self.generation,
@@ -152,7 +154,8 @@ class IncomingSnapshot:
         )
 
     def state_ops(self) -> list[WriteOp]:
-        """Return the writes of the derived state and the segment's row, which go with the replica's row."""
+        """Return the writes for the snapshot's state machine state and compacted segment summary. They go in the same
+        batch as the replica's metadata."""
         ops: list[WriteOp] = [PutState(self.generation, kind, key, value) for kind, key, value in self._rows]
         if self._segment is not None:
             ops.append(PutHeld(self.generation, (self._segment.finish(),)))
@@ -206,8 +209,8 @@ class IncomingSnapshot:
         self.is_whole = True
 
     def _begins_right(self) -> bool:
-        """Return whether all records that the state considers readable are present. The state may come from a replica
-        that knows less than the earlier source of the segment."""
+        """Return whether the snapshot has all records from its state's log start offset on. The state may come from a
+        replica that is behind the one that sent the compacted segment."""
         machine, segment = self.machine, self.segment
         if segment is None:
             return machine.log_start_offset >= self._anchor.offset

@@ -1,4 +1,4 @@
-"""Captures a snapshot, or *cut*, at a replica's applied index, for a replica that is behind the start of its log.
+"""Captures a snapshot at a replica's applied index, to send to a replica that is behind the start of the log.
 
     head      the snapshot's index and term, and where this log begins
     segment   the compacted segment, if the partition has one
@@ -35,7 +35,7 @@ _LENGTHS = struct.Struct(">BII")
 
 @frozen
 class OutgoingSnapshot:
-    """The state of one replica at one moment. Its entries are read from ``generation``."""
+    """A snapshot of one replica that is being sent to another node. Its entries are read from ``generation``."""
 
     generation: Generation
     head: SnapshotHead
@@ -87,7 +87,7 @@ def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot
 
 
 def digest(rows: Iterable[StateRow]) -> bytes:
-    """Return a 16-byte hash of rows of derived state."""
+    """Return a 16-byte hash of a state machine's keys and values."""
     total = blake2b(digest_size=16)
     for kind, key, value in rows:
         total.update(_LENGTHS.pack(kind, len(key), len(value)) + key + value)

@@ -93,7 +93,7 @@ class Transfers:
 
 
 class LogReader(Protocol):
-    """Reads logs off the loop, as ``Driver`` does."""
+    """The interface for reading logs on a thread other than the event loop's. ``Driver`` implements it."""
 
     async def read_entries(
         self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
@@ -179,8 +179,8 @@ class SnapshotSender:
             yield ending
 
     async def _cut(self, group_id: GroupId, from_index: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
-        """Capture a snapshot. Under load, applied entries are often not yet durable here, so wait for a moment when
-        they are. The segment may have to be ``held`` from then on."""
+        """Capture a snapshot. Under load, applied entries are often not yet durable on this node, so wait for a moment
+        when they are. The compacted segment may have to be kept unchanged (``held``) from then on."""
         failed: Replica | None = None
         for _ in range(CUT_TRIES):
             group = self._replicas.group(group_id)
@@ -227,7 +227,7 @@ class SnapshotReceiver:
         self.stats = Transfers()
 
     def ordered(self, order: SnapshotFetch) -> None:
-        """Start fetching in the background."""
+        """Start fetching a snapshot in the background."""
         task = asyncio.get_running_loop().create_task(self._receive(order))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

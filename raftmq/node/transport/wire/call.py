@@ -155,7 +155,8 @@ class Call:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def hold(self, *, is_held: bool) -> None:
-        """Pause or resume returning credit. While the call is held, no more than its window can arrive."""
+        """Pause or resume HTTP/2 flow control updates. While they are paused, no more than the call's window can
+        arrive."""
         self._is_held = is_held
         self._give_credit()
 

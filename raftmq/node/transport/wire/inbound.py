@@ -51,7 +51,7 @@ class InboundConnection(Connection):
 
 
 class InboundCall(Call):
-    """A call that the other side has begun. It is counted under `method` when it gets its status."""
+    """A gRPC call that a peer has started. It is counted under `method` when it gets its status."""
 
     connection: InboundConnection
 

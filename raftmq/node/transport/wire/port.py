@@ -31,7 +31,8 @@ _TLS_ALERT = b"\x15\x03\x03\x00\x02\x02\x50"
 
 
 class Port:
-    """Accepts at most `connections_max` connections at a time. See `InboundConnection` for `begin`."""
+    """The listening socket for peers, which accepts at most `connections_max` connections at a time. `begin` creates
+    the handler for each new call."""
 
     def __init__(
         self, security: Security, connections_max: int, begin: Callable[[InboundConnection, int, str], None]
