@@ -44,7 +44,7 @@ METADATA_GENERATION = Generation(CONTROLLER_GROUP + 1)
 
 
 class MetadataLog:
-    """Builds the metadata image from the parts of a backup's metadata file.
+    """Rebuilds the cluster metadata by replaying the parts of a backup's metadata file.
 
     If the cluster had truncated its metadata log, the file starts with a snapshot: head, state, end, and the entries up
     to the index of the state. Otherwise it starts with the first entry of the log. Later entries follow in both cases.
@@ -66,7 +66,8 @@ class MetadataLog:
         return LogIndex(self._machine.applied_index + 1)
 
     def take(self, part: SnapshotPart) -> None:
-        """Add the next part. Raises CorruptEntry, or PoisonEntry for entries that this version does not understand."""
+        """Apply the next part of the metadata file. Raises CorruptEntry, or PoisonEntry for entries that this version
+        does not understand."""
         if self.snapshot is not None and not self.snapshot.is_whole:
             self._continue_snapshot(self.snapshot, part)
         elif isinstance(part, SnapshotEntries):
@@ -92,7 +93,7 @@ class MetadataLog:
         for entry in entries:
             chain = CHAIN_START if self.end is None else self.end.chain
             if entry.index != self.next_index or not chain_follows(chain, entry):
-                raise CorruptEntry(f"entry {entry.index} does not continue the metadata's log")
+                raise CorruptEntry(f"entry {entry.index} does not follow from the previous entry of the metadata log")
             self._machine.apply(entry)
             self.end = entry
 
@@ -151,13 +152,13 @@ def open_backup(directory: Path) -> Backup:
     manifest = read_manifest(directory)
     files = {GroupId(file.group): file for file in manifest.files}
     if not manifest.files or manifest.files[0].group != CONTROLLER_GROUP:
-        raise DamagedBackup("the manifest names no metadata")
+        raise DamagedBackup("the backup's manifest lists no metadata file")
     metadata = MetadataLog()
     try:
         for part in read_parts(directory, manifest.files[0]):
             metadata.take(part)
     except CorruptEntry as error:
-        raise DamagedBackup(f"the metadata: {error}") from error
+        raise DamagedBackup(f"the metadata is damaged: {error}") from error
     except PoisonEntry as error:
         raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
     if metadata.end is None:
@@ -218,7 +219,8 @@ class PartitionParts:
 
 
 def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEntry, ...]]:
-    """Yield the entries between a partition's state and the cut, part by part. Raises DamagedBackup."""
+    """Yield the log entries between a partition's state snapshot and the backup's end point (the cut), part by part.
+    Raises DamagedBackup."""
     if held.tail is None:
         return
     head = next(read_parts(directory, held.file), None)
@@ -229,7 +231,7 @@ def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEnt
         entries = tuple(entry for entry in part.entries if entry.index <= held.tail.last_index)
         for entry in entries:
             if entry.index != index + 1 or not chain_follows(chain, entry):
-                raise DamagedBackup(f"{held.name}: entry {entry.index} does not continue the log")
+                raise DamagedBackup(f"{held.name}: entry {entry.index} does not follow from the previous entry")
             index, chain = entry.index, entry.chain
         if entries:
             yield entries
@@ -238,7 +240,7 @@ def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEnt
 
 
 def read_entries(directory: Path, held: PartitionContents) -> Iterator[LogEntry]:
-    """Yield all log entries of a partition, up to the cut. Raises DamagedBackup."""
+    """Yield all log entries that the backup holds for a partition. Raises DamagedBackup."""
     for part in read_parts(directory, held.file):
         if isinstance(part, SnapshotEntries):
             yield from part.entries
@@ -247,7 +249,8 @@ def read_entries(directory: Path, held: PartitionContents) -> Iterator[LogEntry]
 
 
 def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> LogMachine:
-    """Return the state at the start of a partition's file. Raises DamagedBackup, with `name` in the text."""
+    """Return the state snapshot at the start of a partition's backup file. Raises DamagedBackup, with `name` in the
+    message."""
     machine, state = new_machine(kind), takewhile(lambda part: not isinstance(part, SnapshotEnd), parts)
     try:
         machine.restore([row for part in state if isinstance(part, SnapshotState) for row in part.rows])
@@ -257,8 +260,8 @@ def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> Log
 
 
 def read_machine(directory: Path, held: PartitionContents) -> LogMachine:
-    """Return a partition's state at the cut, without reading the log before its tail. Raises DamagedBackup, and
-    NoBackup if this version does not understand the tail."""
+    """Return a partition's state machine at the backup's end point (the cut), by replaying only the entries after its
+    state snapshot. Raises DamagedBackup, and NoBackup if this version does not understand these entries."""
     machine = read_state(read_parts(directory, held.file), held.topic.kind, held.name)
     try:
         for entries in read_tail(directory, held):
@@ -299,7 +302,7 @@ class BackupCheck:
 
     @property
     def is_damaged(self) -> bool:
-        """Whether the backup is not what was written, and cannot be restored."""
+        """Whether the backup's files are corrupt, so that it cannot be restored."""
         return any(partition.problem for partition in self.partitions)
 
     @property
@@ -332,7 +335,8 @@ def _check(directory: Path, held: PartitionContents) -> PartitionCheck:
 
 
 def _end(directory: Path, held: PartitionContents) -> Offset:
-    """Return the partition's next offset, reading only the tail or the first row of the state."""
+    """Return the partition's next offset, reading only the entries after its state snapshot or the snapshot's first
+    row."""
     if held.tail is not None:
         return max(entries[-1].next_offset for entries in read_tail(directory, held))
     for part in read_parts(directory, held.file):
@@ -340,7 +344,7 @@ def _end(directory: Path, held: PartitionContents) -> Offset:
             machine = PartitionMachine()
             machine.restore([row for row in part.rows if row[0] is StateKind.APPLIED])
             return machine.next_offset
-    raise DamagedBackup(f"{held.name} has no state")
+    raise DamagedBackup(f"the backup of {held.name} contains no state snapshot")
 
 
 def _entries_of(parts: Iterator[SnapshotPart]) -> Iterator[SnapshotEntries]:

@@ -34,7 +34,7 @@ PART_BYTES = 1024 * 1024
 
 
 class DiskSource:
-    """Implements ``job.Source`` for one disk, which it only reads."""
+    """Reads a stopped node's data directory as the source of a backup (``job.Source``), without modifying it."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -46,7 +46,7 @@ class DiskSource:
         """The id of the cluster. Raises StorageRefused if the disk belongs to none."""
         value = self._database.get(Family.NODE, node_key(FORMATION_KEY))
         if value is None:
-            raise StorageRefused("this disk has never belonged to a cluster: there is nothing on it")
+            raise StorageRefused("this disk has never belonged to a cluster, so there is nothing to back up")
         return Formation.decode(value).cluster_id
 
     async def log_end(self, group_id: int) -> int:

@@ -1,4 +1,4 @@
-"""A safe wrapper around RocksDB. Only this module and options.py use the binding.
+"""A safe wrapper around RocksDB. Only this module and options.py use the RocksDB Python binding.
 
 It hides these pitfalls of the binding from its callers:
 
@@ -104,8 +104,8 @@ class TooManySkips(StorageError):
 
 
 class Cursor:
-    """Rows of one range, in key order (or backwards), as they were when it was made. `skips_max` limits the deleted
-    rows that one step may pass; 0 means no limit."""
+    """Iterates over the rows of one key range, forwards or backwards, as of the cursor's creation. `skips_max` limits
+    the deleted rows that one step may pass; 0 means no limit."""
 
     def __init__(
         self,
@@ -133,7 +133,7 @@ class Cursor:
         """Return the next row, or None at the end. Raises StorageError."""
         with self._gate:
             if self._iterator is None:
-                raise StorageError("the store was closed under a scan")
+                raise StorageError("the store was closed during a scan")
             try:
                 return self._step(self._iterator)
             except StorageError:
@@ -154,7 +154,7 @@ class Cursor:
             yield row
 
     def drop(self) -> None:
-        """Release the iterator. The caller must hold the gate."""
+        """Release the RocksDB iterator. The caller must hold the database's lock (the gate)."""
         self._iterator = None
 
     def _step(self, iterator: RdictIter) -> Row | None:
@@ -177,7 +177,9 @@ class Cursor:
         if self._backwards and key < self._begin:
             return None
         if not self._begin <= key < self._end:
-            raise StorageError(f"a scan of {self._begin.hex()} .. {self._end.hex()} came upon {key.hex()}")
+            raise StorageError(
+                f"a scan of {self._begin.hex()} .. {self._end.hex()} returned the out-of-range key {key.hex()}"
+            )
         return key, iterator.value()
 
 
@@ -206,8 +208,8 @@ class Database:
             if self._links is not None:
                 self._links.cleanup()
             if "Corruption" in str(error):
-                raise StorageError(f"RocksDB does not open {path}: {error}{_START_OVER}") from error
-            raise storage_error(f"RocksDB does not open {path}", error) from error
+                raise StorageError(f"RocksDB cannot open {path}: {error}{_START_OVER}") from error
+            raise storage_error(f"RocksDB cannot open {path}", error) from error
         self._write_options = write_options()
         self._age_cutoff = tuning.blob_age_cutoff
         self._gate = threading.Lock()
@@ -223,7 +225,7 @@ class Database:
     def check(self) -> None:
         """Raise the same error again after a failure, and StorageError after close."""
         if self._failure is not None:
-            raise type(self._failure)(f"the store has failed before: {self._failure}")
+            raise type(self._failure)(f"the store is unusable after an earlier failure: {self._failure}")
         if self._closed:
             raise StorageError("the store is closed")
 
@@ -233,7 +235,7 @@ class Database:
         return self._failure is None and not self._closed
 
     def fail(self, what: str, error: Exception) -> StorageError | StorageExhausted:
-        """Latch a failure, and return the exception for the caller to raise."""
+        """Record a permanent failure of the database, and return the exception for the caller to raise."""
         if "Corruption" in str(error):
             self._failure = StorageError(f"{what}: {error}{_DAMAGED}")
         else:
@@ -242,16 +244,16 @@ class Database:
 
     @property
     def sequence(self) -> int:
-        """Number of the newest write, synced or not. Never falls, unless writes are lost."""
+        """The sequence number of the newest write, synced or not. It never decreases, unless writes are lost."""
         self.check()
         return self._rocks.latest_sequence_number()
 
     # -- writing -----------------------------------------------------------------------------------------------
 
     def batch(self) -> Batch:
-        """Return a new batch. Raises StorageStalled while it could not be written anyway."""
+        """Return a new write batch. Raises StorageStalled while RocksDB is throttling writes."""
         if wait_s := self._pace.wait_s():
-            raise StorageStalled("RocksDB slows writes down: its compactions are behind", wait_s)
+            raise StorageStalled("RocksDB is throttling writes because its compactions are behind", wait_s)
         return Batch(self._handles)
 
     def write(self, batch: Batch, *, wait: bool = False) -> None:
@@ -393,7 +395,7 @@ class Database:
                 self.release(cursor)
 
     def release(self, cursor: Cursor) -> None:
-        """Release what a cursor pins. This is idempotent."""
+        """Release the resources that a cursor holds. This is idempotent."""
         with self._gate:
             cursor.drop()
             self._cursors.discard(cursor)

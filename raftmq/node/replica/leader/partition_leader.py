@@ -74,10 +74,10 @@ Effect = tuple[QueueId, LeaseId, int] | tuple[QueueId, bytes]
 
 
 class AlreadyProcessed(Exception):
-    """Nothing was proposed, because `keys` were already marked as processed."""
+    """The batch was not appended, because its idempotency `keys` were already marked as processed."""
 
     def __init__(self, keys: frozenset[bytes]) -> None:
-        super().__init__(f"{len(keys)} keys were processed before")
+        super().__init__(f"{len(keys)} keys were already processed")
         self.keys = keys
 
 
@@ -114,7 +114,9 @@ class SettledBatches:
             self._in_flight.popleft()
         effects = _effects(settled)
         if self._replica.commands or not all(effects.isdisjoint(other.effects) for other in self._in_flight):
-            raise Unavailable("earlier settlements on this partition are in flight: try again", retry_after_ms=1)
+            raise Unavailable(
+                "earlier queue operations on this partition are still in flight: try again", retry_after_ms=1
+            )
         objection = self._machine.queues.objection(settled, stamp[0])
         if objection:
             raise LeaseExpired(objection)
@@ -140,7 +142,8 @@ def _effects(settled: Sequence[Settle]) -> frozenset[Effect]:
 
 
 def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: Offset, wall_ms: int) -> list[Place]:
-    """Return the place of each of `ids`, given that those without an original are appended once each at `offset`."""
+    """Return the offset and append time for each record id in `ids`, given that ids which are not duplicates are
+    appended once each from `offset` on."""
     new: dict[str, Offset] = {}
     places: list[Place] = []
     for record_id, original in zip(ids, originals, strict=True):
@@ -161,12 +164,14 @@ ADMISSION_TICKS = 16
 def _as_api_error(error: raft.NotLeader | raft.TooMuchUncommitted) -> RaftmqError:
     if isinstance(error, raft.NotLeader):
         return NoLeader("leadership is being handed over: try again")
-    return Overloaded("too much is waiting for a quorum on this partition", retry_after_ms=OVERLOAD_RETRY_MS)
+    return Overloaded(
+        "too much uncommitted data is waiting for replication on this partition", retry_after_ms=OVERLOAD_RETRY_MS
+    )
 
 
 class PartitionLeader:
-    """The leader's side of one Raft group for one term: who is in sync, which producers wait for an acknowledgement,
-    and which of their batches are in flight.
+    """The leader's state for one Raft group and term: the in-sync replicas, the producers that are waiting for an
+    acknowledgement, and their batches in flight.
 
     ``machine`` is None for the controller's group, which takes commands only.
     """
@@ -264,7 +269,8 @@ class PartitionLeader:
         offset = self.group.end_offset
         if request.expected_offset not in (None, offset):
             raise UnexpectedOffset(
-                f"the next record gets offset {offset}, not {request.expected_offset}", field="expected_offset",
+                f"the partition's next offset is {offset}, but the request expected {request.expected_offset}",
+                field="expected_offset",
                 metadata={"log_end_offset": str(offset)},
             )  # fmt: skip
         index = self._propose_batch(batch, room, draft)
@@ -276,8 +282,8 @@ class PartitionLeader:
     def _append_named(
         self, append: PendingAppend, batch: CheckedBatch, now: Tick, stamp: tuple[int, int], room: DepthContext | None
     ) -> None:
-        """Append the records whose ids are new. The originals of the others may be uncommitted, but they come before
-        these in the log: so the request waits for one entry, its own or that of the newest original."""
+        """Append the records whose ids are not duplicates. The originals of the duplicates may be uncommitted, but they
+        come earlier in the log, so the request waits for one entry: its own or that of the newest original."""
         assert self._overlay is not None
         originals, offset = self._overlay.originals(batch.record_ids, stamp[0], batch.former_ids), self.group.end_offset
         places = _places(batch.record_ids, originals, offset, stamp[1])
@@ -341,7 +347,7 @@ class PartitionLeader:
     def _admit(self, acks: Acks, min_in_sync: int, now: Tick) -> None:
         """Raise an error unless this leader can accept records now."""
         if self._overlay is None:
-            raise InvalidArgument("the controller's group takes no records", field="topic")
+            raise InvalidArgument("records cannot be appended to the controller's Raft group", field="topic")
         if not self.current:
             raise NotLeader("this node does not lead the partition")
         if not self.group.can_serve():
@@ -352,7 +358,7 @@ class PartitionLeader:
                 lacking = sorted({voter.node for voter in self.group.voters()} - set(nodes_of(members)))
                 raise NotEnoughReplicas(
                     f"{len(members)} of the replicas are in sync (nodes {list(nodes_of(members))}, but not {lacking}), "
-                    f"min_in_sync_replicas asks for {min_in_sync}",
+                    f"but min_in_sync_replicas requires {min_in_sync}",
                     metadata={"in_sync": str(len(members)), "min_in_sync_replicas": str(min_in_sync)},
                 )
 
@@ -399,7 +405,7 @@ class PartitionLeader:
         state = self._overlay.producer(op.producer_id, log_tick)
         joined(state, op.producer_id, op.producer_epoch, log_tick)
         if not self.enlistments.is_known(state, op.producer_epoch, enlistment):
-            raise NotReady("the transaction is not open here (any more): try again", field="transaction")
+            raise NotReady("the transaction is not open in this partition: try again", field="transaction")
 
     def note_reserve(self, op: Reserve, index: LogIndex, log_tick: int) -> None:
         """Record that the proposed entry `index` acknowledges messages within their transaction."""
@@ -408,7 +414,7 @@ class PartitionLeader:
             self._overlay.note_joined(op.producer_id, op.producer_epoch, index, log_tick)
 
     def in_transaction(self, producer_id: ProducerId, epoch: int, now: Tick, wall_ms: int) -> bool:
-        """Whether this transaction is open here, as far as this leader knows."""
+        """Whether this transaction is open in this partition, as far as this leader knows."""
         state = (
             None if self._overlay is None else self._overlay.producer(producer_id, self.group.stamp(now, wall_ms)[0])
         )
@@ -586,8 +592,8 @@ class PartitionLeader:
         return due if accumulator.deadline is None else earlier(due, earlier(accumulator.deadline, accumulator.look_at))
 
     def settled(self) -> bool:
-        """Return whether time alone can change nothing: no producer is waiting, and every voter holds the whole log or
-        has had enough time to."""
+        """Return whether the leader needs no timer: no producer is waiting, and every voter holds the whole log or has
+        had enough time to catch up."""
         node = self.group.node
         return (
             not self.pending_acks.size

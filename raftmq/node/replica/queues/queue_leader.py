@@ -62,7 +62,7 @@ Done = Callable[[QueueAnswer | RaftmqError], None]
 
 
 class Submitted(NamedTuple):
-    """An op that is waiting to be proposed, with its callback."""
+    """A queue operation that is waiting to be proposed to the Raft log, with its callback."""
 
     op: QueueOp
     done: Done
@@ -77,7 +77,8 @@ OnParked = Callable[[GroupId, QueueId], None]
 
 
 def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> int:
-    """Return the log tick of this moment: on the leader it passes even while nothing is appended."""
+    """Return the current time on the log's monotonic clock. On the leader it advances even while nothing is
+    appended."""
     return replica.stamp(clock.tick(), clock.wall_ms())[0] if replica.can_serve() else machine.log_tick
 
 
@@ -146,7 +147,8 @@ class QueueLeader:
     # -- ops ---------------------------------------------------------------------------------------------------------
 
     def submit(self, op: QueueOp, done: Done, enlistment: Enlistment | None = None) -> None:
-        """Add `op` to the next entry. A Reserve needs `enlistment` unless its transaction is open in this partition."""
+        """Add the queue operation `op` to the next log entry. A Reserve needs `enlistment` unless its transaction is
+        open in this partition."""
         if self.is_closed:
             done(_leadership_over())
             return
@@ -169,14 +171,15 @@ class QueueLeader:
                     return [await self.execute(ops[0], enlistment)]
                 answers = await asyncio.gather(*(self.execute(op, enlistment) for op in ops), return_exceptions=True)
         except TimeoutError:
-            raise DeadlineExceeded("it was appended, but not committed in time") from None
+            raise DeadlineExceeded("the queue operation was appended, but not committed in time") from None
         errors = [answer for answer in answers if isinstance(answer, BaseException)]
         if errors:
             raise _error_of_all(errors, is_partial=len(errors) < len(answers))
         return [answer for answer in answers if not isinstance(answer, BaseException)]
 
     async def pass_time(self, timeout_ms: int) -> None:
-        """Propose a tick entry and wait until it is applied. Raises the same errors as ``execute_all``."""
+        """Propose an entry that advances the queue's clock, and wait until it is applied. Raises the same errors as
+        ``execute_all``."""
         await self.partitions.command(self.partition, tick_draft(self.stamp()), timeout_ms)
         self.wake()
 
@@ -200,7 +203,9 @@ class QueueLeader:
             else:
                 appended.set_result(None)
 
-        late = DeadlineExceeded("earlier requests to the queue took all the time", outcome=Outcome.NOT_APPLIED)
+        late = DeadlineExceeded(
+            "the request timed out while waiting for earlier requests to the queue", outcome=Outcome.NOT_APPLIED
+        )
         timer = self._loop.call_later(
             max(0, deadline - self.clock.tick()) / 1000, partial(complete_future, appended, late)
         )
@@ -213,7 +218,8 @@ class QueueLeader:
                 self._idle_callbacks.remove(on_idle)
 
     def when_idle(self, callback: IdleCallback) -> None:
-        """Call `callback` while no entry is in flight: after those that are now, and before ops that come later."""
+        """Call `callback` when no entry is in flight: after the entries now in flight, and before operations submitted
+        later."""
         if self.is_closed:
             callback(_leadership_over())
             return
@@ -223,7 +229,7 @@ class QueueLeader:
     # -- passes ------------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Schedule a pass that proposes whatever is possible, in the next iteration of the event loop."""
+        """Schedule the pending queue operations to be proposed in the next iteration of the event loop."""
         if not self._is_woken and not self.is_closed:
             self._is_woken = True
             self._loop.call_soon(self._pass)
@@ -235,7 +241,7 @@ class QueueLeader:
         task.add_done_callback(lambda done: self._tasks.pop(done, None))
 
     def stamp(self) -> tuple[int, int]:
-        """Return the current log tick and wall stamp."""
+        """Return the current monotonic and wall-clock timestamps for a log entry."""
         return self._replica.stamp(self.clock.tick(), self.clock.wall_ms())
 
     def _pass(self) -> None:
@@ -278,7 +284,12 @@ class QueueLeader:
         draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
         if draft.size > OP_BYTES_MAX:
             _log.warning("an entry would be too large for the other nodes", group=self.partition, bytes=draft.size)
-            _fail(callbacks, MessageTooLarge(f"this would take {draft.size} bytes of the log, at most {OP_BYTES_MAX}"))
+            _fail(
+                callbacks,
+                MessageTooLarge(
+                    f"the request needs a log entry of {draft.size} bytes, but the limit is {OP_BYTES_MAX}"
+                ),
+            )
             return
         try:
             index = self._replica.propose_command(draft, partial(self._applied, callbacks))
@@ -286,7 +297,10 @@ class QueueLeader:
             _fail(callbacks, NotLeader("leadership is being handed over"))
             return
         except raft.TooMuchUncommitted:
-            _fail(callbacks, Overloaded("too much is waiting for a quorum", retry_after_ms=OVERLOAD_RETRY_MS))
+            _fail(
+                callbacks,
+                Overloaded("too much uncommitted data is waiting for replication", retry_after_ms=OVERLOAD_RETRY_MS),
+            )
             return
         for submitted in taken:
             if isinstance(submitted.op, Reserve):
@@ -371,8 +385,8 @@ class QueueLeader:
 
     @property
     def next_offset(self) -> Offset:
-        """The offset up to which groups may enqueue records. Behind an open transaction, it is not known yet which
-        records are messages."""
+        """The offset up to which queue groups may enqueue records. After the start of an open transaction, it is not
+        known yet which records will be committed."""
         return self.machine.last_stable_offset
 
     async def _read(self, offset: Offset, max_bytes: int) -> list[BatchRow]:
@@ -392,7 +406,8 @@ def _fail(callbacks: list[Done], error: RaftmqError) -> None:
 
 
 def _error_of_all(errors: Sequence[BaseException], *, is_partial: bool) -> BaseException:
-    """Return the error for a call whose ops did not share an entry. It is NOT_APPLIED only if that holds for all ops.
+    """Return the error for a call whose operations were spread over several log entries. Its outcome is NOT_APPLIED
+    only if none of them was applied.
 
     `errors` are the errors of the failed ops, at least one. `is_partial` means that other ops succeeded.
     """
@@ -403,7 +418,7 @@ def _error_of_all(errors: Sequence[BaseException], *, is_partial: bool) -> BaseE
     if not is_partial or not isinstance(first, RaftmqError):
         return first
     if isinstance(first, NotLeader):
-        return LeadershipLost("leadership was lost when some of it had been done", outcome=Outcome.UNKNOWN)
+        return LeadershipLost("leadership was lost after part of the request had been applied", outcome=Outcome.UNKNOWN)
     partial_error = first.copy()
     partial_error.outcome = Outcome.UNKNOWN
     return partial_error

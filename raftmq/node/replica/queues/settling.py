@@ -37,7 +37,8 @@ one step."""
 
 
 async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Status]:
-    """Reserve messages for a transaction and return the status of each: OK or DUPLICATE if it is now reserved.
+    """Reserve messages so that they are acknowledged when a transaction commits. Return the status of each: OK or
+    DUPLICATE if it is now reserved.
 
     Raises FencedProducer, PreconditionFailed if there are too many, or NotReady if the partition first has to be
     enlisted, or enlisted again, with the coordinator. Nothing has happened in these cases.
@@ -45,7 +46,8 @@ async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Stat
     state, producer_id = group.state, request.producer_id
     if state is not None and state.leases.reserved_records[producer_id] + len(request.tokens) > RESERVED_MAX:
         raise PreconditionFailed(
-            f"a transaction acknowledges at most {RESERVED_MAX} messages of a partition: end it first", field="tokens"
+            f"a transaction can acknowledge at most {RESERVED_MAX} messages per partition: commit or abort it first",
+            field="tokens",
         )
     leases = by_lease(request.tokens)
     ops = [
@@ -57,7 +59,10 @@ async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Stat
     ]  # fmt: skip
     answers = await group.leader.execute_all(ops, request.timeout_ms, request.enlistment)
     if Rejected(RejectReason.FENCED) in answers:
-        raise NotReady("the transaction has ended here, or the one before it has not: try again", field="transaction")
+        raise NotReady(
+            "the transaction has already ended in this partition, or the previous one is still open: try again",
+            field="transaction",
+        )
     return statuses_of(len(request.tokens), leases, answers)
 
 

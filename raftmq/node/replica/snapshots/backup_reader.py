@@ -31,7 +31,8 @@ RETRY_MS = 50
 
 @frozen
 class LogPart:
-    """Entries from the requested index on. There are none if the log begins later, at ``start``."""
+    """The log entries returned by one backup read. There are none if the log begins after the requested index, at
+    ``start``."""
 
     entries: SnapshotEntries
     start: LogIndex
@@ -50,7 +51,7 @@ class LogCopies:
         self._logs = _Places("logs")
 
     async def state(self, group_id: GroupId, at_least: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
-        """Yield the head, state and end of a snapshot taken after entry `at_least` was applied.
+        """Yield a snapshot of the state machine without its log, taken after entry `at_least` was applied.
 
         For a compacted partition the segment and the log follow, because they are only consistent together. For the
         metadata its short log follows. The caller must close the generator if it stops early.
@@ -81,7 +82,7 @@ class LogCopies:
         while index <= last:
             entries = (await self.entries(replica.id, index, last, PART_BYTES)).entries
             if not entries.entries:
-                raise NotReady(f"the log of group {replica.id} was trimmed, or replaced by a snapshot, under the read")
+                raise NotReady(f"the log of group {replica.id} was trimmed or replaced by a snapshot during the read")
             index = LogIndex(entries.entries[-1].index + 1)
             yield entries
 
@@ -95,7 +96,7 @@ class LogCopies:
             for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
                 replica = _present(self._replicas, group_id)
                 if replica.machine.applied_index < last or replica.node.persisted_index < last:
-                    raise NotReady(f"this replica holds entry {last} of group {group_id}, or knows of it, only later")
+                    raise NotReady(f"this replica has not yet persisted and applied entry {last} of group {group_id}")
                 expect_metadata_entry(replica.row, first)
                 if first < replica.row.raft_start:
                     return LogPart(SnapshotEntries(()), replica.row.raft_start)
@@ -106,7 +107,7 @@ class LogCopies:
                 else:
                     await self._throttle(sum(entry.size for entry in entries))
                     return LogPart(SnapshotEntries(tuple(entries)), replica.row.raft_start)
-        raise NotReady(f"the log of group {group_id} was trimmed, or replaced by a snapshot, under the read")
+        raise NotReady(f"the log of group {group_id} was trimmed or replaced by a snapshot during the read")
 
     async def _throttle(self, size: int) -> None:
         """Wait until the rate limit allows `size` more bytes, after those of all other readers."""
@@ -124,7 +125,7 @@ class LogCopies:
             if cut is not None:
                 return replica, cut
             await asyncio.sleep(CUT_PAUSE_S)
-        raise NotReady(f"the replica of group {group_id} on this node is behind entry {at_least}")
+        raise NotReady(f"the replica of group {group_id} on this node has not reached entry {at_least} yet")
 
     def _judge(self, replica: Replica, first: LogIndex, loss: DataLoss, is_last: bool) -> None:
         """Treat a second failed read as damage, unless the entries were trimmed or replaced by a snapshot meanwhile."""
@@ -144,7 +145,9 @@ class _Places:
     @contextmanager
     def taken(self) -> Iterator[None]:
         if self._taken >= AT_ONCE:
-            raise Overloaded(f"this node reads {self._taken} {self._what} for backups already", retry_after_ms=RETRY_MS)
+            raise Overloaded(
+                f"this node is already reading {self._taken} {self._what} for backups", retry_after_ms=RETRY_MS
+            )
         self._taken += 1
         try:
             yield
@@ -153,7 +156,7 @@ class _Places:
 
 
 def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
-    """Raise PreconditionFailed if `row` belongs to the metadata, and the entry at `index` was truncated.
+    """Raise PreconditionFailed if `row` is the replica of the metadata log and the entry at `index` was truncated.
 
     Partitions answer such a read without entries. The backup command of releases before cluster version 13 expects the
     whole metadata log, and would repeat the read forever.
@@ -170,5 +173,5 @@ def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:
     """Return the local replica. Raises NotReady if there is none in service."""
     replica = replicas.group(group_id)
     if replica is None or replica.is_out_of_service:
-        raise NotReady(f"this node has no replica of group {group_id} that could be read now")
+        raise NotReady(f"this node has no replica of group {group_id} that can be read now")
     return replica

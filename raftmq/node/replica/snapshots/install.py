@@ -1,4 +1,5 @@
-"""Installs a snapshot: a new generation of the replica is filled beside the old one, and then replaces it atomically.
+"""Installs a snapshot: a new copy (generation) of the replica's data is written beside the old one, and then replaces
+it atomically.
 
     old generation   |=========== goes on: appends, votes, reads ===========| dropped
     new generation   |  segment, entries, part by part ... | state, row     | the replica
@@ -54,8 +55,8 @@ if TYPE_CHECKING:
 
 
 class IncomingSnapshot:
-    """A snapshot that is being received into ``generation``. It can be passed to ``Replica.install`` once
-    ``is_whole``."""
+    """A snapshot that is being received and written to disk under ``generation``. It can be passed to
+    ``Replica.install`` once ``is_whole`` is true."""
 
     def __init__(self, generation: Generation, head: SnapshotHead, kind: TopicKind | None) -> None:
         """Prepare to receive a snapshot.
@@ -64,7 +65,9 @@ class IncomingSnapshot:
         metadata. Raises CorruptEntry.
         """
         if head.first_index != head.raft_start:
-            raise CorruptEntry(f"a snapshot from entry {head.first_index} on has nothing before it here")
+            raise CorruptEntry(
+                f"the snapshot resumes at entry {head.first_index}, but this node does not have its earlier entries"
+            )
         self._segment = IncomingSegment(head.base) if head.base else None
         self.generation = generation
         self.extents = Extents()
@@ -83,7 +86,7 @@ class IncomingSnapshot:
 
     @property
     def end(self) -> LogEntry:
-        """The last entry."""
+        """The last log entry received for the snapshot."""
         assert self._end is not None
         return self._end
 
@@ -94,7 +97,7 @@ class IncomingSnapshot:
 
     @property
     def segment(self) -> SegmentRow | None:
-        """The row of the compacted segment, or None if the log was never compacted."""
+        """The summary of the snapshot's compacted segment, or None if the log was never compacted."""
         return None if self._segment is None else self._segment.row
 
     def continues(self, head: SnapshotHead) -> bool:
@@ -134,7 +137,8 @@ class IncomingSnapshot:
         return []
 
     def row(self, old: ReplicaRow) -> ReplicaRow:
-        """Return the row that replaces `old` after the install. The term, the vote and the suspect flag are kept."""
+        """Return the replica metadata that replaces `old` after the install. The term, the vote and the suspect flag
+        are kept."""
         return ReplicaRow(
             group=old.group,
             generation=self.generation,
@@ -150,7 +154,8 @@ class IncomingSnapshot:
         )
 
     def state_ops(self) -> list[WriteOp]:
-        """Return the writes of the derived state and the segment's row, which go with the replica's row."""
+        """Return the writes for the snapshot's state machine state and compacted segment summary. They go in the same
+        batch as the replica's metadata."""
         ops: list[WriteOp] = [PutState(self.generation, kind, key, value) for kind, key, value in self._rows]
         if self._segment is not None:
             ops.append(PutHeld(self.generation, (self._segment.finish(),)))
@@ -170,7 +175,9 @@ class IncomingSnapshot:
         if self._end is not None:
             chain, offset, term = self._end.chain, self._end.next_offset, self._end.term
         if entry.index != self.next_index or entry.index > self.meta.index:
-            raise CorruptEntry(f"entry {entry.index} came where {self.next_index} to {self.meta.index} should be")
+            raise CorruptEntry(
+                f"expected snapshot entries {self.next_index} to {self.meta.index}, but got entry {entry.index}"
+            )
         if not chain_follows(chain, entry) or entry.base_offset != offset or entry.term < term:
             raise CorruptEntry(f"entry {entry.index} does not continue the snapshot's log")
         if not self._runs or self._runs[-1][0] != entry.term:
@@ -186,7 +193,7 @@ class IncomingSnapshot:
             raise CorruptEntry(f"the snapshot's log does not end with entry {meta.index} of term {meta.term}")
         configured = self._configured
         if configured is not None and decode_membership(configured.inline) != meta.membership:
-            raise CorruptEntry(f"the snapshot's configuration is not the one of entry {configured.index}")
+            raise CorruptEntry(f"the snapshot's Raft configuration differs from the one in entry {configured.index}")
         if digest(self._rows) != expected:
             raise CorruptEntry("the snapshot's state fails its checksum")
         try:
@@ -195,12 +202,15 @@ class IncomingSnapshot:
             raise CorruptEntry(f"the snapshot's state cannot be read: {error}") from error
         state = (self.machine.applied_index, self.machine.next_offset)
         if state != (meta.index, end.next_offset) or not self._begins_right():
-            raise CorruptEntry(f"the snapshot's state is of entry and offset {state}, its log ends with {meta.index}")
+            raise CorruptEntry(
+                f"the snapshot's state at (index, offset) {state} does not match its log, which ends "
+                f"at entry {meta.index}"
+            )
         self.is_whole = True
 
     def _begins_right(self) -> bool:
-        """Return whether all records that the state considers readable are present. The state may come from a replica
-        that knows less than the earlier source of the segment."""
+        """Return whether the snapshot has all records from its state's log start offset on. The state may come from a
+        replica that is behind the one that sent the compacted segment."""
         machine, segment = self.machine, self.segment
         if segment is None:
             return machine.log_start_offset >= self._anchor.offset
@@ -317,5 +327,5 @@ class SnapshotInstaller:
             known = self._snapshots[replica.id] = IncomingSnapshot(self._owner.new_generation(), part, kind)
             self._owner.write(replica.set_installing(known.generation))
         if known is None:
-            raise CorruptEntry("a snapshot begins with its head")
+            raise CorruptEntry("the first part of a snapshot must be its header")
         return known
