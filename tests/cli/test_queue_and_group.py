@@ -302,7 +302,7 @@ async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) 
     beyond = await command("group", "commit", "readers", "jobs/0=99999")
     assert (beyond.code, "jobs/0 ends at" in beyond.err) == (4, True)
     back = await command("group", "commit", "readers", "jobs/0=1")
-    assert (back.code, "only a reset goes back" in back.err) == (REFUSED, True)
+    assert (back.code, "reset the offsets to move to an earlier one" in back.err) == (REFUSED, True)
     assert (await command("group", "delete", "readers", "--topic", "jobs", "-p", "1", "--yes")).code == OK
     left = (await command("group", "describe", "readers", "--json")).document["partitions"]
     assert [one["partition"] for one in left] == [0]

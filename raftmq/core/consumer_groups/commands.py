@@ -218,13 +218,17 @@ def encode(command: GroupsCommand) -> bytes:
 def decode(body: bytes, version: int) -> GroupsCommand:
     """Decode an entry's body. Raises PoisonEntry if this release does not understand all of it."""
     if version not in _VERSIONS:
-        raise PoisonEntry(f"a command of version {version}; this node understands {_VERSIONS[-1]} and must be upgraded")
+        raise PoisonEntry(
+            f"a command of version {version}, but this node supports only up to {_VERSIONS[-1]} and must be upgraded"
+        )
     try:
         command = _read(parse_strictly(groups_pb2.GroupsCommand, body))
     except ValueError as error:
         raise PoisonEntry(f"a command that cannot be read: {error}") from None
     if version != version_of(command):
-        raise PoisonEntry(f"what it says is of version {version_of(command)}, its header says {version}")
+        raise PoisonEntry(
+            f"a command whose content requires version {version_of(command)}, but whose header says {version}"
+        )
     return command
 
 
@@ -236,7 +240,7 @@ def _read(message: groups_pb2.GroupsCommand) -> GroupsCommand:
         case "changes":
             return Changes(tuple((change.group, _from_proto(change)) for change in message.changes.changes))
         case _:
-            raise ValueError("a command without content")
+            raise ValueError("the command is empty")
 
 
 _CLASSES: dict[str, type[Change]] = {
@@ -287,12 +291,12 @@ def _to_proto(group: str, change: Change) -> groups_pb2.GroupChange:
 def _from_proto(message: groups_pb2.GroupChange) -> Change:
     name = message.WhichOneof("change")
     if name is None:
-        raise ValueError("a change without content")
+        raise ValueError("a change in the command is empty")
     content = getattr(message, name)
     match name:
         case "join":
             if not content.member_id or not content.topics:
-                raise ValueError("a member without an id or without topics")
+                raise ValueError("a member needs an id and at least one topic")
             member = from_message(Member, content, joined_epoch=0)
             assignor = Assignor(content.assignor) if content.assignor else None
             return Join(member, assignor, facts_from_proto(content.facts))

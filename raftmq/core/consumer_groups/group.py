@@ -125,10 +125,10 @@ class ConsumerGroup:
         if found is not None:
             return found
         if instance_id and any(member.instance_id == instance_id for member in self.members.values()):
-            raise FencedMember(f"another member of group {self.name} goes by this instance id now", field="instance_id")
-        raise UnknownMember(
-            f"group {self.name} has no such member (any more): its session expired, or it left", field="member_id"
-        )
+            raise FencedMember(
+                f"another member of group {self.name} has taken over this instance id", field="instance_id"
+            )
+        raise UnknownMember(f"group {self.name} has no such member: its session expired, or it left", field="member_id")
 
     def _view(self, member_id: str) -> tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]:
         if not self._views:
@@ -150,12 +150,13 @@ class ConsumerGroup:
         """
         if self.classic is not None:
             raise PreconditionFailed(
-                f"group {self.name} has members that speak Kafka's protocol: both would read everything", field="group"
+                f"group {self.name} has members that use Kafka's protocol, so gRPC members cannot join it",
+                field="group",
             )
         known = self.members.get(member.member_id)
         holder = known or self._holder_of(member.instance_id)
         if holder is None and len(self.members) >= MEMBERS_MAX:
-            raise PreconditionFailed(f"group {self.name} has {MEMBERS_MAX} members, which is the most", field="group")
+            raise PreconditionFailed(f"group {self.name} has reached the limit of {MEMBERS_MAX} members", field="group")
         joined = self.epoch + 1 if known is None else known.joined_epoch
         member = replace(member, topics=tuple(sorted(set(member.topics))), joined_epoch=joined)
         chosen = assignor or self.assignor
@@ -175,8 +176,8 @@ class ConsumerGroup:
         others = sum(len(member_.topics) for name, member_ in self.members.items() if name != member.member_id)
         if others + len(member.topics) > SUBSCRIPTIONS_MAX:
             raise PreconditionFailed(
-                f"the members of group {self.name} subscribe to {others} topics in all, at most {SUBSCRIPTIONS_MAX} "
-                f"together with this one's {len(member.topics)}",
+                f"the members of group {self.name} have {others} topic subscriptions, and {len(member.topics)} more "
+                f"would exceed the limit of {SUBSCRIPTIONS_MAX}",
                 field="topics",
             )
 
@@ -296,7 +297,9 @@ class ConsumerGroup:
         member_id, epoch, producer_id = change.member_id, change.epoch, change.producer_id
         self.expect_committer(member_id)
         if self.classic is None and member_id and epoch > self.epoch:
-            raise StaleMember(f"{epoch} is no epoch of group {self.name} yet", field="member_epoch")
+            raise StaleMember(
+                f"member epoch {epoch} is newer than the current epoch of group {self.name}", field="member_epoch"
+            )
         results: list[RaftmqError | None] = []
         for key, position in change.offsets:
             error = self._rejection(member_id, epoch, key)
@@ -333,7 +336,9 @@ class ConsumerGroup:
             if self.classic is None or member_id not in self.classic.member_ids:
                 self.member(member_id)
         elif self.members or self.classic is not None:
-            raise GroupNotEmpty(f"group {self.name} has members: only they may commit", field="member_id")
+            raise GroupNotEmpty(
+                f"group {self.name} has active members, so only a member may commit offsets", field="member_id"
+            )
 
     def expect_owner(self, member_id: str, epoch: int, keys: Iterable[TopicPartition]) -> None:
         """Raise UnknownMember or StaleMember unless the member, in `epoch`, may commit to all of these partitions."""
@@ -352,8 +357,8 @@ class ConsumerGroup:
         kept += self.pending.metadata_size()
         if kept + more > METADATA_BYTES_MAX:
             raise PreconditionFailed(
-                f"the offsets of group {self.name} carry {kept} characters of metadata, at most {METADATA_BYTES_MAX} "
-                f"with {more} more",
+                f"the offsets of group {self.name} have {kept} characters of metadata, and {more} more would exceed "
+                f"the limit of {METADATA_BYTES_MAX}",
                 field="offsets",
             )
 
@@ -361,14 +366,15 @@ class ConsumerGroup:
         """Return the error that bars the member from committing to this partition, if any."""
         if self.classic is not None:
             if epoch != self.classic.generation:
-                return StaleMember(f"{epoch} is not the group's generation", field="member_epoch")
+                return StaleMember(f"generation {epoch} is not the group's current generation", field="member_epoch")
         elif member_id:
             owner = self.owners.get(key)
             if owner is None or owner.member_id != member_id:
-                return StaleMember("the member does not read this partition (any more)", field="partition")
+                return StaleMember("this partition is not currently assigned to the member", field="partition")
             if epoch < owner.since:
                 return StaleMember(
-                    f"the member reads this partition since epoch {owner.since}, not {epoch}", field="member_epoch"
+                    f"the member was assigned this partition in epoch {owner.since}, so epoch {epoch} is stale",
+                    field="member_epoch",
                 )
         return None
 
@@ -379,11 +385,11 @@ class ConsumerGroup:
         if known is None:
             may_be_full = len(self.offsets) + len(self.pending) >= OFFSETS_MAX  # some may be in both
             if may_be_full and key not in self.pending and len(self._keys()) >= OFFSETS_MAX:
-                return PreconditionFailed(f"group {self.name} has {OFFSETS_MAX} offsets, which is the most")
+                return PreconditionFailed(f"group {self.name} has reached the limit of {OFFSETS_MAX} committed offsets")
             return None
         if position.offset < known.offset and not rewind:
             return PreconditionFailed(
-                f"offset {known.offset} is committed: only a reset goes back",
+                f"offset {known.offset} is already committed: reset the offsets to move to an earlier one",
                 field="offset",
                 metadata={"committed_offset": str(known.offset)},
             )
@@ -399,7 +405,7 @@ class ConsumerGroup:
         """
         self.expect_empty()
         if len({*self._keys(), *(key for key, _ in wanted)}) > OFFSETS_MAX:
-            raise PreconditionFailed(f"group {self.name} may have {OFFSETS_MAX} offsets")
+            raise PreconditionFailed(f"group {self.name} can have at most {OFFSETS_MAX} committed offsets")
         self.pending.forget(key for key, _ in wanted)
         for key, position in wanted:
             self.offsets[key] = OffsetAndMetadata(position, log_tick, wall_ms)
@@ -422,7 +428,9 @@ class ConsumerGroup:
         """
         self.expect_empty()
         if self.resting_since != resting_since or self.last_committed > as_of:
-            raise PreconditionFailed(f"group {self.name} was heard of meanwhile", field="group")
+            raise PreconditionFailed(
+                f"group {self.name} cannot be expired because it has been active again", field="group"
+            )
 
     @property
     def last_committed(self) -> int:
@@ -437,7 +445,7 @@ class ConsumerGroup:
     def expect_decided(self) -> None:
         """Raise NotReady while an open transaction has committed offsets in this group."""
         if self.pending:
-            raise NotReady(f"a transaction is open that commits offsets of group {self.name}", field="group")
+            raise NotReady(f"group {self.name} has pending offsets in an open transaction", field="group")
 
     def expect_empty(self) -> None:
         """Raise GroupNotEmpty if the group has members."""
@@ -447,5 +455,5 @@ class ConsumerGroup:
     def set_classic(self, members: ClassicMembers | None) -> None:
         """Set the members that use Kafka's protocol. Raises GroupNotEmpty if the group has gRPC members."""
         if self.members:
-            raise GroupNotEmpty(f"group {self.name} has members that speak gRPC", field="group")
+            raise GroupNotEmpty(f"group {self.name} has gRPC members, so Kafka clients cannot join it", field="group")
         self.classic, self.resting_since = members, 0

@@ -147,9 +147,9 @@ class GroupsMachine(StateMachine):
         """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
-            raise poison(entry, "goes back in time")
+            raise poison(entry, "has a timestamp earlier than that of the previous entry")
         if entry.kind is EntryKind.DATA or entry.base_offset:
-            raise poison(entry, "holds records, which consumer groups never take")
+            raise poison(entry, "holds records, which are not allowed in a group coordinator's log")
         command = None
         if entry.kind is EntryKind.COMMAND:
             try:
@@ -252,7 +252,9 @@ class GroupsMachine(StateMachine):
         match change:
             case commands.Join() | commands.SetOffsets() | commands.SetClassic() | commands.Commit(member_id=""):
                 if len(self.groups) >= GROUPS_MAX:
-                    raise PreconditionFailed(f"its coordinator has {GROUPS_MAX} groups: no more", field="group")
+                    raise PreconditionFailed(
+                        f"the group coordinator has reached the limit of {GROUPS_MAX} consumer groups", field="group"
+                    )
                 return ConsumerGroup(name)
             case commands.Commit() | commands.ConfirmRevocation() | commands.Leave():
                 raise UnknownMember(f"group {name} has no members", field="member_id")

@@ -113,9 +113,13 @@ class ProducerEpoch:
     def expect_turn(self, epoch: int, *, is_open: bool) -> None:
         """Raise FencedProducer if `epoch` is stale, or NotReady while the previous transaction has yet to end here."""
         if epoch < self.epoch:
-            raise FencedProducer(f"the producer is in epoch {self.epoch} by now: the transaction of {epoch} has ended")
+            raise FencedProducer(
+                f"the producer is now in epoch {self.epoch}, so its transaction in epoch {epoch} has ended"
+            )
         if is_open and epoch > self.epoch:
-            raise NotReady("the producer's transaction before this one has yet to end here", retry_after_ms=RETRY_MS)
+            raise NotReady(
+                "the producer's previous transaction has not ended in this consumer group yet", retry_after_ms=RETRY_MS
+            )
 
     def knows_end(self, epoch: int, *, is_new_epoch: bool, number: int, is_open: bool) -> bool:
         """Return whether the transaction that leaves the producer in `epoch` has ended.

@@ -62,7 +62,7 @@ def decode_group(key: bytes, value: bytes) -> ConsumerGroup:
     for owned in row.owners:
         partition = commands.key_from_proto(owned.partition)
         if not {owned.owner, owned.target} - {""} <= group.members.keys():
-            raise ValueError(f"{partition} belongs to a non-member")
+            raise ValueError(f"{partition} is assigned to a consumer that is not a member of the group")
         if owned.owner:
             group.owners[partition] = Ownership(owned.owner, owned.since, owned.revoked)
         if owned.target:
@@ -99,7 +99,7 @@ def _split(key: bytes, rest: struct.Struct) -> tuple[str, tuple[int, ...]]:
     (length,) = _LENGTH.unpack_from(key)
     end = _LENGTH.size + length
     if len(key) != end + rest.size:
-        raise ValueError(f"{len(key)} bytes are no key of a group's offsets")
+        raise ValueError(f"a stored consumer group key has an invalid length of {len(key)} bytes")
     return key[_LENGTH.size : end].decode(), rest.unpack_from(key, end)
 
 

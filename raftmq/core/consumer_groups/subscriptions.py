@@ -48,6 +48,6 @@ def _topics(metadata: bytes) -> set[bytes]:
         (size,) = _SIZE.unpack_from(metadata, at)
         begin, at = at + _SIZE.size, at + _SIZE.size + size
         if size < 0 or at > len(metadata):
-            raise ValueError("a name is cut short")
+            raise ValueError("a topic name in the subscription is truncated")
         found.add(metadata[begin:at])
     return found

@@ -40,7 +40,9 @@ def add_rules(image: MetadataImage, added: Iterable[Rule]) -> Sequence[RulesSet]
     count = sum(len(its_rules.by_name) for its_rules in image.rules.values())
     new = sum(_known(image.rules, rule) == Rule(*rule.key) for event in changes for rule in event.rules)
     if new and count + new > RULES_MAX:
-        raise PreconditionFailed(f"there are {count} rules, at most {RULES_MAX}: use prefixes, or delete some")
+        raise PreconditionFailed(
+            f"the cluster has {count} ACL rules, and the limit is {RULES_MAX}: use prefixes, or delete some"
+        )
     return changes
 
 
@@ -65,14 +67,18 @@ def check_rule(rule: Rule, field: str) -> None:
     if rule.user != EVERYONE and (problem := user_name_problem(rule.user)):
         raise InvalidArgument(problem, field=f"{field}.user")
     if rule.resource is Resource.CLUSTER and rule.name != ANY_NAME:
-        raise InvalidArgument("the cluster has no name: '*' is expected", field=f"{field}.name")
+        raise InvalidArgument("a rule for the cluster resource must use '*' as its name", field=f"{field}.name")
     is_name = bool(_NAME.fullmatch(rule.name))
     if rule.resource is Resource.GROUP:
         is_name = rule.name == ANY_NAME or is_group_name(rule.name.removesuffix(ANY_NAME))
     if not is_name:
-        raise InvalidArgument("is no name, no prefix like 'orders.*', and not '*'", field=f"{field}.name")
+        raise InvalidArgument(
+            "must be a valid resource name, a prefix such as 'orders.*', or '*'", field=f"{field}.name"
+        )
     if not 0 < rule.allow | rule.deny <= ALL_OPERATIONS:
-        raise InvalidArgument("neither allows nor denies anything", field=f"{field}.allow")
+        raise InvalidArgument(
+            "a rule must allow or deny at least one operation, and only known operations", field=f"{field}.allow"
+        )
 
 
 def _known(rules: Rules, rule: Rule) -> Rule:

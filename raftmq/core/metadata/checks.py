@@ -22,7 +22,7 @@ def fits(condition: bool, event: object) -> None:
     a leader with another image. So this node must stop the controller's group.
     """
     if not condition:
-        raise PoisonEntry(f"does not fit what came before: {event}")
+        raise PoisonEntry(f"the event contradicts the current cluster metadata: {event}")
 
 
 def present(found: ValueT | None, event: object) -> ValueT:
@@ -35,13 +35,15 @@ def check_name(name: str, field: str = "name", of: str = TOPIC) -> None:
     """Raise InvalidArgument if the name is malformed or reserved."""
     if not _NAME.fullmatch(name) or name in (".", ".."):
         raise InvalidArgument(
-            f"the name of {of} has 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-', and is not '.' or '..'", field=field
+            f"the name of {of} must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-', and must not be "
+            "'.' or '..'",
+            field=field,
         )
     if is_own(name) or (of != TOPIC and name.startswith("__")):
-        raise InvalidArgument(f"{name[:50]} is a name that raftmq keeps for itself", field=field)
+        raise InvalidArgument(f"the name {name[:50]} is reserved for raftmq's internal use", field=field)
 
 
 def check_range(value: int, low: int, high: int, field: str) -> None:
     """Raise InvalidArgument unless `value` is between `low` and `high`, inclusive."""
     if not low <= value <= high:
-        raise InvalidArgument(f"{field} is {value}, allowed are {low} to {high}", field=field)
+        raise InvalidArgument(f"{field} must be between {low} and {high}, not {value}", field=field)

@@ -250,11 +250,13 @@ def decode(body: bytes, version: int) -> list[Event]:
 def decode_command(body: bytes, version: int) -> tuple[list[Event], LogIndex]:
     """Decode like `decode`, and also return the index before which the entry truncates the log, or 0."""
     if version != VERSION:
-        raise PoisonEntry(f"events of version {version}; this node understands {VERSION} and must be upgraded")
+        raise PoisonEntry(
+            f"the metadata events have version {version}, but this node supports {VERSION} and must be upgraded"
+        )
     try:
         message = parse_strictly(storage_pb2.MetadataRecord, body)
     except ValueError as error:
-        raise PoisonEntry(f"events that cannot be read: {error}") from None
+        raise PoisonEntry(f"the metadata events cannot be read: {error}") from None
     return [_from_proto(event) for event in message.events], LogIndex(message.raft_start)
 
 
@@ -291,7 +293,7 @@ def _to_proto(event: Event) -> storage_pb2.MetadataEvent:
 def _from_proto(event: storage_pb2.MetadataEvent) -> Event:
     name = event.WhichOneof("event")
     if name is None:
-        raise PoisonEntry("an event without content")
+        raise PoisonEntry("a metadata event is empty")
     cls, message = _CLASSES[name], getattr(event, name)
     others = {}
     if cls in _SETTINGS:
@@ -299,13 +301,13 @@ def _from_proto(event: storage_pb2.MetadataEvent) -> Event:
         try:
             others["settings"] = schema.from_log(message)
         except ValueError as error:
-            raise PoisonEntry(f"{owner} with a setting that this version does not know: {error}") from None
+            raise PoisonEntry(f"{owner} has a setting that this release does not support: {error}") from None
     try:
         read = from_message(cls, message, **others)
     except ValueError as error:
         if cls in _KINDS:
-            raise PoisonEntry(f"{_KINDS[cls]} of kind {message.kind}, which this version does not know") from None
-        raise PoisonEntry(f"a rule that this version does not know: {error}") from None
+            raise PoisonEntry(f"{_KINDS[cls]} has kind {message.kind}, which this release does not support") from None
+        raise PoisonEntry(f"an ACL rule has a value that this release does not support: {error}") from None
     if isinstance(read, OperationStarted) and (read.kind, read.node) == (OperationKind.ADD_NODE, 0):
         return replace(read, kind=OperationKind.BALANCE)
     return read

@@ -288,7 +288,7 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
     check_name(wanted.name, "name", "an exchange")
     _check_label(wanted.label, "label")
     if wanted.alternate == wanted.name:
-        raise InvalidArgument("an exchange is no alternate of its own", field="alternate_exchange")
+        raise InvalidArgument("an exchange cannot be its own alternate exchange", field="alternate_exchange")
     if wanted.alternate:
         _exchange(image, wanted.alternate, "alternate_exchange")
     known = image.exchanges.get(wanted.name)
@@ -297,11 +297,11 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
             return []
         alternate = f"alternate {known.alternate!r}" if known.alternate else "no alternate"
         raise AlreadyExists(
-            f"exchange {wanted.name} exists, of kind {known.kind.name.lower()} and with {alternate}", field="name"
+            f"exchange {wanted.name} already exists with kind {known.kind.name.lower()} and {alternate}", field="name"
         )
     if len(image.exchanges) >= EXCHANGES_MAX:
         raise PreconditionFailed(
-            f"the cluster has {len(image.exchanges)} exchanges and may have no more: delete some", field="name"
+            f"the cluster has reached its limit with {len(image.exchanges)} exchanges: delete some", field="name"
         )
     return [wanted]
 
@@ -314,7 +314,7 @@ def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -
     _check_label(label, "label")
     known = _exchange(image, name, "name")
     if known.label not in (before, label):
-        raise PreconditionFailed(f"exchange {name} has another label by now", field="replaced_label")
+        raise PreconditionFailed(f"the label of exchange {name} was changed by another request", field="replaced_label")
     return [] if known.label == label else [ExchangeRelabelled(name, label)]
 
 
@@ -332,8 +332,8 @@ def delete_exchange(
         shown = [user for user in users if names(user)][:5]
         more = [f"{len(users) - len(shown)} more"] if len(users) > len(shown) else []
         raise PreconditionFailed(
-            f"exchanges lead to {name}, by a binding or as their alternate: {', '.join(shown + more)}. Unbind or "
-            "delete them, or force it",
+            f"other exchanges are bound to {name} or use it as their alternate: {', '.join(shown + more)}. Unbind or "
+            "delete them, or force the deletion",
             field="name",
         )
     return [ExchangeDeleted(name)]
@@ -354,12 +354,12 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
         return []
     if len(known.bindings) >= BINDINGS_MAX:
         raise PreconditionFailed(
-            f"exchange {exchange} has {len(known.bindings)} bindings and may have no more: bind another exchange to "
-            "it, and go on there",
+            f"exchange {exchange} has reached its limit with {len(known.bindings)} bindings: bind another exchange to "
+            "it, and add further bindings to that one",
             field="binding",
         )
     if image.binding_count >= BINDINGS_TOTAL_MAX:
-        raise PreconditionFailed(f"the cluster has {BINDINGS_TOTAL_MAX} bindings and may have no more", field="binding")
+        raise PreconditionFailed(f"the cluster has reached the limit of {BINDINGS_TOTAL_MAX} bindings", field="binding")
     return [BindingAdded(exchange, binding)]
 
 
@@ -409,25 +409,30 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
     another kind.
     """
     if bool(binding.topic) == bool(binding.exchange):
-        raise InvalidArgument("leads either to a topic or to an exchange", field="binding")
+        raise InvalidArgument(
+            "a binding must have exactly one destination, either a topic or an exchange", field="binding"
+        )
     for name, field in ((binding.topic, "binding.topic"), (binding.exchange, "binding.exchange")):
         if is_own(name):
-            raise InvalidArgument(f"{name[:50]} belongs to raftmq", field=field)
+            raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field=field)
     kind = exchange.kind
     if binding.routing_key and kind not in (ExchangeKind.DIRECT, ExchangeKind.TOPIC):
         raise InvalidArgument(
-            f"{exchange.name} is of kind {kind.name.lower()}, which looks at no routing key",
+            f"{exchange.name} is a {kind.name.lower()} exchange, so its bindings cannot have a routing key",
             field="binding.routing_key",
         )
     if (binding.headers or binding.any) and kind is not ExchangeKind.HEADERS:
         raise InvalidArgument(
-            f"{exchange.name} is of kind {kind.name.lower()}, which looks at no headers", field="binding.headers"
+            f"{exchange.name} is a {kind.name.lower()} exchange, so its bindings cannot match on headers",
+            field="binding.headers",
         )
     check_routing_key(binding.routing_key, "binding.routing_key")
     if kind is ExchangeKind.TOPIC and not binding.label:  # AMQP clients may bind any key, such as "C#.jobs"
         check_pattern(binding.routing_key)
     if binding.any and not binding.headers:
-        raise InvalidArgument("any of no headers fits nothing", field="binding.headers")
+        raise InvalidArgument(
+            "a binding that matches any of its headers must list at least one header", field="binding.headers"
+        )
     _check_headers(binding)
     _check_label(binding.label, "binding.label")
 
@@ -435,14 +440,16 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
 def _check_label(label: str, field: str) -> None:
     size, most = len(label.encode()), SNS_LABEL_BYTES_MAX if label.startswith(SNS) else LABEL_BYTES_MAX
     if size > most:
-        raise InvalidArgument(f"a label has at most {most} bytes, not {size}", field=field)
+        raise InvalidArgument(f"a label must be at most {most} bytes long, not {size}", field=field)
 
 
 def check_routing_key(routing_key: str, field: str) -> None:
     """Raise InvalidArgument if the routing key is too long."""
     size = len(routing_key.encode())
     if size > ROUTING_KEY_BYTES_MAX:
-        raise InvalidArgument(f"a routing key has at most {ROUTING_KEY_BYTES_MAX} bytes, not {size}", field=field)
+        raise InvalidArgument(
+            f"a routing key must be at most {ROUTING_KEY_BYTES_MAX} bytes long, not {size}", field=field
+        )
 
 
 def check_pattern(pattern: str) -> None:
@@ -450,23 +457,28 @@ def check_pattern(pattern: str) -> None:
     words = pattern.split(".")
     if len(words) > PATTERN_WORDS_MAX:
         raise InvalidArgument(
-            f"a pattern has at most {PATTERN_WORDS_MAX} words, not {len(words)}", field="binding.routing_key"
+            f"a binding pattern must have at most {PATTERN_WORDS_MAX} words, not {len(words)}",
+            field="binding.routing_key",
         )
     if any(len(word) > 1 and ("*" in word or "#" in word) for word in words):
-        raise InvalidArgument("'*' and '#' stand for whole words between dots", field="binding.routing_key")
+        raise InvalidArgument("the wildcards '*' and '#' must be whole words between dots", field="binding.routing_key")
 
 
 def _check_headers(binding: Binding) -> None:
     names = [name for name, _ in binding.headers]
     if len(names) > HEADERS_MAX:
-        raise InvalidArgument(f"a binding has at most {HEADERS_MAX} headers, not {len(names)}", field="binding.headers")
+        raise InvalidArgument(
+            f"a binding must have at most {HEADERS_MAX} headers, not {len(names)}", field="binding.headers"
+        )
     if len(set(names)) < len(names):
-        raise InvalidArgument("a binding names each header once", field="binding.headers")
+        raise InvalidArgument("a binding must not list the same header twice", field="binding.headers")
     for name, value in binding.headers:
         if not 1 <= len(name.encode()) <= HEADER_NAME_BYTES_MAX:
-            raise InvalidArgument(f"a header's name has 1 to {HEADER_NAME_BYTES_MAX} bytes", field="binding.headers")
+            raise InvalidArgument(
+                f"a header name must be 1 to {HEADER_NAME_BYTES_MAX} bytes long", field="binding.headers"
+            )
         if len(value) > HEADER_VALUE_BYTES_MAX:
             raise InvalidArgument(
-                f"a header's value has at most {HEADER_VALUE_BYTES_MAX} bytes, not {len(value)}",
+                f"a header value must be at most {HEADER_VALUE_BYTES_MAX} bytes long, not {len(value)}",
                 field="binding.headers",
             )

@@ -166,7 +166,7 @@ def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequenc
     if image.cluster_version != NEW_CLUSTER:
         raise ClusterTooOld(
             f"this needs cluster version {needed}. The cluster stays at {image.cluster_version} for now, so that its "
-            "nodes can be put back to the version before; 'raftmq cluster upgrade' raises it",
+            "nodes can still be downgraded; 'raftmq cluster upgrade' raises it",
             metadata={"needed_version": str(needed), "cluster_version": str(image.cluster_version)},
         )
     return [ClusterVersionRaised(common(image, members)), *decided]

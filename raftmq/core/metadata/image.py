@@ -299,7 +299,9 @@ class MetadataImage:
                 return self._register(event)
             case events.NodeFenced(node) | events.NodeUnfenced(node):
                 if node not in self.nodes:
-                    raise PoisonEntry(f"node {node} is fenced or unfenced, but has never registered")
+                    raise PoisonEntry(
+                        f"an event marks node {node} as fenced or unfenced, but the node has never registered"
+                    )
                 return self._with_node(node, fenced=isinstance(event, events.NodeFenced))
             case events.TopicCreated():
                 return self._create(event)
@@ -421,7 +423,7 @@ class MetadataImage:
     def _topic(self, topic_id: int, what: str) -> TopicRecord:
         topic = self.topic_by_id(topic_id)
         if topic is None:
-            raise PoisonEntry(f"topic {topic_id} is {what}, but does not exist")
+            raise PoisonEntry(f"an event says that topic {topic_id} was {what}, but the topic does not exist")
         return topic
 
     def _delete(self, topic_id: int) -> MetadataImage:

@@ -42,7 +42,7 @@ class MetadataMachine(StateMachine):
         if not found:
             return
         if any(kind is not StateKind.METADATA for kind, _, _ in found):
-            raise ValueError("the metadata has a row that belongs to another kind of group")
+            raise ValueError("the stored cluster metadata contains a row of a different state machine")
         self.image, applied = rows.decode((key, value) for _, key, value in found)
         self.applied_index, self.raft_start = LogIndex(applied.applied_index), LogIndex(applied.raft_start)
         self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)
@@ -53,9 +53,9 @@ class MetadataMachine(StateMachine):
         then."""
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
-            raise poison(entry, "goes back in time")
+            raise poison(entry, "has a timestamp earlier than that of the previous entry")
         if entry.kind is EntryKind.DATA:
-            raise poison(entry, "holds records, which the controller's group never takes")
+            raise poison(entry, "holds records, which are not allowed in the metadata log")
         happened: list[Event] = []
         if entry.kind is EntryKind.COMMAND:
             happened = self._replay(entry)
@@ -92,11 +92,13 @@ class MetadataMachine(StateMachine):
             for event in happened:
                 image = image.replay(event)
         except PoisonEntry as error:
-            raise poison(entry, f"holds what cannot be replayed: {error}") from None
+            raise poison(entry, f"cannot be replayed: {error}") from None
         if raft_start and not self.has_snapshots:
-            raise poison(entry, f"truncates the log at cluster version {self.image.cluster_version}")
+            raise poison(
+                entry, f"truncates the metadata log, which cluster version {self.image.cluster_version} does not allow"
+            )
         if raft_start > entry.index:
-            raise poison(entry, f"truncates the log before entry {raft_start}, which comes after it")
+            raise poison(entry, f"truncates the metadata log up to entry {raft_start}, which is beyond its own index")
         self.raft_start = max(self.raft_start, raft_start)
         if happened:
             self.image = image.at(entry.index)

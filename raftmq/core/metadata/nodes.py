@@ -32,8 +32,8 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
     _check_registration(event)
     if event.max_cluster_version < image.cluster_version:
         raise PreconditionFailed(
-            f"the cluster uses version {image.cluster_version}, this node understands {event.max_cluster_version}: "
-            "upgrade it",
+            f"the cluster uses version {image.cluster_version}, but this node supports only up to "
+            f"{event.max_cluster_version}: upgrade it",
             field="max_cluster_version",
         )
     known = image.nodes.get(event.id.node)
@@ -43,14 +43,14 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
         return [event]
     if known.id != event.id:
         raise PreconditionFailed(
-            f"node {event.id.node} is registered with store {known.id.store:x}, this one is {event.id.store:x}: "
-            "its disk was replaced or emptied. Restore the old directory, or have the node repaired",
+            f"node {event.id.node} is registered with store id {known.id.store:x}, but now reports "
+            f"{event.id.store:x}: its disk was replaced or emptied. Restore the old directory, or repair the node",
             field="id.store",
         )
     if event.boot_count < known.boot_count:
         raise PreconditionFailed(
-            f"node {event.id.node} has started {known.boot_count} times, its disk says {event.boot_count}: "
-            "the directory is an older copy",
+            f"node {event.id.node} has started {known.boot_count} times, but its disk records only "
+            f"{event.boot_count}: the data directory is an older copy",
             field="boot",
         )
     # Replaying the event shows whether anything changes. A comparison of fields would have to be extended with each new
@@ -84,7 +84,7 @@ def check_host(host: str, field: str) -> None:
     """Raise InvalidArgument if `host` is not a valid name or address of a node."""
     if not _HOST.fullmatch(host):
         raise InvalidArgument(
-            f"a host is 1 to {_TEXT_MAX} printable characters without blanks, '/', '[', ']'", field=field
+            f"a host must have 1 to {_TEXT_MAX} printable characters, without spaces, '/', '[' or ']'", field=field
         )
 
 

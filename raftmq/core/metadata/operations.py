@@ -82,17 +82,17 @@ def add_node(
     """
     if answered.node != node:
         raise PreconditionFailed(
-            f"{peer_host}:{peer_port} is answered by node {answered.node}, not by node {node}", field="peer_port"
+            f"the node at {peer_host}:{peer_port} is node {answered.node}, not node {node}", field="peer_port"
         )
     _refuse_busy(image, node)
     known = image.nodes.get(node)
     if known is not None and known.id != answered:
         raise PreconditionFailed(
-            f"node {node} is in the cluster with another disk, which this one may take the place of: repair the node",
+            f"node {node} is already in the cluster with another disk: repair the node to replace that disk",
             field="node_id",
         )
     if known is not None and not known.leaving:
-        raise AlreadyExists(f"node {node} is in the cluster", field="node_id")
+        raise AlreadyExists(f"node {node} is in the cluster already", field="node_id")
     if answered in image.removed:
         raise PreconditionFailed(
             f"the disk of node {node} was removed from the cluster: empty its data directory first", field="node_id"
@@ -118,8 +118,9 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
         _healthy(topic, partition, node, in_sync, "node_id")
         if not _can_move(partition, target_nodes):
             raise PreconditionFailed(
-                f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and no "
-                f"other node is live and stays: its {topic.replicas} replicas need another node first",
+                f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and "
+                f"every other node is down or drained: add or start another node first, to keep {topic.replicas} "
+                "replicas",
                 field="node_id",
             )
     return [_started(image, OperationKind.DRAIN_NODE, node, wall_ms, known.id, moves=len(held))]
@@ -137,8 +138,8 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
     if held := _held(image, lambda replica: replica.node == node, is_coming_too=True):
         topic, partition = held[0]
         raise PreconditionFailed(
-            f"node {node} holds {len(held)} replicas, or is to get them (one of partition {partition.partition} of "
-            f"{topic.name}): drain it first",
+            f"node {node} holds or is receiving {len(held)} replicas (for example of partition {partition.partition} "
+            f"of {topic.name}): drain it first",
             field="node_id",
         )
     _refuse_last(image, node)
@@ -156,7 +157,7 @@ def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync
     _refuse_busy(image, node)
     if answered.node != node:
         raise PreconditionFailed(
-            f"{known.peer_host}:{known.peer_port} is answered by node {answered.node}, not by node {node}",
+            f"the node at {known.peer_host}:{known.peer_port} is node {answered.node}, not node {node}",
             field="node_id",
         )
     if answered in image.removed:
@@ -164,13 +165,13 @@ def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync
     lost = _held(image, lambda replica: replica.node == node and replica != answered)
     if known.id == answered and not lost:
         raise PreconditionFailed(
-            f"node {node} runs with the disk that the cluster knows: nothing is to be repaired", field="node_id"
+            f"node {node} still has its registered disk, so there is nothing to repair", field="node_id"
         )
     for topic, partition in lost:
         if len(partition.replicas) == 1:
             raise PreconditionFailed(
-                f"partition {partition.partition} of {topic.name} had its only replica on the disk that is lost: "
-                "restore the old directory, delete the topic, or restart it empty: 'raftmq cluster recover'",
+                f"partition {partition.partition} of {topic.name} had its only replica on the lost disk: restore the "
+                "old directory, delete the topic, or restart it empty with 'raftmq cluster recover'",
                 field="node_id",
             )
         living = {partition.group: [live_node for live_node in in_sync.get(partition.group, ()) if live_node != node]}
@@ -189,20 +190,23 @@ def move_replica(
     _node(image, source, "from_node_id")
     if held is None:
         raise PreconditionFailed(
-            f"node {source} holds no replica of partition {number} of {topic_name}: nodes {_nodes(partition)} do",
+            f"node {source} holds no replica of partition {number} of {topic_name}: its replicas are on nodes "
+            f"{_nodes(partition)}",
             field="from_node_id",
         )
     to = _node(image, target, "to_node_id")
     if any(replica.node == target for replica in partition.replicas_after):
-        raise AlreadyExists(f"node {target} holds a replica of partition {number} of {topic_name}", field="to_node_id")
+        raise AlreadyExists(
+            f"node {target} already holds a replica of partition {number} of {topic_name}", field="to_node_id"
+        )
     if to.fenced:
-        raise PreconditionFailed(f"node {target} is not heard: it must be live to take a replica", field="to_node_id")
+        raise PreconditionFailed(f"node {target} is down, so it cannot receive a replica", field="to_node_id")
     if to.leaving:
-        raise PreconditionFailed(f"node {target} is drained: it gets no replicas", field="to_node_id")
+        raise PreconditionFailed(f"node {target} is drained, so it cannot receive a replica", field="to_node_id")
     if partition.move is not None:
         raise PreconditionFailed(
-            f"operation {partition.move.operation} is moving a replica of partition {number} of {topic_name}: "
-            "one change at a time",
+            f"operation {partition.move.operation} is moving a replica of partition {number} of {topic_name}: wait "
+            "until that move has finished",
             field="partition",
         )
     _healthy(topic, partition, source, in_sync, "partition")
@@ -216,7 +220,7 @@ def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
     """Begin a balance that is expected to take `moves` moves. Raises PreconditionFailed if one is in progress."""
     for running in image.running():
         if running.kind is OperationKind.BALANCE:
-            raise PreconditionFailed(f"operation {running.id} balances the cluster already")
+            raise PreconditionFailed(f"operation {running.id} is already balancing the cluster")
     return [_started(image, OperationKind.BALANCE, _NO_NODE, wall_ms, None, moves=moves)]
 
 
@@ -228,10 +232,12 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
     if known.is_over:
         is_drained = known.kind is OperationKind.DRAIN_NODE and known.state is OperationState.DONE
         back = f". {_way_back(known.node)}" if is_drained else ""
-        raise PreconditionFailed(f"operation {operation} is over: {known.state.name}{back}", field="operation_id")
+        raise PreconditionFailed(
+            f"operation {operation} has already ended: {known.state.name}{back}", field="operation_id"
+        )
     if known.kind is OperationKind.REMOVE_NODE:
         raise PreconditionFailed(
-            f"node {known.node} is removed already; what is left of operation {operation} is to forget it",
+            f"node {known.node} is removed already, so operation {operation} can no longer be cancelled",
             field="operation_id",
         )
     return [] if known.state is OperationState.CANCELLING else [OperationCancelled(operation)]
@@ -370,20 +376,20 @@ def check_address(peer_host: str, peer_port: int) -> None:
     """Raise InvalidArgument if no node can have this address."""
     check_host(peer_host, "peer_host")
     if not 1 <= peer_port <= _PORT_MAX:
-        raise InvalidArgument(f"is {peer_port}, allowed are 1 to {_PORT_MAX}", field="peer_port")
+        raise InvalidArgument(f"must be between 1 and {_PORT_MAX}, not {peer_port}", field="peer_port")
 
 
 def _node(image: MetadataImage, node: NodeId, field: str) -> NodeRecord:
     known = image.nodes.get(node)
     if known is None:
         nodes = ", ".join(map(str, sorted(image.nodes)))
-        raise UnknownNode(f"there is no node {node}: the cluster has {nodes}", field=field)
+        raise UnknownNode(f"there is no node {node}: the cluster has nodes {nodes}", field=field)
     return known
 
 
 def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecord, PartitionRecord]:
     if not name:
-        raise InvalidArgument("names no topic", field="topic")
+        raise InvalidArgument("a topic name is required", field="topic")
     topic = image.topics.get(name)
     if topic is None:
         raise UnknownTopic(f"there is no topic {name[:NAME_SHOWN]!r}", field="topic")
@@ -438,7 +444,8 @@ def _refuse_last(image: MetadataImage, node: NodeId) -> None:
     least = min(VOTERS_LEAST, len(image.nodes))
     if len(staying) < least:
         raise PreconditionFailed(
-            f"{len(staying)} nodes would stay, and the controller needs {least}: add a node first", field="node_id"
+            f"only {len(staying)} nodes would remain, but the controller needs {least}: add a node first",
+            field="node_id",
         )
 
 
@@ -452,7 +459,8 @@ def _healthy(topic: TopicRecord, partition: PartitionRecord, source: NodeId, in_
     where = f"partition {partition.partition} of {topic.name}"
     if len(now) < majority(replicas):
         raise NotEnoughReplicas(
-            f"{where} has {len(now)} of {replicas} replicas in sync: to change them takes {majority(replicas)}",
+            f"{where} has {len(now)} of {replicas} replicas in sync, but moving a replica requires "
+            f"{majority(replicas)}",
             field=field,
         )
     after = len(now - {source}) + 1

@@ -79,7 +79,7 @@ def place(
     if len(live) < replication_factor:
         fenced = sorted(node.id.node for node in nodes if node.fenced)
         raise NotEnoughReplicas(
-            f"{replication_factor} replicas need as many live nodes, there are {len(live)}"
+            f"{replication_factor} replicas need as many live nodes, but there are only {len(live)}"
             + (f" (nodes {fenced} are fenced)" if fenced else "")
         )
     spread = _Spread(live, already)
@@ -95,7 +95,11 @@ def place_on(
     Raises InvalidArgument, or NotEnoughReplicas if no majority of a partition's replicas would be up.
     """
     if len(wanted) != partitions:
-        raise InvalidArgument(f"{len(wanted)} assignments for {partitions} new partitions", field="assignments")
+        raise InvalidArgument(
+            f"each new partition needs one replica assignment, but there are {len(wanted)} assignments for "
+            f"{partitions} new partitions",
+            field="assignments",
+        )
     by_id: dict[int, Candidate] = {node.id.node: node for node in nodes}
     for ids in wanted:
         if not len(ids) == len(by_id.keys() & ids) == replication_factor:

@@ -94,7 +94,8 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
         return []
     if request.expected_version not in (0, version):
         raise UnexpectedVersion(
-            f"group {request.name} is of version {version}, not {request.expected_version}",
+            f"group {request.name} is at version {version}, but the request expected version "
+            f"{request.expected_version}",
             field="expected_version",
             metadata={"version": str(version)},
         )
@@ -102,7 +103,9 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
     if known is not None:
         _check_unalterable(known.settings, request.settings)
     elif len(image.queue_groups_of(topic_id)) >= GROUPS_OF_TOPIC_MAX:
-        raise PreconditionFailed(f"the topic has {GROUPS_OF_TOPIC_MAX} groups already", field="group")
+        raise PreconditionFailed(
+            f"the topic has reached the limit of {GROUPS_OF_TOPIC_MAX} queue groups", field="group"
+        )
     _check_dead_letters(image, request)
     if known is not None and known.settings == request.settings:
         return []
@@ -113,12 +116,14 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
 def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, QueueSettings]]) -> list[QueueGroupSet]:
     """Create the groups of a topic that has none yet. Raises as ``set_group``, with fields of CreateTopicRequest."""
     if len(groups) > GROUPS_OF_TOPIC_MAX:
-        raise InvalidArgument(f"{len(groups)} of them, at most {GROUPS_OF_TOPIC_MAX}", field="queue_groups")
+        raise InvalidArgument(
+            f"a topic can have at most {GROUPS_OF_TOPIC_MAX} queue groups, not {len(groups)}", field="queue_groups"
+        )
     decided: dict[str, QueueGroupSet] = {}
     for position, (name, settings) in enumerate(groups):
         try:
             if name in decided:
-                raise InvalidArgument(f"group {name} is named twice", field="group")
+                raise InvalidArgument(f"group {name} is listed twice in the request", field="group")
             (event,) = set_group(image, SetQueueGroup(topic, name, settings))
         except RaftmqError as error:
             error.field = f"queue_groups[{position}].{'name' if error.field == 'group' else error.field}"
@@ -157,15 +162,18 @@ def check_settings(settings: QueueSettings) -> None:
     QUEUE_GROUP_SETTINGS.check(settings, "settings.")
     QUEUE_GROUP_SETTINGS["backoff_max_ms"].check(settings.backoff_max_ms, "settings.", low=settings.backoff_first_ms)
     if not _FAIR_BY.fullmatch(settings.fair_by):
-        raise InvalidArgument('is neither "key" nor "header:NAME"', field="settings.fair_by")
+        raise InvalidArgument('must be "key" or "header:NAME"', field="settings.fair_by")
     if settings.dead_letter_exchange:
         check_name(settings.dead_letter_exchange, "settings.dead_letter_exchange", "an exchange")
         check_routing_key(settings.dead_letter_routing_key, "settings.dead_letter_routing_key")
         if settings.dead_letter_topic:
-            raise InvalidArgument("dead letters go to a topic or an exchange", field="settings.dead_letter_exchange")
+            raise InvalidArgument(
+                "set either a dead-letter topic or a dead-letter exchange, not both",
+                field="settings.dead_letter_exchange",
+            )
     elif settings.dead_letter_routing_key:
         raise InvalidArgument(
-            "is required where dead letters have a routing key", field="settings.dead_letter_exchange"
+            "a dead-letter routing key requires a dead-letter exchange", field="settings.dead_letter_exchange"
         )
 
 
@@ -174,16 +182,20 @@ def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
     name, field = request.settings.dead_letter_topic, "settings.dead_letter_topic"
     if not name:
         if request.settings.dead_letter_remove and not request.settings.dead_letter_exchange:
-            raise InvalidArgument("is required to remove what is copied to it", field=field)
+            raise InvalidArgument("dead_letter_remove requires a dead-letter topic or exchange", field=field)
     elif name == request.topic:
-        raise InvalidArgument("is the group's own topic: what failed would be handed out once more", field=field)
+        raise InvalidArgument(
+            "the dead-letter topic must not be the group's own topic, or failed messages would be delivered again",
+            field=field,
+        )
     elif is_own(name):
-        raise InvalidArgument(f"{name[:50]} belongs to raftmq", field=field)
+        raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field=field)
     elif name not in image.topics:
         raise UnknownTopic(f"there is no topic {name[:249]!r}", field=field)
     elif _comes_back(image, request):
         raise InvalidArgument(
-            "leads back here by the dead letters of its own groups: what fails everywhere would loop forever",
+            "the dead-letter topics would form a cycle back to this topic, so a message that always fails would loop "
+            "forever",
             field=field,
         )
 
@@ -209,7 +221,7 @@ def _check_unalterable(present: QueueSettings, wanted: QueueSettings) -> None:
     for option in QUEUE_GROUP_SETTINGS:
         if not option.alterable and getattr(present, option.name) != getattr(wanted, option.name):
             raise InvalidArgument(
-                f"{option.name} cannot be altered: make another group, or delete this one",
+                f"{option.name} cannot be altered: create another group, or delete and recreate this one",
                 field=f"settings.{option.path}",
             )
 

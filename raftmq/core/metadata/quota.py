@@ -61,17 +61,23 @@ def set_quota(image: MetadataImage, quota: ClientQuotaSet) -> Sequence[QuotaEven
     PreconditionFailed if there are `QUOTAS_MAX` quotas already.
     """
     if quota.client_id != DEFAULT and not is_client_id(quota.client_id):
-        raise InvalidArgument("a client id has 1 to 128 printable characters, no blanks", field="quota.client_id")
+        raise InvalidArgument(
+            "a client id must have 1 to 128 printable ASCII characters and no spaces", field="quota.client_id"
+        )
     for name in ("produce_bytes_per_s", "fetch_bytes_per_s", "requests_per_s"):
         if not 0 <= getattr(quota, name) <= RATE_MAX:
-            raise InvalidArgument(f"{getattr(quota, name)} is not in 0 to {RATE_MAX}", field=f"quota.{name}")
+            raise InvalidArgument(
+                f"must be between 0 and {RATE_MAX}, not {getattr(quota, name)}", field=f"quota.{name}"
+            )
     if quota.client_id not in image.quotas and len(image.quotas) >= QUOTAS_MAX:
-        raise PreconditionFailed(f"there are {QUOTAS_MAX} quotas: delete some first", field="quota.client_id")
+        raise PreconditionFailed(
+            f"the cluster has reached the limit of {QUOTAS_MAX} quotas: delete some first", field="quota.client_id"
+        )
     return [] if image.quotas.get(quota.client_id) == quota else [quota]
 
 
 def delete_quota(image: MetadataImage, client_id: str) -> Sequence[QuotaEvent]:
     """Delete a client's quota. Raises NotFound."""
     if client_id not in image.quotas:
-        raise NotFound(f"there is no quota of {client_id[:128]!r}", field="client_id")
+        raise NotFound(f"there is no quota for client {client_id[:128]!r}", field="client_id")
     return [ClientQuotaDeleted(client_id)]

@@ -213,7 +213,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
     for key, value in sorted(stored):
         tables[Table(int.from_bytes(key[:1], "big"))].append((key[1:], value))
     if not tables[Table.HEADER]:
-        raise ValueError("the metadata has no header row")
+        raise ValueError("the stored metadata snapshot has no header row")
     head = _only(rows_pb2.MetadataHeaderRow, tables[Table.HEADER])
     nodes = _only(rows_pb2.MetadataNodesRow, tables[Table.NODES])
     operations = _records(OperationRecord, rows_pb2.MetadataOperationRow, tables[Table.OPERATION])
@@ -261,7 +261,7 @@ def _topics(topic_rows: _Rows, partition_rows: _Rows) -> Iterator[TopicRecord]:
     for key, value in topic_rows:
         topic, partitions = parse_strictly(rows_pb2.MetadataTopicRow, value), tuple(by_topic[key])
         if not partitions or partitions[-1].partition != len(partitions) - 1:
-            raise ValueError(f"a partition of topic {topic.name} has no row")
+            raise ValueError(f"a partition of topic {topic.name} is missing from the stored metadata snapshot")
         settings = _decode_settings(TopicSettings, topic.settings)
         yield from_message(TopicRecord, topic, partitions=partitions, settings=settings)
 

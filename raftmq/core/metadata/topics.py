@@ -132,7 +132,7 @@ def create_topic(
     staying = [node for node in image.nodes.values() if not node.leaving]
     if replicas > len(staying):
         raise PreconditionFailed(
-            f"{replicas} replicas need as many nodes, {len(staying)} have registered and are not drained",
+            f"{replicas} replicas need as many nodes, but only {len(staying)} are registered and not drained",
             field="replication_factor",
         )
     is_default = not request.replication_factor
@@ -141,7 +141,8 @@ def create_topic(
         settings = replace(settings, retention_ms=policy.retention_ms)
     if len(image.topics) >= policy.topics_total_max:
         raise PreconditionFailed(
-            f"the cluster has {len(image.topics)} topics and may have no more: delete some, or raise limits.max_topics",
+            f"the cluster has reached its limit with {len(image.topics)} topics: delete some, or raise "
+            "limits.max_topics",
             field="name",
         )
     _check_total(image, partitions, policy)
@@ -212,13 +213,14 @@ def alter_topic(
     topic = topic_of_users(image, request.name)
     if request.expected_version not in (0, topic.version):
         raise UnexpectedVersion(
-            f"topic {topic.name} is of version {topic.version}, not {request.expected_version}",
+            f"topic {topic.name} is at version {topic.version}, but the request expected version "
+            f"{request.expected_version}",
             field="expected_version",
             metadata={"version": str(topic.version)},
         )
     if request.replication_factor not in (None, topic.replicas):
         raise InvalidArgument(
-            f"topic {topic.name} has {topic.replicas} replicas, which is no setting that can be altered",
+            f"topic {topic.name} has {topic.replicas} replicas, and its replication factor cannot be altered",
             field="replication_factor",
         )
     changes: dict[str, Any] = {**request.changes}
@@ -242,7 +244,8 @@ def _add_partitions(
     present = len(topic.partitions)
     if wanted < present:
         raise InvalidArgument(
-            f"topic {topic.name} has {present} partitions, and a topic cannot lose any: their records would be lost",
+            f"topic {topic.name} has {present} partitions, and the number cannot be reduced because records would be "
+            "lost",
             field="partitions",
         )
     if wanted == present:
@@ -292,12 +295,12 @@ def _check_cleanup(settings: TopicSettings) -> None:
     if 0 < settings.max_compaction_lag_ms < settings.min_compaction_lag_ms:
         least = TOPIC_SETTINGS["min_compaction_lag_ms"].text(settings.min_compaction_lag_ms)
         raise InvalidArgument(
-            f"max_compaction_lag_ms is less than min_compaction_lag_ms, {least}", field="max_compaction_lag"
+            f"max_compaction_lag_ms must be at least min_compaction_lag_ms ({least})", field="max_compaction_lag"
         )
     if not settings.deletes and settings.depth and settings.overflow == "drop_oldest":
         raise InvalidArgument(
-            "overflow=drop_oldest removes records that cleanup_policy=compact keeps: take compact_delete, or another "
-            "overflow",
+            "overflow=drop_oldest removes records that cleanup_policy=compact keeps: use compact_delete, or another "
+            "overflow policy",
             field="cleanup_policy",
         )
 
@@ -310,7 +313,7 @@ def delete_topic(image: MetadataImage, name: str) -> list[Event]:
 def topic_of_users(image: MetadataImage, name: str) -> TopicRecord:
     """Find a topic that users may alter. Raises InvalidArgument (the name is reserved) or UnknownTopic."""
     if is_own(name):
-        raise InvalidArgument(f"{name[:50]} belongs to raftmq", field="name")
+        raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field="name")
     topic = image.topics.get(name)
     if topic is None:
         raise UnknownTopic(f"there is no topic {name[:_NAME_SHOWN]!r}", field="name")
@@ -324,7 +327,7 @@ def _check_total(image: MetadataImage, more: int, policy: TopicPolicy) -> None:
     present = len(image.groups)
     if present + more > policy.partitions_total_max:
         raise PreconditionFailed(
-            f"the cluster has {present} partitions and may have {policy.partitions_total_max}: delete topics, or "
-            "raise limits.max_partitions",
+            f"the cluster has {present} partitions, and the request would exceed the limit of "
+            f"{policy.partitions_total_max}: delete topics, or raise limits.max_partitions",
             field="partitions",
         )

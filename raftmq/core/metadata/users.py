@@ -197,7 +197,9 @@ def set_user(
     if not is_known and known is not None:
         raise AlreadyExists(f"there is a user {name} already", field="name")
     if known is None and len(image.users.by_name) >= USERS_MAX:
-        raise PreconditionFailed(f"there are {USERS_MAX} users: delete some first", field="name")
+        raise PreconditionFailed(
+            f"the cluster has reached the limit of {USERS_MAX} users: delete some first", field="name"
+        )
     return [*set_secret(image, secret), UserSet(name, image.users.newest_version + 1, verifiers)]
 
 
@@ -216,16 +218,20 @@ def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
     if key.key_id in image.users.keys:
         return []  # ids are random, so this is a retry of the same request
     if len(image.users.keys_of(key.user)) >= KEYS_OF_USER_MAX:
-        raise PreconditionFailed(f"{key.user} has {KEYS_OF_USER_MAX} access keys: withdraw one first", field="user")
+        raise PreconditionFailed(
+            f"{key.user} has reached the limit of {KEYS_OF_USER_MAX} access keys: revoke one first", field="user"
+        )
     if len(image.users.keys) >= KEYS_MAX:
-        raise PreconditionFailed(f"there are {KEYS_MAX} access keys: withdraw some first", field="user")
+        raise PreconditionFailed(
+            f"the cluster has reached the limit of {KEYS_MAX} access keys: revoke some first", field="user"
+        )
     return [key]
 
 
 def withdraw_key(image: MetadataImage, key_id: str) -> Sequence[UserEvent]:
     """Revoke an access key. Raises NotFound without quoting the id, in case the caller passed the secret instead."""
     if key_id not in image.users.keys:
-        raise NotFound("there is no access key of this id", field="key_id")
+        raise NotFound("there is no access key with this id", field="key_id")
     return [AccessKeyWithdrawn(key_id)]
 
 
@@ -246,19 +252,19 @@ def require_seals(image: MetadataImage, secret: bytes, now_ms: int) -> Sequence[
 def check_name(name: str, where: str) -> None:
     """Validate a user name. Raises InvalidArgument, which names the field `where`."""
     if not _NAME.fullmatch(name):
-        raise InvalidArgument("a user's name has 1 to 128 of a-z, A-Z, 0-9 and '._@+-'", field=where)
+        raise InvalidArgument("a user name must have 1 to 128 characters from a-z, A-Z, 0-9 and '._@+-'", field=where)
 
 
 def _check(verifiers: Sequence[Verifier]) -> None:
     if sorted(verifier.mechanism for verifier in verifiers) != sorted(MECHANISMS):
-        raise InvalidArgument(f"must have one for each of {', '.join(MECHANISMS)}", field="verifiers")
+        raise InvalidArgument(f"must have one SCRAM verifier for each of {', '.join(MECHANISMS)}", field="verifiers")
     for number, verifier in enumerate(verifiers):
         size = 32 if verifier.mechanism == "SCRAM-SHA-256" else 64
         where = f"verifiers[{number}]"
         if len(verifier.salt) not in SALT_BYTES:
-            raise InvalidArgument("has 8 to 64 bytes", field=f"{where}.salt")
+            raise InvalidArgument("must be 8 to 64 bytes long", field=f"{where}.salt")
         if not ITERATIONS_MIN <= verifier.iterations <= ITERATIONS_MAX:
-            raise InvalidArgument(f"is not in {ITERATIONS_MIN} to {ITERATIONS_MAX}", field=f"{where}.iterations")
+            raise InvalidArgument(f"must be between {ITERATIONS_MIN} and {ITERATIONS_MAX}", field=f"{where}.iterations")
         for name in ("stored_key", "server_key"):
             if len(getattr(verifier, name)) != size:
-                raise InvalidArgument(f"has {size} bytes with {verifier.mechanism}", field=f"{where}.{name}")
+                raise InvalidArgument(f"must be {size} bytes long for {verifier.mechanism}", field=f"{where}.{name}")

@@ -180,7 +180,7 @@ def decode(body: bytes, version: int) -> PartitionCommand:
     """Decode an entry's body. Raises PoisonEntry if this release does not understand all of it."""
     if not VERSION <= version <= NEWEST_VERSION:
         raise PoisonEntry(
-            f"a command of version {version}; this node understands {NEWEST_VERSION} and must be upgraded"
+            f"a command of version {version}, but this node supports only up to {NEWEST_VERSION} and must be upgraded"
         )
     try:
         message = parse_strictly(storage_pb2.PartitionCommand, body)
@@ -191,7 +191,7 @@ def decode(body: bytes, version: int) -> PartitionCommand:
     except ValueError as error:
         raise PoisonEntry(str(error)) from None
     if version != version_of(command):
-        raise PoisonEntry(f"a {type(command).__name__} in a command of version {version}")
+        raise PoisonEntry(f"a {type(command).__name__} that is marked with the wrong command version, {version}")
     return command
 
 
@@ -204,14 +204,14 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
             return from_message(TrimCommand, message.trim)
         case "window":
             if not (message.window.count and message.window.age_ms):
-                raise ValueError("a window in which nothing is remembered")
+                raise ValueError("a deduplication window whose count or age is 0")
             return WindowCommand(from_message(Window, message.window))
         case "fold":
             return checked_compact_command(from_message(CompactCommand, message.fold))
         case "queue":
             return command_from_proto(message.queue)
         case _:
-            raise ValueError("a command without content")
+            raise ValueError("an empty command")
 
 
 def checked_compact_command(target: CompactCommand) -> CompactCommand:
@@ -220,5 +220,5 @@ def checked_compact_command(target: CompactCommand) -> CompactCommand:
     if not target.index or target.deletions_before > target.before or offsets != sorted({*offsets}):
         raise ValueError(f"an invalid compaction target: {target}")
     if offsets and not target.deletions_before < offsets[0] <= offsets[-1] <= target.before:
-        raise ValueError(f"a compaction target with invalid points: {target}")
+        raise ValueError(f"a compaction target whose checkpoint offsets are out of range: {target}")
     return target

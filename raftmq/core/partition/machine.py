@@ -250,15 +250,21 @@ class PartitionMachine(StateMachine):
     def _check(self, entry: LogEntry) -> None:
         """Check the invariants that hold for every entry from a correct leader."""
         if entry.base_offset != self.next_offset:
-            raise poison(entry, f"begins at offset {entry.base_offset}, the next one is {self.next_offset}")
+            raise poison(
+                entry, f"begins at offset {entry.base_offset}, but the partition's next offset is {self.next_offset}"
+            )
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
             raise poison(
                 entry,
-                f"goes back in time: log tick {entry.log_tick} after {self.log_tick}, "
-                f"wall stamp {entry.wall_ms} after {self.wall_ms}",
+                f"has a timestamp earlier than that of the previous entry: log tick {entry.log_tick} after "
+                f"{self.log_tick}, wall-clock time {entry.wall_ms} after {self.wall_ms}",
             )
         if (entry.count > 0) != (entry.kind is EntryKind.DATA):
-            raise poison(entry, f"is a {entry.kind.name} with {entry.count} records")
+            raise poison(
+                entry,
+                f"is a {entry.kind.name} entry with {entry.count} records, but DATA entries must have records and "
+                "others must not",
+            )
 
     def _apply_batch(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
         """Assert the leader's decision, and remember the batch.
@@ -293,7 +299,7 @@ class PartitionMachine(StateMachine):
             raise poison(entry, f"holds {error}") from None
         objection = self.queues.objection(settles, entry.log_tick)
         if objection:
-            raise poison(entry, f"settles what it may not: {objection}")
+            raise poison(entry, f"holds an invalid settlement of queue messages: {objection}")
         return settles
 
     def _remember(self, batch: _Batch, entry: LogEntry) -> None:
@@ -304,9 +310,11 @@ class PartitionMachine(StateMachine):
                 original = self.message_ids.find(batch, entry.log_tick)
             decision = self.producers.decide(batch, entry.log_tick)
         except RaftmqError as error:
-            raise poison(entry, f"should have been refused: {error.reason}: {error.message}") from error
+            raise poison(
+                entry, f"holds a batch that the leader should have rejected: {error.reason}: {error.message}"
+            ) from error
         if decision != APPEND or original is not None:
-            raise poison(entry, f"should have been answered as a duplicate: {batch}")
+            raise poison(entry, f"holds a duplicate batch that the leader should not have appended: {batch}")
         placement = _placement(entry)
         if batch.message_id:
             self._forget_ids(entry.log_tick)
@@ -327,10 +335,12 @@ class PartitionMachine(StateMachine):
         except ValueError as error:
             raise poison(entry, f"holds {error}") from None
         if batch.producer_id or batch.message_id:
-            raise poison(entry, f"has ids for its records, and says who sent it: {batch}")
+            raise poison(entry, f"has per-record ids, so it must not also have a producer id or message id: {batch}")
         for record_id in ids:
             if self.message_ids.original(record_id, entry.log_tick) is not None:
-                raise poison(entry, f"should have been without the record of id {record_id!r}, a duplicate")
+                raise poison(
+                    entry, f"holds a duplicate record with id {record_id!r}, which the leader should have left out"
+                )
         self._forget_ids(entry.log_tick)
         for remembered in self.message_ids.remember_records(ids, _placement(entry)):
             self._dirty_ids[remembered.number] = remembered
@@ -342,7 +352,10 @@ class PartitionMachine(StateMachine):
         producer_id, epoch, number = marker.transaction, marker.producer_epoch, marker.first_sequence
         state = self.producers.get(producer_id, entry.log_tick)
         if knows_end(state, epoch, number=number):
-            raise poison(entry, f"ends a transaction of producer {producer_id} that has ended before epoch {epoch}")
+            raise poison(
+                entry,
+                f"ends a transaction of producer {producer_id} that has already ended (the marker has epoch {epoch})",
+            )
         self.producers.put(producer_id, ended(state, epoch, entry.log_tick, number))
         self._dirty.add(producer_id)
         aborted = self.transactions.end(producer_id, entry.base_offset, commit=bool(marker.flags & FLAG_COMMIT))
@@ -423,7 +436,9 @@ def _placement(entry: LogEntry) -> LogPosition:
 
 def _read_batch(entry: LogEntry) -> _Batch:
     if not BATCH_VERSION <= entry.version <= RECORD_IDS_VERSION:
-        raise poison(entry, f"holds a batch of version {entry.version}; this node understands {RECORD_IDS_VERSION}")
+        raise poison(
+            entry, f"holds a batch of version {entry.version}, but this node supports only up to {RECORD_IDS_VERSION}"
+        )
     try:
         header = types_pb2.BatchHeader.FromString(entry.inline)
     except DecodeError:
@@ -431,11 +446,11 @@ def _read_batch(entry: LogEntry) -> _Batch:
     if (header.count, header.crc32c) != (entry.count, entry.payload_crc):
         raise poison(
             entry,
-            f"has {entry.count} records with CRC-32C {entry.payload_crc:#010x}, its batch header says "
+            f"has {entry.count} records with CRC-32C {entry.payload_crc:#010x}, but its batch header says "
             f"{header.count} with {header.crc32c:#010x}",
         )
     if (header.flags != 0) != (entry.version == TRANSACTION_VERSION):
-        raise poison(entry, f"holds a batch of version {entry.version} with flags {header.flags:#x}")
+        raise poison(entry, f"holds a batch of version {entry.version}, for which flags {header.flags:#x} are invalid")
     is_numbered = not header.flags & (FLAG_UNNUMBERED | FLAG_CONTROL)
     return _Batch(
         ProducerId(header.producer_id if is_numbered else 0),

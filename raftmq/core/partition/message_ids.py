@@ -121,8 +121,8 @@ def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
     """
     if (known.count, known.crc) != (batch.count, batch.crc):
         raise InvalidArgument(
-            f"message id {batch.message_id!r} was another batch before: {known.count} records with CRC-32C "
-            f"{known.crc:#010x}, now {batch.count} with {batch.crc:#010x}",
+            f"message id {batch.message_id!r} was already used for a different batch: that one had {known.count} "
+            f"records with CRC-32C {known.crc:#010x}, and this one has {batch.count} with {batch.crc:#010x}",
             field="message_id",
         )
     return known

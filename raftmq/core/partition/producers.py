@@ -210,8 +210,8 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     if state is None:
         if batch.first_sequence != 0 and batch.sequencing is not Sequencing.RESUMING:
             raise UnknownProducer(
-                f"producer {batch.producer_id} is not known here (any more); its sequence would begin at 0, "
-                f"not at {batch.first_sequence}"
+                f"this partition has no state for producer {batch.producer_id}, so it expected sequence 0 but got "
+                f"{batch.first_sequence}"
             )
         return APPEND
     expected = state.next_sequence if batch.producer_epoch == state.epoch else 0
@@ -227,7 +227,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
         is_repeated = any(known.first_sequence == batch.first_sequence for known in remembered)
     if not is_repeated:
         raise OutOfOrderSequence(
-            f"producer {batch.producer_id} would go on with sequence {expected}, not {batch.first_sequence}",
+            f"expected sequence {expected} from producer {batch.producer_id}, but got {batch.first_sequence}",
             metadata={"expected_sequence": str(expected)},
         )
     return _duplicate(state, batch)
@@ -237,18 +237,24 @@ def _expect_its_turn(state: ProducerState, batch: SentBatch, producer_id: Produc
     """Raise if the producer's epoch or open transaction rules out `batch`, regardless of its sequence."""
     if batch.producer_epoch < state.epoch:
         raise FencedProducer(
-            f"producer {producer_id} has moved on to epoch {state.epoch}, this batch is of {batch.producer_epoch}"
+            f"producer {producer_id} has moved on to epoch {state.epoch}, but this batch has the older epoch "
+            f"{batch.producer_epoch}"
         )
     if state.transaction is None:
         return
     if not batch.transaction:
-        raise InvalidArgument(f"producer {producer_id} has a transaction open here", field="batch.header.flags")
+        raise InvalidArgument(
+            f"producer {producer_id} has a transaction open in this partition, so its batches must be transactional",
+            field="batch.header.flags",
+        )
     if batch.producer_epoch > state.epoch:
         raise _not_ended(producer_id)
 
 
 def _not_ended(producer_id: ProducerId) -> NotReady:
-    return NotReady(f"the transaction before of producer {producer_id} has yet to end here", retry_after_ms=5)
+    return NotReady(
+        f"the previous transaction of producer {producer_id} has not ended in this partition yet", retry_after_ms=5
+    )
 
 
 def advance(state: ProducerState | None, batch: SentBatch, placement: LogPosition) -> ProducerState:
@@ -312,15 +318,15 @@ def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
             if (known.count, known.crc) == (batch.count, batch.crc):
                 return Duplicate(known)
             raise InvalidArgument(
-                f"sequence {batch.first_sequence} of producer {batch.producer_id} was another batch before: "
-                f"{known.count} records with CRC-32C {known.crc:#010x}",
+                f"sequence {batch.first_sequence} of producer {batch.producer_id} was already used for a different "
+                f"batch, which had {known.count} records with CRC-32C {known.crc:#010x}",
                 field=where,
             )
     if batch.first_sequence + batch.count <= state.batches[0].first_sequence:
         return Duplicate(state.batches[0], is_forgotten=True)
     raise InvalidArgument(
         f"sequences {batch.first_sequence} to {batch.first_sequence + batch.count - 1} of producer "
-        f"{batch.producer_id} overlap batches that were divided differently",
+        f"{batch.producer_id} overlap earlier batches with different boundaries: a retry must resend the same batch",
         field=where,
     )
 

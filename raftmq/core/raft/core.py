@@ -171,7 +171,10 @@ class Core:
         Raises HistoryConflict if one of them is committed.
         """
         if index <= self.commit_index:
-            raise HistoryConflict(f"conflict at {index}, but {self.commit_index} is committed")
+            raise HistoryConflict(
+                f"the leader's log conflicts with this replica's at index {index}, but entries up to "
+                f"{self.commit_index} are committed"
+            )
         self.log.truncate(index)
         self.durability.truncated(index)
         self.outbox.entries = [entry for entry in self.outbox.entries if entry.index < index]

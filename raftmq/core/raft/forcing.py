@@ -68,7 +68,9 @@ class ForcedReconfiguration:
         core = self._core
         core.advance_clock(now)
         if term <= core.term:
-            raise MembershipRefused(f"term {core.term} has begun here, {term} is to be a new one")
+            raise MembershipRefused(
+                f"a forced reconfiguration needs a new term, but {term} is not above this replica's term {core.term}"
+            )
         core.roles.follow(term=term)
         core.set_suspect(True)
 
@@ -80,7 +82,10 @@ class ForcedReconfiguration:
         core = self._core
         core.advance_clock(now)
         if core.term != term or not core.suspect or core.hard_state.vote is not None or core.leader is not None:
-            raise MembershipRefused(f"this replica does not stand back in term {term}, or there is a leader in it")
+            raise MembershipRefused(
+                f"this replica was not prepared for a forced reconfiguration in term {term}, or that term already has "
+                "a leader"
+            )
         core.set_suspect(False)
         core.vote_for(core.me)
         core.roles.lead()

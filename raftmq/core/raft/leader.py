@@ -118,7 +118,10 @@ class Leader(RoleBehaviour):
         self._refuse_in_transfer()
         limit = self.core.config.max_uncommitted_bytes
         if self._uncommitted_bytes and self._uncommitted_bytes + size > limit:
-            raise TooMuchUncommitted(f"{self._uncommitted_bytes} bytes wait for a quorum, {limit} are allowed")
+            raise TooMuchUncommitted(
+                f"{self._uncommitted_bytes} bytes are waiting for a quorum, and this entry would exceed the limit of "
+                f"{limit}"
+            )
 
     def _append(self, kind: EntryKind, payload: object, size: int, membership: Membership | None = None) -> LogIndex:
         core = self.core
@@ -178,9 +181,9 @@ class Leader(RoleBehaviour):
     def change_membership(self, target: Membership) -> LogIndex:
         self._refuse_in_transfer()
         if not self.commits_own_term:
-            raise MembershipRefused("no entry of this term is committed yet")
+            raise MembershipRefused("the membership cannot change until the leader has committed an entry in its term")
         if self.core.memberships.current_index > self.core.commit_index:
-            raise MembershipRefused("the previous change is not committed yet")
+            raise MembershipRefused("the previous membership change is not committed yet")
         return self._append(EntryKind.MEMBERSHIP, None, 0, first_step(self.core.membership, target))
 
     def force_membership(self, target: Membership) -> None:
@@ -220,11 +223,15 @@ class Leader(RoleBehaviour):
     def transfer_leadership(self, target: ReplicaId) -> None:
         core = self.core
         if target == core.me or target not in core.membership.voters:
-            raise TransferRefused(f"{target} is not another voter")
+            raise TransferRefused(
+                f"cannot transfer leadership to {target}, which is not a voter or is the leader already"
+            )
         progress = self.replication.get(target)
         assert progress is not None
         if progress.suspect:
-            raise TransferRefused(f"{target} is suspect")
+            raise TransferRefused(
+                f"cannot transfer leadership to {target}, which is suspect: it may have lost log entries"
+            )
         if self.transfer_target == target:
             return
         self.transfer_target = target

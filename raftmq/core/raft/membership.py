@@ -83,16 +83,18 @@ def first_step(current: Membership, target: Membership) -> Membership:
     majority of the other. Else it is the joint configuration of both. Raises MembershipRefused.
     """
     if current.is_joint:
-        raise MembershipRefused("a joint configuration is in force: its second half comes first")
+        raise MembershipRefused("a membership change is in progress: the joint configuration must end first")
     if target.is_joint or not target.voters:
-        raise MembershipRefused("the target must be a plain configuration with at least one voter")
+        raise MembershipRefused("the target configuration must have at least one voter and must not be joint")
     if target == current:
-        raise MembershipRefused("the target is the present configuration")
+        raise MembershipRefused("the target configuration is the same as the current one")
     if len(current.voters ^ target.voters) <= 1:
         return target
     if target.learners & current.voters:
         # A joint entry has no place to remember who is to become a learner when it is left.
-        raise MembershipRefused("a voter becomes a learner in a change of its own, not in a joint one")
+        raise MembershipRefused(
+            "demoting a voter to a learner must be a separate membership change, not part of a joint one"
+        )
     return Membership(voters=target.voters, outgoing=current.voters, learners=target.learners)
 
 

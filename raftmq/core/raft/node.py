@@ -376,7 +376,7 @@ class RaftNode(ForcedReconfiguration):
     def _leader(self) -> Leader:
         role = self._core.role
         if not isinstance(role, Leader):
-            raise NotLeader(f"{self._core.me} is {role.role.value}")
+            raise NotLeader(f"replica {self._core.me} is not the leader: its role is {role.role.value}")
         return role
 
     # -- outputs -----------------------------------------------------------------------------------------------

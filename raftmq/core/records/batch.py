@@ -149,7 +149,7 @@ def make_batch(
     Raises InvalidArgument naming the record under `field` (``records[3].priority``) where one breaks a limit.
     """
     if not 1 <= len(records) <= COUNT_MAX:
-        raise InvalidArgument(f"a batch has 1 to {COUNT_MAX} records, not {len(records)}", field=field)
+        raise InvalidArgument(f"a batch must have 1 to {COUNT_MAX} records, not {len(records)}", field=field)
     raw, priority = _checked(records, field)
     header = types_pb2.BatchHeader(
         count=len(records),
@@ -205,7 +205,7 @@ def open_record_set(header: types_pb2.BatchHeader, payload: bytes) -> tuple[type
         check_element_count(payload, header.count)
     record_set = _parse(payload, "batch")
     if len(record_set.records) != header.count:
-        raise CorruptBatch(f"the header says {header.count} records, there are {len(record_set.records)}")
+        raise CorruptBatch(f"the batch header says {header.count} records, but there are {len(record_set.records)}")
     return record_set, payload
 
 
@@ -226,21 +226,27 @@ def check_batch(
     path = f"{field}.header"
     size = kafka.length(payload) if header.codec == types_pb2.CODEC_KAFKA else len(payload) + header.ByteSize()
     if size > max_batch_bytes:
-        raise MessageTooLarge(f"the batch has {size} bytes, at most {max_batch_bytes}", field=field)
+        raise MessageTooLarge(f"the batch has {size} bytes, but the limit is {max_batch_bytes}", field=field)
     _in_range(header.count, 1, COUNT_MAX, f"{path}.count")
     _check_flags(header, path, transaction)
     _check_producer(header, path)
     if header.message_id:
         check_message_id(header.message_id, f"{path}.message_id")
         if header.producer_id:
-            raise InvalidArgument("a producer with an id counts sequences instead", field=f"{path}.message_id")
+            raise InvalidArgument(
+                "a batch with a producer id is deduplicated by sequence number and must not have a message id",
+                field=f"{path}.message_id",
+            )
     _in_range(header.priority, 0, PRIORITY_MAX, f"{path}.priority")
     for name in ("first_timestamp_ms", "last_timestamp_ms"):
         _in_range(getattr(header, name), 0, TIMESTAMP_MAX_MS, f"{path}.{name}")
     _check_content(header, payload, field)
     crc = crc32c(payload)
     if header.HasField("crc32c") and header.crc32c != crc:
-        raise CorruptBatch(f"the records have CRC-32C {crc:#010x}, not {header.crc32c:#010x}", field=f"{path}.crc32c")
+        raise CorruptBatch(
+            f"the records have CRC-32C {crc:#010x}, but the batch header says {header.crc32c:#010x}",
+            field=f"{path}.crc32c",
+        )
     return CheckedBatch(
         _stored_header(header, crc, path),
         payload,
@@ -319,7 +325,9 @@ def check_message_id(message_id: str, field: str) -> None:
     """Raise InvalidArgument where `message_id`, which is not empty, is too long."""
     size = len(message_id.encode())
     if size > MESSAGE_ID_BYTES_MAX:
-        raise InvalidArgument(f"a message id has at most {MESSAGE_ID_BYTES_MAX} bytes, not {size}", field=field)
+        raise InvalidArgument(
+            f"a message id must be at most {MESSAGE_ID_BYTES_MAX} bytes long, not {size}", field=field
+        )
 
 
 def check_records(records: Sequence[types_pb2.Record], field: str = "records") -> None:
@@ -382,7 +390,7 @@ def _check_record(record: types_pb2.Record, field: str, position: int) -> None:
     check_schedule(record.deliver_at_ms, record.expires_at_ms, f"{path}.")
     _in_range(record.priority, 0, PRIORITY_MAX, f"{path}.priority")
     if record.HasField("offset_delta"):
-        raise InvalidArgument("offsets are given by the log", field=f"{path}.offset_delta")
+        raise InvalidArgument("must not be set, because the broker assigns offsets", field=f"{path}.offset_delta")
     _check_record_headers(record.headers, field, position)
 
 
@@ -397,41 +405,49 @@ def check_schedule(deliver_at_ms: int, expires_at_ms: int, path: str = "") -> No
             raise InvalidArgument(f"{value} seems to be in seconds: milliseconds are expected", field=f"{path}{name}")
     if 0 < expires_at_ms <= deliver_at_ms:
         raise InvalidArgument(
-            f"{expires_at_ms} is not after deliver_at_ms, {deliver_at_ms}", field=f"{path}expires_at_ms"
+            f"expires_at_ms ({expires_at_ms}) must be later than deliver_at_ms ({deliver_at_ms})",
+            field=f"{path}expires_at_ms",
         )
 
 
 def _check_record_headers(headers: Sequence[types_pb2.Header], field: str, record: int) -> None:
     """Validate the headers of the record at position `record` under `field`."""
     if len(headers) > RECORD_HEADERS_MAX:
-        text = f"{len(headers)} headers, at most {RECORD_HEADERS_MAX}"
+        text = f"a record must have at most {RECORD_HEADERS_MAX} headers, not {len(headers)}"
         raise InvalidArgument(text, field=f"{field}[{record}].headers")
     for position, header in enumerate(headers):
         name_bytes = len(header.name.encode())
         if not 1 <= name_bytes <= HEADER_NAME_BYTES_MAX:
             raise InvalidArgument(
-                f"a header's name has 1 to {HEADER_NAME_BYTES_MAX} bytes, not {name_bytes}",
+                f"a header name must be 1 to {HEADER_NAME_BYTES_MAX} bytes long, not {name_bytes}",
                 field=f"{field}[{record}].headers[{position}].name",
             )
         if len(header.value) > HEADER_VALUE_BYTES_MAX:
             raise InvalidArgument(
-                f"a header's value has at most {HEADER_VALUE_BYTES_MAX} bytes, not {len(header.value)}",
+                f"a header value must be at most {HEADER_VALUE_BYTES_MAX} bytes long, not {len(header.value)}",
                 field=f"{field}[{record}].headers[{position}].value",
             )
 
 
 def _check_flags(header: types_pb2.BatchHeader, path: str, transaction: types_pb2.Transaction | None) -> None:
     if header.flags & FLAG_SPARSE:
-        raise InvalidArgument("only the broker makes sparse batches", field=f"{path}.flags")
+        raise InvalidArgument(
+            "a producer must not set the sparse flag, which is reserved for the broker", field=f"{path}.flags"
+        )
     if header.flags & ~FLAG_TRANSACTIONAL:
-        raise InvalidArgument(f"flags {header.flags:#x} has bits that mean nothing here", field=f"{path}.flags")
+        raise InvalidArgument(f"the batch flags {header.flags:#x} contain unknown bits", field=f"{path}.flags")
     if bool(header.flags) != (transaction is not None):
-        raise InvalidArgument("bit 0 is set in batches of a transaction, and in no others", field=f"{path}.flags")
+        raise InvalidArgument(
+            "the transactional flag (bit 0) must be set if and only if the batch is part of a transaction",
+            field=f"{path}.flags",
+        )
     if transaction is None:
         return
     named = transaction.producer_id, transaction.producer_epoch
     if not named[0] or (header.producer_id, header.producer_epoch) != named:
-        raise InvalidArgument("is not the transaction's producer, or epoch", field=f"{path}.producer_id")
+        raise InvalidArgument(
+            "the batch's producer id and epoch must match those of the transaction", field=f"{path}.producer_id"
+        )
 
 
 def _check_producer(header: types_pb2.BatchHeader, path: str) -> None:
@@ -442,7 +458,7 @@ def _check_producer(header: types_pb2.BatchHeader, path: str) -> None:
     if header.producer_id == 0:
         for name in ("producer_epoch", "first_sequence"):
             if getattr(header, name):
-                raise InvalidArgument("means nothing without a producer id", field=f"{path}.{name}")
+                raise InvalidArgument("must not be set without a producer id", field=f"{path}.{name}")
 
 
 def _check_content(header: types_pb2.BatchHeader, payload: bytes, field: str) -> None:
@@ -462,23 +478,27 @@ def _check_content(header: types_pb2.BatchHeader, payload: bytes, field: str) ->
         check_frame(header.codec, payload, header.raw_size, field)
         if header.raw_size < header.count * RECORD_BYTES_MIN:
             raise CorruptBatch(
-                f"{header.count} records do not fit {header.raw_size} bytes", field=f"{field}.header.count"
+                f"the batch header says {header.count} records, which cannot fit in {header.raw_size} bytes",
+                field=f"{field}.header.count",
             )
         return
     if header.raw_size != len(payload):
         raise CorruptBatch(
-            f"the header says {header.raw_size} bytes, there are {len(payload)}", field=f"{field}.header.raw_size"
+            f"the batch header says {header.raw_size} bytes, but there are {len(payload)}",
+            field=f"{field}.header.raw_size",
         )
     count = len(_parse(payload, field).records)
     if count != header.count:
-        raise CorruptBatch(f"the header says {header.count} records, there are {count}", field=f"{field}.header.count")
+        raise CorruptBatch(
+            f"the batch header says {header.count} records, but there are {count}", field=f"{field}.header.count"
+        )
 
 
 def _parse(payload: bytes, field: str) -> types_pb2.RecordSet:
     try:
         return types_pb2.RecordSet.FromString(payload)
     except DecodeError:
-        raise CorruptBatch("the bytes are not a RecordSet", field=f"{field}.records") from None
+        raise CorruptBatch("the batch payload is not a valid RecordSet message", field=f"{field}.records") from None
 
 
 def merge_header(stored: bytes, into: types_pb2.BatchHeader) -> None:
@@ -497,13 +517,15 @@ def _stored_header(header: types_pb2.BatchHeader, crc: int, path: str) -> bytes:
     header_bytes = header.SerializeToString()
     # Fields of a later version are kept for those who understand them, but may not bloat the log's headers.
     if len(header_bytes) > HEADER_BYTES_MAX:
-        raise InvalidArgument(f"the header has {len(header_bytes)} bytes, at most {HEADER_BYTES_MAX}", field=path)
+        raise InvalidArgument(
+            f"the batch header has {len(header_bytes)} bytes, but the limit is {HEADER_BYTES_MAX}", field=path
+        )
     return header_bytes
 
 
 def _in_range(value: int, low: int, high: int, field: str) -> None:
     if not low <= value <= high:
-        raise InvalidArgument(f"{value} is not in {low} to {high}", field=field)
+        raise InvalidArgument(f"must be between {low} and {high}, not {value}", field=field)
 
 
 HASH_SLOTS = 16_384

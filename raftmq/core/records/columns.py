@@ -90,7 +90,7 @@ def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field:
         found = next((position for position, record in enumerate(batch) if not record.HasField("key")), None)
     if found is not None:
         raise KeyRequired(
-            f"record {found} has no key, and this topic keeps the newest record of each key",
+            f"record {found} has no key, but a compacted topic requires one",
             field=f"{field}[{found}].key",
             metadata={"position": str(found)},
         )

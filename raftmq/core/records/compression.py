@@ -52,20 +52,27 @@ def check_frame(codec: int, payload: bytes, raw_size: int, field: str) -> None:
         if end is None:
             what = f"are not a whole frame of {codec_name(codec)} with at most {BLOCKS_MAX} blocks"
         else:
-            what = f"are a frame of {end} bytes and {len(payload) - end} more: one frame is expected, nothing behind it"
+            what = (
+                f"must be exactly one compressed frame, but {len(payload) - end} bytes follow the frame of {end} bytes"
+            )
         raise CorruptBatch(f"the records {what}", field=f"{field}.records")
 
 
 def _check_declared(codec: int, payload: bytes, raw_size: int, field: str) -> None:
     """Check the frame's header. Raises as `check_frame` does."""
     if codec not in _KNOWN:
-        raise InvalidArgument(f"{codec_name(codec)} is not known here", field=f"{field}.header.codec")
+        raise InvalidArgument(
+            f"{codec_name(codec)} is not a supported compression format", field=f"{field}.header.codec"
+        )
     if not 1 <= raw_size <= RAW_SIZE_MAX:
-        raise InvalidArgument(f"{raw_size} is not in 1 to {RAW_SIZE_MAX}", field=f"{field}.header.raw_size")
+        raise InvalidArgument(
+            f"the uncompressed size must be between 1 and {RAW_SIZE_MAX} bytes, not {raw_size}",
+            field=f"{field}.header.raw_size",
+        )
     declared = _zstd_size(payload, field) if codec == types_pb2.CODEC_ZSTD else _lz4_size(payload, field)
     if declared is not None and declared != raw_size:
         raise CorruptBatch(
-            f"the header says {raw_size} bytes before compression, the frame says {declared}",
+            f"the batch header says {raw_size} bytes before compression, but the compressed frame says {declared}",
             field=f"{field}.header.raw_size",
         )
 
@@ -86,12 +93,12 @@ def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
         raw = _unzstd(payload, raw_size) if codec == types_pb2.CODEC_ZSTD else _unlz4(payload, raw_size)
     except (zstandard.ZstdError, RuntimeError, EOFError, MemoryError):
         raise CorruptBatch(
-            f"the records are not one whole frame of {codec_name(codec)} with {raw_size} bytes in it",
+            f"the records are not one complete {codec_name(codec)} frame that decompresses to {raw_size} bytes",
             field="batch.records",
         ) from None
     if len(raw) != raw_size:
         raise CorruptBatch(
-            f"the header says {raw_size} bytes before compression, there are "
+            f"the batch header says {raw_size} bytes before compression, but there are "
             f"{'more' if len(raw) > raw_size else len(raw)}",
             field="batch.header.raw_size",
         )
@@ -105,11 +112,11 @@ def _zstd_size(payload: bytes, field: str) -> int | None:
     except zstandard.ZstdError:
         raise CorruptBatch("the records do not begin with a zstd frame", field=f"{field}.records") from None
     if frame.dict_id:
-        raise CorruptBatch("the frame needs a dictionary, which is not supported", field=f"{field}.records")
+        raise CorruptBatch("the zstd frame needs a dictionary, which is not supported", field=f"{field}.records")
     if frame.window_size > RAW_SIZE_MAX:
         # A reader would have to allocate it before it sees the first byte.
         raise CorruptBatch(
-            f"the frame asks for a window of {frame.window_size} bytes, at most {RAW_SIZE_MAX}",
+            f"the zstd frame needs a window of {frame.window_size} bytes, but the limit is {RAW_SIZE_MAX}",
             field=f"{field}.records",
         )
     return None if frame.content_size in _ZSTD_SIZE_UNKNOWN else frame.content_size
@@ -171,5 +178,5 @@ def _unlz4(payload: bytes, raw_size: int) -> bytes:
     decompressor = lz4.frame.LZ4FrameDecompressor()
     raw = bytes(decompressor.decompress(payload, max_length=raw_size + 1))
     if len(raw) <= raw_size and (not decompressor.eof or decompressor.unused_data):
-        raise EOFError("the frame ends before, or not with, the payload")
+        raise EOFError("the lz4 frame is truncated or is followed by extra bytes")
     return raw

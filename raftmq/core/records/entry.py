@@ -158,10 +158,12 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
     Raises CorruptEntry when a length, a checksum or a number does not fit.
     """
     if len(row) < _INLINE_AT + _CRC.size:
-        raise CorruptEntry(f"a row has at least {_INLINE_AT + _CRC.size} bytes, this one {len(row)}")
+        raise CorruptEntry(
+            f"a log entry header must be at least {_INLINE_AT + _CRC.size} bytes long, but this one has {len(row)}"
+        )
     (row_crc,) = _CRC.unpack_from(row, len(row) - _CRC.size)
     if crc32c(row[: -_CRC.size]) != row_crc:
-        raise CorruptEntry("row checksum mismatch")
+        raise CorruptEntry("log entry header checksum mismatch")
     (
         fmt,
         kind,
@@ -177,17 +179,20 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
         payload_crc,
     ) = _FIXED.unpack_from(row)
     if fmt != FORMAT:
-        raise CorruptEntry(f"row format {fmt} is not known here (this version reads {FORMAT})")
+        raise CorruptEntry(f"the log entry has format {fmt}, but this release reads only format {FORMAT}")
     if len(row) != _INLINE_AT + inline_length + _CRC.size:
-        raise CorruptEntry(f"inline length {inline_length} does not fit a row of {len(row)} bytes")
+        raise CorruptEntry(
+            f"the log entry declares an inline length of {inline_length}, which does not match its header size of "
+            f"{len(row)} bytes"
+        )
     try:
         entry_kind = EntryKind(kind)
     except ValueError:
-        raise CorruptEntry(f"entry kind {kind} is not known here") from None
+        raise CorruptEntry(f"the log entry has the unknown kind {kind}") from None
     if payload is None:
         payload = b""
     elif len(payload) != payload_length:
-        raise CorruptEntry(f"payload of {len(payload)} bytes, the row says {payload_length}")
+        raise CorruptEntry(f"the log entry has a payload of {len(payload)} bytes, but its header says {payload_length}")
     elif crc32c(payload) != payload_crc:
         raise CorruptEntry("payload checksum mismatch")
     return LogEntry(

@@ -56,13 +56,16 @@ def split_batches(data: bytes) -> list[bytes]:
     batches, at = [], 0
     while at < len(data):
         if at + PREFIX_BYTES + _FIXED.size > len(data):
-            raise CorruptBatch("a batch is cut short")
+            raise CorruptBatch("a Kafka batch is truncated")
         _, length, _, magic, _ = _PREFIX.unpack_from(data, at)
         if magic != MAGIC:
-            raise InvalidArgument(f"batches of format {magic} are not taken, only those of format {MAGIC}")
+            raise InvalidArgument(f"Kafka message format {magic} is not supported: use format {MAGIC}")
         end = at + _LENGTH_FROM + length
         if length < PREFIX_BYTES - _LENGTH_FROM + _FIXED.size or end > len(data):
-            raise CorruptBatch(f"a batch says that it has {length} bytes, {len(data) - at - _LENGTH_FROM} are there")
+            raise CorruptBatch(
+                f"a Kafka batch declares an invalid length of {length} bytes, with {len(data) - at - _LENGTH_FROM} "
+                "available"
+            )
         batches.append(data[at:end])
         at = end
     return batches
@@ -76,7 +79,7 @@ def read_batch(batch: bytes) -> types_pb2.RecordBatch:
     *_, crc = _PREFIX.unpack_from(batch)
     payload = batch[PREFIX_BYTES:]
     if crc32c(payload) != crc:
-        raise CorruptBatch("the batch is not as it was sent: its CRC-32C differs")
+        raise CorruptBatch("the Kafka batch is corrupt: its CRC-32C does not match")
     return types_pb2.RecordBatch(header=_header(payload, crc), records=payload)
 
 
@@ -84,11 +87,14 @@ def _header(payload: bytes, crc: int) -> types_pb2.BatchHeader:
     """Build the batch header from the fixed fields of `payload`. Raises the same errors as ``read_batch``."""
     attributes, last_delta, first_ms, last_ms, producer, epoch, sequence, count = _FIXED.unpack_from(payload)
     if attributes & _CONTROL:
-        raise InvalidArgument("only coordinators end transactions")
+        raise InvalidArgument("a producer must not send control batches, which only the transaction coordinator writes")
     if attributes & _CODEC_BITS >= len(_INFLATE):
-        raise InvalidArgument(f"codec {attributes & _CODEC_BITS} is not known here")
+        raise InvalidArgument(f"compression codec {attributes & _CODEC_BITS} is not supported")
     if count < 1 or last_delta != count - 1:
-        raise CorruptBatch(f"a batch of {count} records ends {last_delta} behind its first")
+        raise CorruptBatch(
+            f"a Kafka batch has {count} records and a last offset delta of {last_delta}, but it needs at least one "
+            "record and consecutive offsets"
+        )
     header = types_pb2.BatchHeader(
         count=count,
         codec=types_pb2.CODEC_KAFKA,
@@ -99,7 +105,7 @@ def _header(payload: bytes, crc: int) -> types_pb2.BatchHeader:
     )
     if producer >= 0:
         if epoch < 0 or sequence < 0:
-            raise InvalidArgument("a producer with an id has an epoch and a sequence")
+            raise InvalidArgument("a batch with a producer id must also have a producer epoch and a sequence number")
         header.producer_id, header.producer_epoch, header.first_sequence = producer, epoch, sequence
     if attributes & _TRANSACTIONAL:
         header.flags = _HEADER_TRANSACTIONAL
@@ -110,16 +116,20 @@ def check_payload(header: types_pb2.BatchHeader, payload: bytes, field: str) -> 
     """Raise CorruptBatch or InvalidArgument unless `payload` is the part of a Kafka batch that is stored, and says the
     same as `header`."""
     if len(payload) < _FIXED.size:
-        raise CorruptBatch("a batch of Kafka's is cut short", field=f"{field}.records")
+        raise CorruptBatch("the Kafka batch is truncated", field=f"{field}.records")
     meant = _header(payload, header.crc32c)
     for name in ("count", "raw_size", "producer_id", "producer_epoch", "flags"):
         if getattr(header, name) != getattr(meant, name):
             raise CorruptBatch(
-                f"the header says {getattr(header, name)}, the batch {getattr(meant, name)}",
+                f"the batch header says {getattr(header, name)}, but the Kafka batch inside says "
+                f"{getattr(meant, name)}",
                 field=f"{field}.header.{name}",
             )
     if header.first_sequence % SEQUENCES != meant.first_sequence:
-        raise CorruptBatch("the header names another sequence", field=f"{field}.header.first_sequence")
+        raise CorruptBatch(
+            "the batch header and the Kafka batch inside have different first sequence numbers",
+            field=f"{field}.header.first_sequence",
+        )
 
 
 _MARKER_KEY = struct.Struct(">hh")
@@ -185,7 +195,7 @@ def record_set(payload: bytes, count: int, *, keeps_nulls: bool = False) -> type
     except (IndexError, ValueError):
         raise CorruptBatch("the records of a Kafka batch cannot be read") from None
     if at != len(body):
-        raise CorruptBatch(f"behind the {count} records of a Kafka batch are {len(body) - at} bytes")
+        raise CorruptBatch(f"a Kafka batch has {len(body) - at} extra bytes after its {count} records")
     return found
 
 
@@ -226,7 +236,7 @@ def _signed(data: bytes, at: int) -> tuple[int, int]:
         if byte < 0x80:
             return value >> 1 ^ -(value & 1), at + 1
         shift += 7
-    raise ValueError("a number is longer than 64 bits")
+    raise ValueError("a varint is longer than 64 bits")
 
 
 def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
@@ -234,7 +244,7 @@ def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
     if size < 0:
         return None, at
     if at + size > len(data):
-        raise ValueError("bytes are cut short")
+        raise ValueError("a length-prefixed field of a Kafka record is truncated")
     return data[at : at + size], at + size
 
 
@@ -263,7 +273,7 @@ def _unsnappy_block(block: bytes, limit: int) -> bytes:
 
     try:
         if cramjam.snappy.decompress_raw_len(block) > limit:
-            raise CorruptBatch(f"the records inflate to more than {RAW_SIZE_MAX} bytes")
+            raise CorruptBatch(f"the records decompress to more than {RAW_SIZE_MAX} bytes")
         return bytes(cramjam.snappy.decompress_raw(block))
     except cramjam.DecompressionError as error:
         raise RuntimeError(error) from None  # the error type that lz4 raises
@@ -288,9 +298,9 @@ def _inflate(codec: int, data: bytes) -> bytes:
     try:
         raw = _INFLATE[codec](data)
     except (zlib.error, zstandard.ZstdError, RuntimeError, EOFError, MemoryError):
-        raise CorruptBatch("the compressed records of a Kafka batch cannot be inflated") from None
+        raise CorruptBatch("the records of a Kafka batch cannot be decompressed") from None
     if len(raw) > RAW_SIZE_MAX:
-        raise CorruptBatch(f"the records inflate to more than {RAW_SIZE_MAX} bytes")
+        raise CorruptBatch(f"the records decompress to more than {RAW_SIZE_MAX} bytes")
     return raw
 
 

@@ -36,10 +36,10 @@ def membership_from_proto(message: peer_pb2.Membership) -> Membership:
     outgoing = _members_from_proto(message.outgoing, "outgoing")
     learners = _members_from_proto(message.learners, "learners")
     if not voters:
-        raise CorruptEntry("a configuration without voters")
+        raise CorruptEntry("a Raft configuration must have at least one voter")
     both = learners & (voters | outgoing)
     if both:
-        raise CorruptEntry(f"{min(both)} is a learner and a voter")
+        raise CorruptEntry(f"replica {min(both)} is listed as both a learner and a voter")
     return Membership(voters, outgoing, learners)
 
 
@@ -70,8 +70,8 @@ def _members_from_proto(messages: Iterable[peer_pb2.ReplicaId], where: str) -> f
     for message in messages:
         member = ReplicaId(NodeId(message.node), StoreId(message.store))
         if not 1 <= member.node <= _NODE_ID_MAX or not 1 <= member.store <= _STORE_ID_MAX:
-            raise CorruptEntry(f"{member} in {where} is no replica")
+            raise CorruptEntry(f"{member} in {where} is not a valid replica id")
         if member in members:
-            raise CorruptEntry(f"{member} is twice in {where}")
+            raise CorruptEntry(f"replica {member} is listed twice in {where}")
         members.add(member)
     return frozenset(members)

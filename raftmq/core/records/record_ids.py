@@ -22,12 +22,15 @@ RECORD_IDS_MAX = 1_000
 def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") -> None:
     """Raise InvalidArgument unless `ids` may be those of `count` records."""
     if len(ids) != count:
-        raise InvalidArgument(f"{len(ids)} ids for {count} plain records: each needs one", field=field)
+        raise InvalidArgument(
+            f"each plain record needs one deduplication id, but there are {len(ids)} ids for {count} records",
+            field=field,
+        )
     if count > RECORD_IDS_MAX:
-        raise InvalidArgument(f"{count} ids, at most {RECORD_IDS_MAX}", field=field)
+        raise InvalidArgument(f"a batch must have at most {RECORD_IDS_MAX} record ids, not {count}", field=field)
     for position, record_id in enumerate(ids):
         if not record_id:
-            raise InvalidArgument("is empty", field=f"{field}[{position}]")
+            raise InvalidArgument("a record id must not be empty", field=f"{field}[{position}]")
         check_message_id(record_id, f"{field}[{position}]")
 
 
@@ -39,7 +42,9 @@ def named_batch(
     header_bytes = batch.header_bytes + storage_pb2.BatchRecordIds(ids=ids).SerializeToString()
     batch = replace(batch, header_bytes=header_bytes, record_ids=tuple(ids), former_ids=tuple(former_ids))
     if batch.size > max_batch_bytes:
-        raise MessageTooLarge(f"records and ids have {batch.size} bytes, at most {max_batch_bytes}", field="records")
+        raise MessageTooLarge(
+            f"the records and their ids have {batch.size} bytes, but the limit is {max_batch_bytes}", field="records"
+        )
     return batch
 
 
@@ -57,7 +62,9 @@ def read_record_ids(stored: bytes, count: int) -> tuple[str, ...]:
     try:
         ids = tuple(storage_pb2.BatchRecordIds.FromString(stored).ids)
     except DecodeError:
-        raise ValueError("ids of records that cannot be read") from None
+        raise ValueError("record ids that cannot be decoded") from None
     if not len(ids) == len(set(ids) - {""}) == count:
-        raise ValueError(f"{len(set(ids) - {''})} different ids for {count} records")
+        raise ValueError(
+            f"{len(set(ids) - {''})} distinct record ids for {count} records, but each record needs exactly one"
+        )
     return ids

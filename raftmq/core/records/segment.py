@@ -85,9 +85,9 @@ class SegmentRow:
         try:
             row = storage_pb2.BaseRow.FromString(value)
         except DecodeError:
-            raise CorruptSegment("the row of a compacted segment cannot be read") from None
+            raise CorruptSegment("the stored summary of a compacted segment cannot be decoded") from None
         if len(row.digest) != HASH_BYTES or row.deletions_before > row.before:
-            raise CorruptSegment(f"the row of a compacted segment contradicts itself: {row}")
+            raise CorruptSegment(f"the stored summary of a compacted segment is inconsistent: {row}")
         before, deletions, start = Offset(row.before), Offset(row.deletions_before), Offset(row.log_start)
         return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
 
@@ -95,7 +95,9 @@ class SegmentRow:
         """Return the row with these deltas added. Raises CorruptSegment if more is removed than the segment has."""
         records, size = self.records + records, self.size + size
         if records < 0 or size < 0 or (not records and (size or self.digest != -digest % _MODULUS)):
-            raise CorruptSegment(f"a compacted segment is to lose what it does not have: {self}")
+            raise CorruptSegment(
+                f"the records to remove from a compacted segment do not match its stored totals: {self}"
+            )
         return replace(self, records=records, size=size, digest=(self.digest + digest) % _MODULUS)
 
 
@@ -113,7 +115,7 @@ def deletion_key(offset: int) -> bytes:
 def key_offset(key: bytes) -> Offset:
     """Return the offset in the key of a record or tombstone row. Raises CorruptSegment."""
     if len(key) != 1 + _OFFSET.size:
-        raise CorruptSegment(f"the row {key.hex()} of a compacted segment has no offset")
+        raise CorruptSegment(f"the storage key {key.hex()} in a compacted segment does not contain a valid offset")
     return Offset(_OFFSET.unpack_from(key, 1)[0])
 
 
@@ -139,7 +141,10 @@ class KeyIndexEntry:
     def decode(cls, value: bytes) -> KeyIndexEntry:
         """Decode the row of a key. Raises CorruptSegment if it is invalid."""
         if len(value) != _INDEXED.size:
-            raise CorruptSegment(f"the row of a key has {_INDEXED.size} bytes, this one {len(value)}")
+            raise CorruptSegment(
+                f"a key index entry of a compacted segment must be {_INDEXED.size} bytes long, but this one has "
+                f"{len(value)}"
+            )
         offset, size, is_deletion, digest = _INDEXED.unpack(value)
         return cls(Offset(offset), size, bool(is_deletion), digest)
 
@@ -192,7 +197,7 @@ def decode_kept(value: bytes) -> KeptRecord:
     if form == _SINGLE_FORMAT:
         return KeptRecord(wall_ms, value[_HEAD.size : end])
     if form != _WHOLE_FORMAT or end < _HEAD.size + _WHOLE.size:
-        raise CorruptSegment(f"a record of a compacted segment has format {form}, which is not known here")
+        raise CorruptSegment(f"a record of a compacted segment is truncated or has an unknown format ({form})")
     count, length = _WHOLE.unpack_from(value, _HEAD.size)
     begin = _HEAD.size + _WHOLE.size
     return KeptRecord(wall_ms, WholeBatch(count, value[begin : begin + length], value[begin + length : end]))

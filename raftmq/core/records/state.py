@@ -135,7 +135,7 @@ def parse_strictly(message_class: type[MessageT], body: bytes) -> MessageT:
     try:
         message = message_class.FromString(body)
     except DecodeError:
-        raise ValueError(f"{len(body)} bytes are not a {message_class.DESCRIPTOR.name}") from None
+        raise ValueError(f"the {len(body)} bytes are not a valid {message_class.DESCRIPTOR.name} message") from None
     unknown = unknown_field(message)
     if unknown is not None:
         raise ValueError(f"{unknown} is not known to this version")

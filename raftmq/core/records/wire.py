@@ -111,7 +111,7 @@ def _before_header_value(name: str, size: int) -> bytes:
     """Encode the part of a header before its value. It is cached, as names and sizes repeat. Raises ValueError."""
     text = name.encode()
     if not 1 <= len(text) <= HEADER_NAME_BYTES_MAX or size > HEADER_VALUE_BYTES_MAX:
-        raise ValueError("beyond a limit")
+        raise ValueError("a header name is empty or too long, or a header value is too long")
     inner = _KEY + varint(len(text)) + text + (_VALUE + varint(size) if size else b"")
     return _HEADERS + varint(len(inner) + size) + inner
 
@@ -172,7 +172,7 @@ def check_element_count(raw: bytes, count: int) -> None:
     try:
         _count_elements(raw, count)
     except IndexError:
-        raise CorruptBatch("the bytes are not a RecordSet", field="batch.records") from None
+        raise CorruptBatch("the batch payload is not a valid RecordSet message", field="batch.records") from None
 
 
 def _count_elements(raw: bytes, count: int) -> None:
@@ -203,7 +203,8 @@ def _count_elements(raw: bytes, count: int) -> None:
             records += 1
         if records > count or records + headers > ELEMENTS_MAX:
             raise CorruptBatch(
-                f"more than {min(count, ELEMENTS_MAX)} records, or {ELEMENTS_MAX} with their headers",
+                f"the batch has more than {min(count, ELEMENTS_MAX)} records, or more than {ELEMENTS_MAX} records and "
+                "headers in total",
                 field="batch.records",
             )
 

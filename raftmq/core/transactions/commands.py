@@ -127,14 +127,16 @@ def decode(body: bytes, version: int) -> TransactionsCommand:
     """Decode an entry's body. Raises PoisonEntry if this release does not understand all of it."""
     if not VERSION <= version <= NUMBERED_VERSION:
         raise PoisonEntry(
-            f"a command of version {version}; this node understands {NUMBERED_VERSION} and must be upgraded"
+            f"a command of version {version}, but this node supports only up to {NUMBERED_VERSION} and must be upgraded"
         )
     try:
         command = _read(parse_strictly(transactions_pb2.TransactionsCommand, body))
     except ValueError as error:
         raise PoisonEntry(f"a command that cannot be read: {error}") from None
     if version != version_of(command):
-        raise PoisonEntry(f"what it says is of version {version_of(command)}, its header says {version}")
+        raise PoisonEntry(
+            f"a command whose content requires version {version_of(command)}, but whose header says {version}"
+        )
     return command
 
 
@@ -146,7 +148,7 @@ def _read(message: transactions_pb2.TransactionsCommand) -> TransactionsCommand:
         case "changes":
             return Changes(tuple((change.id, _from_proto(change)) for change in message.changes.changes))
         case _:
-            raise ValueError("a command without content")
+            raise ValueError("the command is empty")
 
 
 def _to_proto(name: str, change: Change) -> transactions_pb2.TransactionChange:
@@ -159,7 +161,7 @@ def _to_proto(name: str, change: Change) -> transactions_pb2.TransactionChange:
 def _from_proto(message: transactions_pb2.TransactionChange) -> Change:
     name = message.WhichOneof("change")
     if name is None or not message.id:
-        raise ValueError("a change without content, or of no id")
+        raise ValueError("a change in the command is empty or has no transactional id")
     content = getattr(message, name)
     if name == "enlist":
         partitions = tuple(key_from_proto(key) for key in content.partitions)

@@ -86,9 +86,9 @@ class TransactionsMachine(StateMachine):
         """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
-            raise poison(entry, "goes back in time")
+            raise poison(entry, "has a timestamp earlier than that of the previous entry")
         if entry.kind is EntryKind.DATA or entry.base_offset:
-            raise poison(entry, "holds records, which coordinators of transactions never take")
+            raise poison(entry, "holds records, which are not allowed in a transaction coordinator's log")
         command = None
         if entry.kind is EntryKind.COMMAND:
             try:
@@ -116,7 +116,9 @@ class TransactionsMachine(StateMachine):
         match change:
             case commands.TakeOver(timeout_ms, new_id, producer_id, epoch):
                 if known is None and len(self.transactions) >= IDS_MAX:
-                    raise PreconditionFailed(f"its coordinator has {IDS_MAX} transactional ids: no more", field="id")
+                    raise PreconditionFailed(
+                        f"the transaction coordinator has reached the limit of {IDS_MAX} transactional ids", field="id"
+                    )
                 return transaction.take_over(
                     known, (producer_id, epoch) if producer_id else None, new_id, timeout_ms, now
                 )

@@ -123,7 +123,9 @@ def take_over(
     if known is None:
         if expected is not None:
             raise FencedProducer(
-                "this id has no such producer (any more)", field="producer_id", metadata={ID_EXPIRED: "true"}
+                "the transactional id has expired or never had this producer",
+                field="producer_id",
+                metadata={ID_EXPIRED: "true"},
             )
         return Transaction(new_id, 0, timeout_ms, used_tick=now.log_tick)
     last = known.ended
@@ -131,9 +133,9 @@ def take_over(
     if known.state is State.EMPTY and goes_on:
         return known  # a retry after a lost response
     if expected is not None and not goes_on and not known.is_of(*expected):
-        raise FencedProducer("another process has taken this id over", field="producer_id")
+        raise FencedProducer("another process has taken over this transactional id", field="producer_id")
     if known.state is State.OPEN or known.state.is_ending:
-        raise NotReady("the transaction before is being ended", retry_after_ms=RETRY_MS)
+        raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
     producer_id, epoch = _after(known.producer_id, known.epoch, new_id)
     if not goes_on:
         # A former producer that repeats its last end must not learn the new identity, or it would continue under it.
@@ -155,7 +157,7 @@ def enlist(
     """Add partitions and groups to the open transaction. The first of them opens it."""
     expect_user(known, producer_id, epoch)
     if known.state.is_ending:
-        raise NotReady("the transaction before is being ended", retry_after_ms=RETRY_MS)
+        raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
     if known.state is not State.OPEN:
         known = replace(
             known, state=State.OPEN, partitions=frozenset(), groups=frozenset(), started_tick=now.log_tick,
@@ -163,7 +165,9 @@ def enlist(
         )  # fmt: skip
     partitions, groups = known.partitions.union(partitions), known.groups.union(groups)
     if len(partitions) > PARTS_MAX or len(groups) > GROUPS_MAX:
-        raise PreconditionFailed(f"a transaction has at most {PARTS_MAX} partitions and {GROUPS_MAX} consumer groups")
+        raise PreconditionFailed(
+            f"a transaction can include at most {PARTS_MAX} partitions and {GROUPS_MAX} consumer groups"
+        )
     return replace(known, partitions=partitions, groups=groups, used_tick=now.log_tick)
 
 
@@ -180,10 +184,10 @@ def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep
                 return known
             if last.commit:
                 raise PreconditionFailed("the transaction was committed", field="transaction")
-            raise TransactionAborted("it took too long, or somebody has aborted it", field="transaction")
+            raise TransactionAborted("the transaction timed out or was aborted by another request", field="transaction")
         expect_user(known, asked.producer_id, asked.epoch)
         if known.state.is_ending:  # this one is empty, and the previous one is still notifying its participants
-            raise NotReady("the transaction before is being ended", retry_after_ms=RETRY_MS)
+            raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
     return _decided(known, asked.commit, new_id, now, keep_epoch=keep_epoch, number=asked.number)
 
 
@@ -215,7 +219,7 @@ def expect_user(known: Transaction, producer_id: int, epoch: int) -> None:
     """Raise FencedProducer unless this producer and epoch hold the id."""
     if not known.is_of(producer_id, epoch):
         raise FencedProducer(
-            "another process has taken this transactional id over, or the transaction took too long",
+            "another process has taken over this transactional id, or the transaction timed out",
             field="transaction",
         )
 

@@ -127,7 +127,7 @@ async def test_no_key_is_made_without_a_seed_or_beyond_the_limit(keyed: Keyed) -
         await keyed.add("*")
     for _ in range(KEYS_OF_USER_MAX):
         await keyed.add()
-    with pytest.raises(PreconditionFailed, match="withdraw one"):
+    with pytest.raises(PreconditionFailed, match="revoke one"):
         await keyed.add()
     keyed.file.unlink()
     with pytest.raises(PreconditionFailed, match="raftmq certs create"):

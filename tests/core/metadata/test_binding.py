@@ -180,7 +180,7 @@ def test_an_exchange_that_others_lead_to_is_deleted_by_force_only() -> None:
     assert (type(refused), refused.field) == (PreconditionFailed, "name")
     assert "direct, topic" in refused.message
     hidden = rejection(lambda: delete_exchange(image, "spare", names=lambda _: False))
-    assert "by a binding or as their alternate: 2 more. Unbind" in hidden.message, (
+    assert "or use it as their alternate: 2 more. Unbind" in hidden.message, (
         "a caller who may not see the exchanges gets none of their names"
     )
     decided = delete_exchange(image, "spare", force=True)

@@ -242,7 +242,9 @@ class TestRegisterNode:
         assert nodes.register_node(THREE.replay(NodeFenced(NodeId(2))), registration(2)) == []
 
     def test_another_disk(self) -> None:
-        with pytest.raises(PreconditionFailed, match=r"store abc2, this one is 63: its disk was replaced") as caught:
+        with pytest.raises(
+            PreconditionFailed, match=r"store id abc2, but now reports 63: its disk was replaced"
+        ) as caught:
             nodes.register_node(THREE, registration(2, id=ReplicaId(NodeId(2), StoreId(0x63))))
         assert caught.value.field == "id.store"
 

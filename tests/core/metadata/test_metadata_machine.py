@@ -41,12 +41,15 @@ def test_the_image_stays_the_same_object_while_nothing_happens() -> None:
 @pytest.mark.parametrize(
     ("poison", "reason"),
     [
-        (entry(2, EntryKind.COMMAND, [ALLOCATED, RAISED]), "does not fit what came before: ClusterVersionRaised"),
+        (
+            entry(2, EntryKind.COMMAND, [ALLOCATED, RAISED]),
+            "contradicts the current cluster metadata: ClusterVersionRaised",
+        ),
         (entry(2, EntryKind.COMMAND, inline=b"\xff"), "cannot be read"),
-        (entry(2, EntryKind.COMMAND, [ALLOCATED], version=2), "events of version 2"),
+        (entry(2, EntryKind.COMMAND, [ALLOCATED], version=2), "events have version 2"),
         (entry(2, EntryKind.DATA, count=1), "holds records"),
-        (entry(2, EntryKind.NOOP, log_tick=9), "goes back in time"),
-        (entry(2, EntryKind.NOOP, wall_ms=999), "goes back in time"),
+        (entry(2, EntryKind.NOOP, log_tick=9), "has a timestamp earlier than"),
+        (entry(2, EntryKind.NOOP, wall_ms=999), "has a timestamp earlier than"),
     ],
 )
 def test_an_entry_that_cannot_be_applied_is_poison_and_changes_nothing(poison: LogEntry, reason: str) -> None:

@@ -204,5 +204,5 @@ def test_bytes_and_back(settings: QueueSettings) -> None:
 def test_a_setting_of_a_later_version_is_poison(field: str) -> None:
     record = storage_pb2.MetadataRecord.FromString(encode([QueueGroupSet(1, TOPIC, "workers", SETTINGS)]))
     setattr(record.events[0].queue_group_set, field, 99)
-    with pytest.raises(PoisonEntry, match="a queue group with a setting that this version does not know"):
+    with pytest.raises(PoisonEntry, match="a queue group has a setting that this release does not support"):
         decode(record.SerializeToString(), VERSION)

@@ -245,20 +245,24 @@ def header(**fields: Any) -> bytes:
 @pytest.mark.parametrize(
     ("kind", "overrides", "reason"),
     [
-        (EntryKind.NOOP, {"base_offset": 6}, "begins at offset 6, the next one is 5"),
-        (EntryKind.NOOP, {"base_offset": 4}, "begins at offset 4, the next one is 5"),
-        (EntryKind.NOOP, {"log_tick": 9}, "goes back in time"),
-        (EntryKind.NOOP, {"wall_ms": 5}, "goes back in time"),
-        (EntryKind.NOOP, {"count": 1}, "is a NOOP with 1 records"),
-        (EntryKind.DATA, {"count": 0}, "is a DATA with 0 records"),
+        (EntryKind.NOOP, {"base_offset": 6}, "begins at offset 6, but the partition's next offset is 5"),
+        (EntryKind.NOOP, {"base_offset": 4}, "begins at offset 4, but the partition's next offset is 5"),
+        (EntryKind.NOOP, {"log_tick": 9}, "has a timestamp earlier than"),
+        (EntryKind.NOOP, {"wall_ms": 5}, "has a timestamp earlier than"),
+        (EntryKind.NOOP, {"count": 1}, "is a NOOP entry with 1 records"),
+        (EntryKind.DATA, {"count": 0}, "is a DATA entry with 0 records"),
         (EntryKind.DATA, {"version": BATCH_VERSION + 2}, "batch of version 3"),
         (EntryKind.DATA, {"inline": b"\xff"}, "whose header cannot be read"),
         (EntryKind.DATA, {"inline": header()}, "its batch header says 1 with 0x00000000"),
         (EntryKind.DATA, {"inline": header(crc32c=7), "payload_crc": 7, "count": 2}, "has 2 records"),
-        (EntryKind.COMMAND, {"inline": b""}, "holds a command without content"),
-        (EntryKind.COMMAND, {"inline": b"\x0a\x00", "version": 2}, "holds a TickCommand in a command of version 2"),
+        (EntryKind.COMMAND, {"inline": b""}, "holds an empty command"),
+        (
+            EntryKind.COMMAND,
+            {"inline": b"\x0a\x00", "version": 2},
+            "holds a TickCommand that is marked with the wrong command version, 2",
+        ),
         (EntryKind.COMMAND, {"inline": b"\x0a\x00", "version": 99}, "holds a command of version 99"),
-        (EntryKind.COMMAND, {"inline": b"\x52\x02\x0a\x00", "version": 2}, "holds an op without content"),
+        (EntryKind.COMMAND, {"inline": b"\x52\x02\x0a\x00", "version": 2}, "holds an empty queue operation"),
         (EntryKind.COMMAND, {"inline": b"\x52\x06\x0a\x04\x08\x05\x5a\x00"}, "holds a Queue"),
     ],
 )
@@ -279,12 +283,12 @@ def test_an_entry_that_no_honest_leader_makes_is_poison_and_changes_nothing(
 @pytest.mark.parametrize(
     ("producer", "reason"),
     [
-        ((1, 3, 0), "should have been answered as a duplicate"),
-        ((1, 3, 6), "should have been refused: OUT_OF_ORDER_SEQUENCE"),
-        ((1, 2, 5), "should have been refused: PRODUCER_FENCED"),
-        ((1, 4, 5), "should have been refused: OUT_OF_ORDER_SEQUENCE"),
-        ((1, 3, 4), "should have been refused: INVALID_ARGUMENT"),
-        ((2, 0, 1), "should have been refused: UNKNOWN_PRODUCER"),
+        ((1, 3, 0), "holds a duplicate batch"),
+        ((1, 3, 6), "should have rejected: OUT_OF_ORDER_SEQUENCE"),
+        ((1, 2, 5), "should have rejected: PRODUCER_FENCED"),
+        ((1, 4, 5), "should have rejected: OUT_OF_ORDER_SEQUENCE"),
+        ((1, 3, 4), "should have rejected: INVALID_ARGUMENT"),
+        ((2, 0, 1), "should have rejected: UNKNOWN_PRODUCER"),
     ],
 )
 def test_a_batch_that_should_not_be_in_the_log_is_poison(producer: tuple[int, int, int], reason: str) -> None:
@@ -317,11 +321,11 @@ def test_a_known_message_id_in_the_log_is_poison_and_a_forgotten_one_is_not() ->
     machine.apply(log.data(1, message_id="a"))
     before = state_of(machine)
     again = log.data(1, message_id="a")
-    with pytest.raises(PoisonEntry, match="should have been answered as a duplicate"):
+    with pytest.raises(PoisonEntry, match="holds a duplicate batch"):
         machine.apply(again)
     log.take_back(again, 0)
     other = log.data(2, message_id="a")
-    with pytest.raises(PoisonEntry, match="should have been refused: INVALID_ARGUMENT"):
+    with pytest.raises(PoisonEntry, match="should have rejected: INVALID_ARGUMENT"):
         machine.apply(other)
     log.take_back(other, 0)
     assert state_of(machine) == before

@@ -271,7 +271,7 @@ def test_item_18_truncate_only_on_a_real_conflict(terms: list[int]) -> None:
 
 def test_item_19_never_truncate_what_is_committed() -> None:
     solo = Solo([1, 1, 2], term=2, commit=3)
-    with pytest.raises(AssertionError, match="is committed"):
+    with pytest.raises(AssertionError, match="are committed"):
         solo.append(2, 3, (1, 1), [3])
 
 
@@ -417,7 +417,7 @@ def test_item_27_nothing_beyond_the_commit_index_is_handed_out_to_apply() -> Non
 def test_item_35_a_change_waits_for_an_entry_of_the_own_term() -> None:
     solo = Solo(term=1)
     solo.lead(2)
-    with pytest.raises(MembershipRefused, match="no entry of this term"):
+    with pytest.raises(MembershipRefused, match="until the leader has committed an entry in its term"):
         solo.node.change_membership(members(1, 2))
     solo.acked(2, 1)
     assert solo.node.change_membership(members(1, 2)) == 2

@@ -102,7 +102,7 @@ def resealed(position: int, value: int) -> bytes:
 
 @pytest.mark.parametrize(
     ("position", "value", "reason"),
-    [(0, 2, "row format 2"), (1, 9, "entry kind 9"), (51, 7, "inline length 7"), (51, 5, "inline length 5")],
+    [(0, 2, "has format 2"), (1, 9, "unknown kind 9"), (51, 7, "inline length of 7"), (51, 5, "inline length of 5")],
 )
 def test_a_row_of_a_later_version_is_refused_with_the_reason(position: int, value: int, reason: str) -> None:
     with pytest.raises(CorruptEntry, match=reason):

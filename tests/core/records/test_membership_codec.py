@@ -45,12 +45,12 @@ def member(node: int, store: int) -> peer_pb2.ReplicaId:
 @pytest.mark.parametrize(
     ("message", "reason"),
     [
-        (peer_pb2.Membership(), "without voters"),
-        (peer_pb2.Membership(learners=[member(1, 1)]), "without voters"),
-        (peer_pb2.Membership(voters=[member(0, 1)]), "is no replica"),
-        (peer_pb2.Membership(voters=[member(1, 0)]), "is no replica"),
-        (peer_pb2.Membership(voters=[member(2**31, 1)]), "is no replica"),
-        (peer_pb2.Membership(voters=[member(1, 2**63)]), "is no replica"),
+        (peer_pb2.Membership(), "at least one voter"),
+        (peer_pb2.Membership(learners=[member(1, 1)]), "at least one voter"),
+        (peer_pb2.Membership(voters=[member(0, 1)]), "is not a valid replica id"),
+        (peer_pb2.Membership(voters=[member(1, 0)]), "is not a valid replica id"),
+        (peer_pb2.Membership(voters=[member(2**31, 1)]), "is not a valid replica id"),
+        (peer_pb2.Membership(voters=[member(1, 2**63)]), "is not a valid replica id"),
         (peer_pb2.Membership(voters=[member(1, 1), member(1, 1)]), "twice in voters"),
         (peer_pb2.Membership(voters=[member(1, 1)], learners=[member(1, 1)]), "a learner and a voter"),
         (peer_pb2.Membership(voters=[member(1, 1)], outgoing=[member(2, 1)], learners=[member(2, 1)]), "a learner"),

@@ -28,5 +28,5 @@ def test_an_unknown_field_is_found_inside_messages_and_lists() -> None:
 
 @pytest.mark.parametrize("body", [b"\xff", b"\x12\x7fx", b"\x0b"])
 def test_broken_bytes_are_refused(body: bytes) -> None:
-    with pytest.raises(ValueError, match="are not a PartitionCommand"):
+    with pytest.raises(ValueError, match="are not a valid PartitionCommand"):
         parse_strictly(storage_pb2.PartitionCommand, body)

@@ -73,7 +73,7 @@ def test_readers_get_no_ids_and_a_message_id_is_one_of_them(queues: Queues) -> N
     size = batch.header.ByteSize()
     batch.header.DiscardUnknownFields()
     assert batch.header.ByteSize() == size
-    with pytest.raises(InvalidArgument, match="another batch before"):
+    with pytest.raises(InvalidArgument, match="already used for a different batch"):
         queues.call("Broker/Produce", broker_pb2.ProduceRequest(topic="orders", records=[{}], message_id="a"))
 
 

@@ -71,7 +71,7 @@ def test_a_node_gets_its_share_and_a_second_balance_does_nothing(cluster: Nodes)
     cluster.pass_time(2)
     planned = ask(cluster, "balance")
     assert (planned.kind, planned.moves) == (OperationKind.BALANCE, 9)
-    with pytest.raises(PreconditionFailed, match="balances the cluster already"):
+    with pytest.raises(PreconditionFailed, match="is already balancing the cluster"):
         ask(cluster, "balance")
     cluster.until(is_over, 60)
     assert least >= 2, "every partition takes records all the time; of a third one a new leader has yet to hear"

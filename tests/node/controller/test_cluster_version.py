@@ -87,7 +87,7 @@ def test_what_one_node_does_not_understand_is_refused_until_it_is_upgraded(old: 
         assert cluster.image(1).nodes[NodeId(OLD)].max_cluster_version == CLUSTER_VERSION
         assert cluster.image(1).nodes[NodeId(OLD)].boot_count < cluster.process(OLD).info.boot
         old_node = NodeParts(cluster.nodes[OLD].config, CallCounts(), node_core=cluster.node_core(OLD))
-        assert old_node.state().trouble.endswith("this node understands 1: upgrade it")
+        assert old_node.state().trouble.endswith("this node supports only up to 1: upgrade it")
         # And what it meets there that it cannot read halts its replicas.
         cluster.group(OLD).halted = "an event without content"
         assert old_node.state().halted == (("the cluster's metadata", "an event without content"),)

@@ -226,10 +226,10 @@ def test_damage_is_told() -> None:
             read()
     log.store.write([PutHeld(GENERATION, ((key, value),))])
     found.row = replace(found.row, records=1)
-    with pytest.raises(StorageError, match="is to lose what it does not have"):
+    with pytest.raises(StorageError, match="do not match its stored totals"):
         found.step(log_start=log.next_offset)
     log.store.write([PutHeld(GENERATION, ((ROW, b"?"),))])
-    with pytest.raises(StorageError, match="cannot be read"):
+    with pytest.raises(StorageError, match="cannot be decoded"):
         read_segment(log.store, GENERATION)
 
 

@@ -273,7 +273,10 @@ ROW = ENTRIES[4]
 CASES: dict[str, tuple[Callable[[RocksStore, Any], object], str]] = {
     "missing entry": (lambda _, b: b.delete(Family.LOG, KEY), "the log holds entry 6 where 5 should be"),
     "entry of another index": (lambda _, b: b.put(Family.LOG, KEY, ENTRIES[5].row), "entry 5 holds entry 6"),
-    "bad row checksum": (lambda _, b: b.put(Family.LOG, KEY, ROW.row[:-1] + b"\0"), "entry 5: row checksum"),
+    "bad row checksum": (
+        lambda _, b: b.put(Family.LOG, KEY, ROW.row[:-1] + b"\0"),
+        "entry 5: log entry header checksum",
+    ),
     "missing payload": (lambda _, b: b.delete(Family.PAYLOAD, KEY), "entry 5: its payload is missing"),
     "other payload": (lambda _, b: b.put(Family.PAYLOAD, KEY, b"x"), "entry 5: its payload fails its checksum"),
     "surplus payload": (

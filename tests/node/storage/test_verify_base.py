@@ -66,7 +66,7 @@ def test_each_kind_of_damage_is_told(disk: Path) -> None:
         "knows": [(KEY + bytes(16), keys[0][1])],
         "is a tombstone": [(deletion_key(offset), b"x") for offset in range(100)],
         "without its own": [(ROW, None)],
-        "cannot be read": [(ROW, b"\xff")],
+        "cannot be decoded": [(ROW, b"\xff")],
         "the log begins at": [(ROW, SegmentRow().encode())],
     }
     for words, changes in cases.items():

@@ -121,11 +121,11 @@ def test_what_is_refused():
     sent = batch_of()
     with pytest.raises(CorruptBatch, match="CRC"):
         kafka.read_batch(sent[:-1] + b"?")
-    with pytest.raises(InvalidArgument, match="only coordinators"):
+    with pytest.raises(InvalidArgument, match="only the transaction coordinator"):
         kafka.read_batch(changed(sent, 1, 0x30))
     with pytest.raises(InvalidArgument, match="codec 5"):
         kafka.read_batch(changed(sent, 1, 5))
-    with pytest.raises(CorruptBatch, match="cut short"):
+    with pytest.raises(CorruptBatch, match="is truncated"):
         kafka.split_batches(sent[:30])
     with pytest.raises(InvalidArgument, match="format 1"):
         kafka.split_batches(sent[:16] + b"\1" + sent[17:])
@@ -152,7 +152,7 @@ def test_whatever_bytes_come_are_records_or_refused(codec):
 def test_a_small_batch_that_inflates_to_gigabytes_is_refused(codec, monkeypatch):
     monkeypatch.setattr(kafka, "RAW_SIZE_MAX", 10_000)
     batch = kafka.read_batch(batch_of(codec, records=[(None, bytes(20_000), [])]))
-    with pytest.raises(CorruptBatch, match="inflate"):
+    with pytest.raises(CorruptBatch, match="decompress"):
         decode_records(batch.header, batch.records)
 
 
@@ -162,7 +162,7 @@ def test_what_fits_kafkas_limit_fits_here():
     largest = batch_of(records=[(None, bytes(1_048_588 - overhead), [])])
     assert len(largest) == 1_048_588
     assert stored(kafka.read_batch(largest)).records == largest[21:]
-    with pytest.raises(MessageTooLarge, match="1048577 bytes, at most 1048576"):
+    with pytest.raises(MessageTooLarge, match="1048577 bytes, but the limit is 1048576"):
         stored(kafka.read_batch(batch_of(records=[(None, bytes(1_048_589 - overhead), [])])))
 
 

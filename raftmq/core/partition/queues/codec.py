@@ -65,11 +65,11 @@ def read_settles(stored: bytes) -> tuple[Settle, ...]:
     try:
         command = queues_pb2.BatchVerdicts.FromString(stored).command
     except DecodeError:
-        raise ValueError("settled messages that cannot be read") from None
+        raise ValueError("queue settlements that cannot be decoded") from None
     ops = command_from_proto(parse_strictly(queues_pb2.QueueCommand, command)).ops
     settles = tuple([op for op in ops if isinstance(op, Settle)])
     if not settles or len(settles) != len(ops):
-        raise ValueError("ops with a batch that settle nothing")
+        raise ValueError("a batch whose attached queue operations are missing or are not all settlements")
     return settles
 
 
@@ -154,9 +154,9 @@ def _settle_to_proto(op: Settle) -> queues_pb2.QueueSettle:
 def _op_from_proto(message: queues_pb2.QueueOp) -> QueueOp:
     which = message.WhichOneof("op")
     if which is None:
-        raise ValueError("an op without content")
+        raise ValueError("an empty queue operation")
     if (message.group == 0) != (which == "hold"):
-        raise ValueError(f"a {which} of queue group {message.group}")
+        raise ValueError(f"a {which} operation with the invalid queue group id {message.group}")
     return _READERS[which](QueueId(message.group), getattr(message, which))
 
 
@@ -167,39 +167,59 @@ def _require(holds: bool, what: str) -> None:
 
 def _enqueue(group: QueueId, message: queues_pb2.QueueIntroduce) -> QueueOp:
     count = message.next - message.first
-    _require(count > 0, "an enqueue of no records")
+    _require(count > 0, "an enqueue operation without records")
     for hashes in (message.keys, message.lanes):
-        _require(len(hashes) in (0, count), f"{len(hashes)} hashes for {count} records")
-    _require(len(message.sizes) in (0, count), f"{len(message.sizes)} sizes for {count} records")
+        _require(len(hashes) in (0, count), f"an enqueue operation with {len(hashes)} hashes for {count} records")
+    _require(
+        len(message.sizes) in (0, count), f"an enqueue operation with {len(message.sizes)} sizes for {count} records"
+    )
     options: list[DeliveryOptions] = []
     last = message.first - 1
     for special in message.specials:
-        _require(last < special.offset < message.next, f"options of record {special.offset}, which is not enqueued")
-        _require(special.priority <= PRIORITY_MAX, f"priority {special.priority}")
+        _require(
+            last < special.offset < message.next,
+            f"delivery options for record {special.offset}, which is out of order or outside the enqueued range",
+        )
+        _require(
+            special.priority <= PRIORITY_MAX, f"a record with priority {special.priority}, which is above the maximum"
+        )
         last = special.offset
         options.append(DeliveryOptions(Offset(last), special.priority, special.deliver_at_ms, special.expires_at_ms))
     keys, lanes, hidden = tuple(message.keys), tuple(message.lanes), tuple(message.hidden)
     if hidden:
-        _require(list(hidden) == sorted(set(hidden)), "offsets without a message that do not ascend")
-        _require(message.first <= hidden[0] and hidden[-1] < message.next, "offsets that are not enqueued")
-        _require(not {special.offset for special in options} & set(hidden), "options where there is no message")
+        _require(
+            list(hidden) == sorted(set(hidden)), "an enqueue operation whose hidden offsets are not in ascending order"
+        )
+        _require(message.first <= hidden[0] and hidden[-1] < message.next, "hidden offsets outside the enqueued range")
+        _require(
+            not {special.offset for special in options} & set(hidden),
+            "delivery options for an offset that has no message",
+        )
     first, following = Offset(message.first), Offset(message.next)
     return Enqueue(group, first, following, keys, lanes, tuple(options), hidden, tuple(message.sizes))
 
 
 def _grant(group: QueueId, message: queues_pb2.QueueGrant) -> QueueOp:
-    _require(1 <= message.max <= GRANT_MAX, f"a grant of {message.max} records")
-    _require(len(message.secret) == SECRET_BYTES, f"a secret of {len(message.secret)} bytes")
+    _require(1 <= message.max <= GRANT_MAX, f"a lease request for an invalid number of records, {message.max}")
+    _require(
+        len(message.secret) == SECRET_BYTES, f"a lease secret with an invalid length of {len(message.secret)} bytes"
+    )
     return Grant(group, message.worker, message.max, message.secret, message.lease_ms, message.run_max)
 
 
 def _settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
     keys, offsets = tuple(message.processed_keys), tuple(message.offsets)
-    _require(not keys or len(keys) == len(offsets), f"{len(keys)} processed keys for {len(offsets)} records")
+    _require(
+        not keys or len(keys) == len(offsets),
+        f"a settlement with {len(keys)} processed keys for {len(offsets)} records",
+    )
     _require(max(map(len, keys), default=0) <= PROCESSED_KEY_BYTES_MAX, "a processed key that is too long")
-    _require(len(message.reason.encode()) <= REASON_BYTES_MAX, "a reason that is too long")
-    _require(len(message.error.encode()) <= ERROR_BYTES_MAX, "an error that is too long")
-    _require(not message.undelivered or message.verdict == SettleKind.RELEASE, "undelivered, and not released")
+    _require(len(message.reason.encode()) <= REASON_BYTES_MAX, "a settlement whose reason is too long")
+    _require(len(message.error.encode()) <= ERROR_BYTES_MAX, "a settlement whose error text is too long")
+    _require(
+        not message.undelivered or message.verdict == SettleKind.RELEASE,
+        "a settlement that marks records as undelivered but does not release them",
+    )
     delay = message.delay_ms if message.HasField("delay_ms") else None
     return Settle(
         group, LeaseId(message.lease), message.secret, SettleKind(message.verdict), offsets, delay, message.reason,
@@ -208,7 +228,7 @@ def _settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
 
 
 def _reserve(group: QueueId, message: queues_pb2.QueueReserve) -> QueueOp:
-    _require(message.producer_id > 0, "messages that are reserved for nobody")
+    _require(message.producer_id > 0, "a transactional acknowledgement without a producer id")
     return Reserve(
         group, LeaseId(message.lease), message.secret, tuple(message.offsets), ProducerId(message.producer_id),
         message.producer_epoch,
@@ -217,7 +237,10 @@ def _reserve(group: QueueId, message: queues_pb2.QueueReserve) -> QueueOp:
 
 def _routed(group: QueueId, message: queues_pb2.QueueRouted) -> QueueOp:
     offsets, ticks = tuple(message.offsets), tuple(message.parked_ticks)
-    _require(len(ticks) in (0, len(offsets)), f"{len(ticks)} parkings of {len(offsets)} records")
+    _require(
+        len(ticks) in (0, len(offsets)),
+        f"a dead-letter operation with {len(ticks)} parking times for {len(offsets)} records",
+    )
     return Routed(group, offsets, message.remove, ticks)
 
 

@@ -145,11 +145,15 @@ class Lease:
         lease.settled = {kind: int.from_bytes(mask, "little") for kind, mask in stored.items() if mask} or None
         masks = [lease.outstanding, *(lease.settled or {}).values()]
         if max(masks) >> len(lease.offsets) or list(lease.offsets) != sorted(set(lease.offsets)):
-            raise ValueError("a lease whose records cannot be told apart")
+            raise ValueError(
+                "a stored lease has unsorted or duplicate offsets, or refers to records that it does not hold"
+            )
         if lease.origin and len(lease.offsets) != 1:
-            raise ValueError(f"{len(lease.offsets)} records with a deadline of their own in one lease")
+            raise ValueError(
+                f"a lease that was split off for its own deadline must hold one record, not {len(lease.offsets)}"
+            )
         if len(lease.secret) != SECRET_BYTES:
-            raise ValueError(f"a lease with a secret of {len(lease.secret)} bytes")
+            raise ValueError(f"a stored lease has a secret with an invalid length of {len(lease.secret)} bytes")
         return lease
 
 

@@ -144,11 +144,11 @@ class Queues:
             for offset in op.offsets:
                 lease = None if group is None else group.leases.holding(op.lease, op.secret, offset, log_tick)[1]
                 if lease is None:
-                    return f"lease {op.lease} of queue group {op.group} has run out, or is not known"
+                    return f"lease {op.lease} of queue group {op.group} has expired or is unknown"
                 position = lease.position(offset)
                 token = (op.group, op.lease, offset)
                 if position is None or not lease.outstanding >> position & 1 or token in settled:
-                    return f"offset {offset} does not (any more) belong to lease {op.lease} of queue group {op.group}"
+                    return f"offset {offset} is not in flight under lease {op.lease} of queue group {op.group}"
                 settled.add(token)
         return ""
 
@@ -334,7 +334,7 @@ class Queues:
                 group.breaker = Breaker()
                 return DONE
             case _:
-                raise AssertionError(f"an op of no group: {op}")
+                raise AssertionError(f"this operation does not apply to a queue group: {op}")
 
     def _remove(self, queue_id: QueueId, group: QueueGroup) -> None:
         self._gone.update(dict.fromkeys(rows.all_keys(queue_id, group)))

@@ -52,7 +52,7 @@ class Column:
         """Restore a stored page, which is empty or has one number per record. Raises ValueError otherwise."""
         page = array(self._code, values)  # type: ignore[call-overload]
         if len(page) not in (0, WIDTH):
-            raise ValueError(f"a page of {len(page)} records")
+            raise ValueError(f"a stored page of record attributes has an invalid length of {len(page)} records")
         if page:
             self.pages[number] = page
 
@@ -283,7 +283,7 @@ class ProcessedKeys:
         """Restore a row. Rows must arrive in order of number. Raises ValueError or DecodeError."""
         row = queues_pb2.QueueProcessedRow.FromString(value)
         if row.key in self._known or not number < self.total:
-            raise ValueError(f"processed key {number} was there before, or is yet to come")
+            raise ValueError(f"stored processed key {number} is a duplicate, or its number is out of range")
         self._known[row.key] = Processed(number, row.offset, row.wall_ms)
         self._order.append(row.key)
 

@@ -105,7 +105,9 @@ def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
     group.expired_below = row.expired_below
     group.next_lease = LeaseId(row.next_lease)
     if len(row.counters) > len(QueueCounter):
-        raise ValueError(f"{len(row.counters)} counters")
+        raise ValueError(
+            f"a stored queue group has {len(row.counters)} counters, which is more than this release supports"
+        )
     group.counters[: len(row.counters)] = row.counters
     group.dispatch.cursor = row.lane_cursor
     group.drain = TokenBucket(row.drain_tokens, row.drain_tick)
@@ -121,12 +123,12 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
     queue_id, number = _KEY.unpack(key)
     group = groups.get(QueueId(queue_id))
     if group is None:
-        raise ValueError(f"a row of queue group {queue_id}, which is not there")
+        raise ValueError(f"a stored row belongs to queue group {queue_id}, which does not exist")
     match kind:
         case StateKind.QUEUE_OPEN:
             bits = int.from_bytes(queues_pb2.QueueOpenRow.FromString(value).open, "little")
             if bits >> WIDTH:
-                raise ValueError("a page of too many offsets")
+                raise ValueError("a stored bitmap of open offsets is larger than one page")
             group.open.set_page(number, bits)
         case StateKind.QUEUE_LEASE:
             group.leases.add(LeaseId(number), Lease.decode(value))
@@ -137,7 +139,7 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
         case StateKind.QUEUE_PROCESSED:
             group.processed.restore(number, value)
         case _:
-            raise ValueError(f"no row of a queue group: {kind!r}")
+            raise ValueError(f"a stored row has kind {kind!r}, which is not valid for a queue group")
 
 
 def stored(group: QueueGroup) -> None:

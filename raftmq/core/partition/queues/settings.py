@@ -139,8 +139,10 @@ class QueueSettings:
     def from_proto(cls, message: queues_pb2.QueueSettings) -> QueueSettings:
         """Decode the settings. Raises ValueError if a value is invalid."""
         if message.lease_ms == 0 or message.version == 0 or message.backoff_jitter_percent > 100:
-            raise ValueError("settings of a queue group that mean nothing")
+            raise ValueError(
+                "queue group settings in which lease_ms or version is 0, or the backoff jitter is above 100%"
+            )
         if message.rules not in (0, RULES, TIMED_RULES, DUE_RULES):
-            raise ValueError(f"rules of cluster version {message.rules}")
+            raise ValueError(f"queue group settings with the unsupported rules version {message.rules}")
         is_failure, parts = not message.expiry_is_no_failure, message.drain_parts or 1
         return from_message(cls, message, expiry_is_failure=is_failure, drain_parts=parts)
