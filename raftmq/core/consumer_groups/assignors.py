@@ -40,7 +40,7 @@ def assign(
 
 
 class _Assignment:
-    """An assignment under construction. It iterates in a fixed order: by topic id, partition and member id."""
+    """A partition assignment under construction. It iterates in a fixed order: topic id, partition, member id."""
 
     def __init__(self, members: Sequence[Member], topics: Iterable[TopicMetadata]) -> None:
         self.assigned: Assignment = {}
@@ -105,7 +105,7 @@ class _Assignment:
             self._give_near(key, held, exhausted)
 
     def _give_near(self, key: TopicPartition, held: _Near, exhausted: set[_Place]) -> None:
-        """Assign one partition along an augmenting path.
+        """Assign one partition to a rack-local member, moving other partitions along an augmenting path to make room.
 
         `exhausted` holds the places from which no path leads to spare capacity. That is final, because no later path
         passes through them.
@@ -168,7 +168,7 @@ class _Assignment:
             heappush(heap, (self._load[member_id], member_id))
 
     def level(self) -> None:
-        """Move partitions one by one from members that have at least two more than another subscriber.
+        """Even out the load by moving partitions from members that have at least two more than another subscriber.
 
         This terminates because each move lowers the sum of the squared loads. If all members have the same
         subscriptions, there is nothing to do.
@@ -194,7 +194,7 @@ class _Assignment:
 
 
 def _quotas(readers_of: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], tuple[int, int]]:
-    """Return, for each set of subscribers, the smaller share and how many members get one more.
+    """Return, for each set of subscribers, the base number of partitions per member and how many get one extra.
 
     This assumes that each set shares its partitions alone. If sets overlap, it is an estimate that ``level`` corrects.
     """

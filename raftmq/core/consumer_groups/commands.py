@@ -166,14 +166,14 @@ Change = (
 
 @frozen
 class Trim:
-    """Allows the entries before `raft_start` to be removed, since the state contains their effects."""
+    """Allows the Raft log to be truncated before `raft_start`, since the stored state covers those entries."""
 
     raft_start: LogIndex
 
 
 @frozen
 class Changes:
-    """The changes of one entry, each with the name of its group."""
+    """The consumer group changes in one log entry, each paired with the name of its group."""
 
     changes: tuple[tuple[str, Change], ...]
 
@@ -182,7 +182,7 @@ GroupsCommand = Trim | Changes
 
 
 def version_of(command: GroupsCommand) -> int:
-    """Return the only version in which `command` may be proposed, once the cluster version allows it."""
+    """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     changes = command.changes if isinstance(command, Changes) else ()
     if any(isinstance(change, EndTransaction) and change.number for _, change in changes):
         return NUMBERED_VERSION

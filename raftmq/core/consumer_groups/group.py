@@ -89,7 +89,7 @@ class ConsumerGroup:
 
     @property
     def size(self) -> int:
-        """How many members it has, of whichever protocol."""
+        """The number of members in the group, whether they use gRPC or Kafka's protocol."""
         return len(self.members) if self.classic is None else len(self.classic.member_ids)
 
     @property
@@ -220,7 +220,7 @@ class ConsumerGroup:
         return lost
 
     def begin_added(self, before: Mapping[str, TopicMetadata], log_tick: int, wall_ms: int) -> list[TopicPartition]:
-        """Commit offset 0 for partitions that were added to topics that the group read `before`, and return them.
+        """Commit offset 0 for each new partition of a topic that the group already read, and return those partitions.
 
         With start "latest" a member would otherwise skip what was sent to them before it was assigned them. Topics get
         partitions only from cluster version 8 on: earlier nodes, which know nothing of this, never have to apply it.
@@ -261,7 +261,7 @@ class ConsumerGroup:
             self.facts[topic.name] = topic
 
     def _assign(self) -> None:
-        """Start a new epoch and compute new targets, after the members or topics changed."""
+        """Start a new group epoch and compute the target assignment, after the members or topics changed."""
         self.epoch += 1
         read = {name for member in self.members.values() for name in member.topics}
         self.facts = {name: topic for name, topic in sorted(self.facts.items()) if name in read}
@@ -272,7 +272,7 @@ class ConsumerGroup:
         self._settle()
 
     def _settle(self) -> None:
-        """Release the partitions of departed members, and give unowned partitions to their targets."""
+        """Release the partitions of departed members, and give each unowned partition to its target member."""
         kept: dict[TopicPartition, Ownership] = {}
         for key, owner in self.owners.items():
             if owner.member_id not in self.members:
@@ -348,7 +348,7 @@ class ConsumerGroup:
                 raise error
 
     def expect_room_beside(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
-        """Raise PreconditionFailed if the metadata of `wanted` would exceed the group's limit."""
+        """Raise PreconditionFailed if committing the `wanted` offsets would exceed the group's offset metadata limit."""
         more = sum(len(position.metadata) for _, position in wanted)
         if not more:
             return
@@ -381,7 +381,7 @@ class ConsumerGroup:
     def _objection(
         self, key: TopicPartition, known: Position | None, position: Position, *, rewind: bool
     ) -> RaftmqError | None:
-        """Return the error that bars `position` from following the `known` one, if any."""
+        """Return the error that prevents replacing the committed offset `known` with `position`, or None."""
         if known is None:
             may_be_full = len(self.offsets) + len(self.pending) >= OFFSETS_MAX  # some may be in both
             if may_be_full and key not in self.pending and len(self._keys()) >= OFFSETS_MAX:
@@ -438,7 +438,7 @@ class ConsumerGroup:
         return max((committed.log_tick for committed in self.offsets.values()), default=0)
 
     def expect_unread(self, unread_in: int) -> None:
-        """Raise GroupNotEmpty unless the group is empty or in generation `unread_in`."""
+        """Raise GroupNotEmpty unless the group has no members, or its generation is still `unread_in`."""
         if unread_in != self.generation:
             self.expect_empty()
 

@@ -30,7 +30,7 @@ Result = RaftmqError | list[RaftmqError | None] | None
 
 
 class GroupsMachine(StateMachine):
-    """The consumer groups of one coordinator.
+    """The state machine that holds the consumer groups of one group coordinator.
 
     If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
     """
@@ -188,7 +188,7 @@ class GroupsMachine(StateMachine):
         return result
 
     def _settle(self, name: str, group: ConsumerGroup) -> None:
-        """Mark the group's changes for storage, and drop the group if nothing is left of it."""
+        """Mark the group's changes to be written to disk, and drop the group if it has no members and no offsets."""
         self._dirty_producers.update((name, producer_id) for producer_id in group.pending.changed)
         group.pending.changed.clear()
         if group.is_forgettable:
@@ -217,7 +217,10 @@ class GroupsMachine(StateMachine):
         self._dirty_producers.add((name, producer_id))
 
     def _end_transaction(self, name: str, end: commands.EndTransaction, entry: LogEntry) -> None:
-        """End a transaction, unless its end is known already. The producer is remembered even if the group is gone."""
+        """Apply a transaction's commit or abort, unless it was applied already.
+
+        The producer is remembered even if the group is gone.
+        """
         producer_id, group = end.producer_id, self.groups.get(name)
         known = self.producers.get((name, producer_id))
         is_open = self._is_open(name, producer_id)

@@ -31,7 +31,10 @@ _NOTHING: Mapping[TopicPartition, Position] = MappingProxyType({})
 
 
 class PendingOffsets:
-    """The pending offsets of one consumer group. A transaction whose offsets were all forgotten is not listed."""
+    """The offsets that open transactions have committed in one consumer group, which are not in effect yet.
+
+    A transaction whose offsets were all discarded is not listed.
+    """
 
     def __init__(self) -> None:
         self.changed: set[ProducerId] = set()
@@ -44,7 +47,7 @@ class PendingOffsets:
         return len(self._producers)
 
     def __contains__(self, key: TopicPartition) -> bool:
-        """Whether the end of a transaction may replace the offset of this partition."""
+        """Return whether an open transaction has a pending offset for this partition."""
         return key in self._producers
 
     def __iter__(self) -> Iterator[TopicPartition]:
@@ -70,13 +73,13 @@ class PendingOffsets:
         self.changed.add(producer_id)
 
     def passed(self, key: TopicPartition, offset: int) -> None:
-        """Record that `offset` has taken effect, and forget the pending offsets that are not beyond it."""
+        """Record that `offset` is now the committed offset, and discard the pending offsets at or below it."""
         for producer_id in sorted(self._producers.get(key, ())):
             if self._offsets[producer_id][key].offset <= offset:
                 self._remove(producer_id, key)
 
     def forget(self, keys: Iterable[TopicPartition]) -> None:
-        """Forget the pending offsets of these partitions, however their transactions end."""
+        """Discard the pending offsets of these partitions, whether their transactions later commit or abort."""
         for key in keys:
             for producer_id in sorted(self._producers.get(key, ())):
                 self._remove(producer_id, key)
@@ -111,7 +114,7 @@ class ProducerEpoch:
     """The number of the last transaction marker in this epoch, or 0 if no marker had one."""
 
     def expect_turn(self, epoch: int, *, is_open: bool) -> None:
-        """Raise FencedProducer if `epoch` is stale, or NotReady while the previous transaction has yet to end here."""
+        """Raise FencedProducer if `epoch` is stale, or NotReady if the producer's previous transaction is still open."""
         if epoch < self.epoch:
             raise FencedProducer(
                 f"the producer is now in epoch {self.epoch}, so its transaction in epoch {epoch} has ended"
@@ -122,7 +125,7 @@ class ProducerEpoch:
             )
 
     def knows_end(self, epoch: int, *, is_new_epoch: bool, number: int, is_open: bool) -> bool:
-        """Return whether the transaction that leaves the producer in `epoch` has ended.
+        """Return whether this group has already applied the transaction marker that moves the producer to `epoch`.
 
         `is_new_epoch` means that it had an earlier epoch, so whatever is open in `epoch` began later. `number`
         identifies an end that keeps the epoch: see ``transactions.transaction.End``.

@@ -1,4 +1,4 @@
-"""The progress of one coordinator's consumer groups in each partition, for the leaders that retain the records."""
+"""Summarizes how far consumer groups have read each partition, so that its leader can retain unread records."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ NOBODY = Consumers()
 def consumers_of(
     groups: Iterable[ConsumerGroup], topic_ids: Collection[int], names: Mapping[int, str] = MappingProxyType({})
 ) -> dict[TopicPartition, Consumers]:
-    """Summarize the groups of each partition of these topics that a group reads or has an offset in.
+    """Return a summary of consumer group progress for each partition of these topics.
+
+    Only partitions that a group reads or has an offset in are included.
 
     `names` maps topic ids to names. Without it, no group counts as having left a topic.
     """
@@ -70,7 +72,7 @@ def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offs
 
 
 def joined(one: Consumers, other: Consumers) -> Consumers:
-    """Merge the summaries of two groups, or of the groups of two coordinators."""
+    """Merge two summaries of consumer group progress in one partition, from two groups or two coordinators."""
     lowest = min((each.lowest for each in (one, other) if each.lowest is not None), default=None)
     behind = [each for each in (one, other) if each.behind is not None]
     last = min(behind, key=lambda each: each.behind or 0, default=NOBODY)

@@ -1,5 +1,8 @@
-"""Rows of derived state: one for each consumer group, one for each committed offset, and one for each producer whose
-transactions commit offsets in a group."""
+"""Encodes the state of consumer groups as key-value rows for storage.
+
+There is one row for each consumer group, one for each committed offset, and one for each producer whose transactions
+commit offsets in a group.
+"""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ def subscribes(members: ClassicMembers, topic: str) -> bool:
 
 
 def have_same_topics(one: bytes, other: bytes) -> bool:
-    """Return whether two subscriptions name the same topics. Those that cannot be parsed must be equal."""
+    """Return whether two subscriptions list the same topics. If they cannot be parsed, their bytes are compared."""
     try:
         return _topics(one) == _topics(other)
     except (struct.error, ValueError):

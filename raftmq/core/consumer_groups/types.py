@@ -24,7 +24,7 @@ def numbers_by_topic(keys: Iterable[TopicPartition]) -> dict[int, list[int]]:
 
 
 class Assignor(IntEnum):
-    """The strategy for assigning partitions. Numbers as in ``raftmq.v1.Assignor``; they are on disk."""
+    """The strategy for assigning partitions. The numbers match ``raftmq.v1.Assignor`` and are stored on disk."""
 
     STICKY = 1
     RACK_AWARE = 2
@@ -60,7 +60,7 @@ class Member:
 
 @frozen
 class Ownership:
-    """The member that may read a partition, and the group epoch since which it may."""
+    """The group member that owns a partition, and the group epoch in which it became the owner."""
 
     member_id: str
     since: int

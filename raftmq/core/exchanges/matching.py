@@ -39,7 +39,7 @@ class Matcher:
             self._add(binding)
 
     def following(self, exchange: ExchangeRecord) -> Matcher:
-        """Return the matcher for `exchange`: this one, updated in place, if the changed bindings are known."""
+        """Return a matcher for a newer version of `exchange`, updating this one in place if the changes are known."""
         before, bindings = self.exchange.bindings, exchange.bindings
         touched = bindings.touched_since(before) if isinstance(bindings, Bindings) else None
         if touched is None or exchange.kind is not self.exchange.kind:
@@ -85,7 +85,7 @@ class Matcher:
 
 @dataclass(slots=True, eq=False)
 class _Place:
-    """A node of the trie, with its children by next word and the bindings whose patterns end here."""
+    """A node in the trie of binding patterns, with its children by next word and the bindings that end at it."""
 
     next: dict[str, _Place] = field(default_factory=dict)
     ends: dict[Binding, int] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""ACL rules in the metadata: their event and the decisions that produce it. This module does no I/O.
+"""Validates changes to ACL rules and turns them into metadata events. This module does no I/O.
 
 The event sets the complete rule for one user, resource and name. So its replay cannot fail, and it is idempotent.
 """
@@ -27,15 +27,20 @@ _NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}|[a-zA-Z0-9._-]{0,248}\*")
 
 @frozen
 class RulesSet:
-    """Each of `rules` replaces the one for the same user, resource and name. One that neither allows nor denies is
-    deleted."""
+    """The event that sets ACL rules, each replacing the rule for the same user, resource and name.
+
+    A rule that neither allows nor denies anything is deleted.
+    """
 
     rules: tuple[Rule, ...]
 
 
 def add_rules(image: MetadataImage, added: Iterable[Rule]) -> Sequence[RulesSet]:
-    """Allow and deny what `added` says, besides what holds already. Raises InvalidArgument, which names the field of
-    ``raftmq.v1.AddRulesRequest``, and PreconditionFailed beyond `RULES_MAX` rules."""
+    """Return the events that add the permissions and denials in `added` to the existing ACL rules.
+
+    Raises InvalidArgument, which names the field of ``raftmq.v1.AddRulesRequest``, or PreconditionFailed if there would
+    be more than `RULES_MAX` rules.
+    """
     changes = _changes(image.rules, added, operator.or_)
     count = sum(len(its_rules.by_name) for its_rules in image.rules.values())
     new = sum(_known(image.rules, rule) == Rule(*rule.key) for event in changes for rule in event.rules)

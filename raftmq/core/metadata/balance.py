@@ -44,7 +44,10 @@ LEADERS_LEAST = 0.5
 
 @frozen
 class Measurements:
-    """What the nodes have measured. What no node has measured counts as 0, a disk as an average one."""
+    """The load measurements that the nodes have reported, as input for planning a rebalance.
+
+    A missing measurement counts as 0, and an unmeasured disk counts as an average one.
+    """
 
     size: Mapping[GroupId, int]
     """The bytes of a replica's log."""
@@ -58,7 +61,7 @@ class Measurements:
 
 @frozen
 class PlannedMove:
-    """Replica `target` is to replace replica `source` in the group."""
+    """A planned replica move, in which `target` replaces `source` in a partition's Raft group."""
 
     group: GroupId
     source: ReplicaId
@@ -149,7 +152,7 @@ class _Draft:
     # -- the three measures --------------------------------------------------------------------------------------------
 
     def part_racks(self) -> bool:
-        """Move replicas out of racks that hold two more of their partition than another rack."""
+        """Move replicas out of any rack that holds at least two more replicas of a partition than another rack does."""
         has_moved = False
         for group, nodes in self.after.items():
             while self._part_racks_of(group, nodes):
@@ -198,7 +201,7 @@ class _Draft:
         return False
 
     def _nearest(self, source: NodeId, ideal: float, least: float) -> Iterator[tuple[int, GroupId]]:
-        """Yield the replicas on `source` whose move would bring two disks closer to each other.
+        """Yield the replicas on `source` whose move would reduce the difference in usage between two disks.
 
         Those of size `ideal` come first, then smaller ones, then larger ones.
         """
@@ -250,7 +253,7 @@ class _Draft:
         return (self._bytes[node] + more) / self._capacity[node]
 
     def _excess(self, node: NodeId, more: int) -> float:
-        """Return how far the node's disk would be outside the band with `more` additional bytes."""
+        """Return how far the node's disk usage would be outside the tolerated range with `more` additional bytes."""
         return max(0.0, abs(self._fill(node, more) - self._average) - self._band)
 
     def _has_room(self, node: NodeId, size: int) -> bool:
@@ -278,7 +281,7 @@ class _Draft:
     # -- the result ----------------------------------------------------------------------------------------------------
 
     def moves(self) -> Iterator[PlannedMove]:
-        """Yield the moves that lead to this draft.
+        """Yield the replica moves that turn the current assignment into this planned one.
 
         Each replica moves at most once, however often the search moved it.
         """
@@ -302,7 +305,7 @@ class _Draft:
 
 
 def _preferences(draft: _Draft, measured: Measurements) -> dict[GroupId, Assignment]:
-    """Choose preferred leaders. Each change makes the sum of the squares of the nodes' burdens smaller."""
+    """Choose preferred leaders to even out leader load. Each change reduces the sum of the squared node loads."""
     traffic = {group: measured.traffic.get(group, 0) for group in [*draft.after, *(group for group, _ in draft.led)]}
     usual = max(TRAFFIC_LEAST, sum(traffic.values()) / max(1, len(traffic)))
     weight = {group: 1 + amount / usual * (amount >= TRAFFIC_LEAST) for group, amount in traffic.items()}

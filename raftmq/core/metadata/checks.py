@@ -1,4 +1,4 @@
-"""Checks of requests and events."""
+"""Validation helpers for metadata requests (names and ranges) and for replayed metadata events."""
 
 from __future__ import annotations
 
@@ -18,15 +18,17 @@ ValueT = TypeVar("ValueT")
 
 
 def fits(condition: bool, event: object) -> None:
-    """Raise PoisonEntry unless `condition` is true. A committed event that contradicts this node's image was decided by
-    a leader with another image. So this node must stop the controller's group.
+    """Raise PoisonEntry unless `condition`, which says that `event` is consistent with the metadata, is true.
+
+    A committed event that contradicts this node's image was decided by a leader with another image, so this node must
+    stop the controller's group.
     """
     if not condition:
         raise PoisonEntry(f"the event contradicts the current cluster metadata: {event}")
 
 
 def present(found: ValueT | None, event: object) -> ValueT:
-    """Return what `event` is about. Raises PoisonEntry if there is no such thing."""
+    """Return the object that `event` refers to, or raise PoisonEntry if the lookup found none."""
     fits(found is not None, event)
     return cast(ValueT, found)
 

@@ -90,7 +90,7 @@ class TopicAltered:
 
 @frozen
 class PartitionsAdded:
-    """The topic has more partitions, numbered on from those that it had. Its version rises by one."""
+    """Partitions were added to a topic, numbered after the existing ones. The topic's version rises by one."""
 
     topic_id: int
     partitions: tuple[PartitionAssigned, ...]
@@ -113,21 +113,21 @@ class ProducerIdsAllocated:
 
 @frozen
 class ClusterVersionRaised:
-    """The cluster version is `version` now: every node understands it, and leaders may use its features."""
+    """The cluster version was raised to `version`: every node supports it, and leaders may use its features."""
 
     version: int
 
 
 @frozen
 class AssignmentChanged:
-    """The group has new replicas, in order of preference. This ends the group's move."""
+    """A partition has a new list of replicas, in order of leader preference. This ends its replica move."""
 
     group: GroupId
     replicas: tuple[ReplicaId, ...]
 
 
 class OperationKind(IntEnum):
-    """The kinds of operations. The numbers are on disk: never change or reuse a number."""
+    """The kinds of long-running cluster operations. The numbers are on disk: never change or reuse one."""
 
     ADD_NODE = 1
     """A node that is not in cluster.yml joins the cluster, or a drained node is taken back into use."""
@@ -144,17 +144,21 @@ class OperationKind(IntEnum):
 
     @property
     def written(self) -> OperationKind:
-        """The kind as the log and the API have it: a balance is the addition of node 0, which does not exist. So
-        releases that know no balance understand it. If one of them leads the controller, it finishes the moves in
-        progress and begins no others, and the balance can be cancelled.
+        """The operation kind as it is written to the log and the API, where a balance appears as adding node 0.
+
+        Node 0 does not exist, and this encoding lets releases without balancing read the event. If such a release leads
+        the controller, it finishes the moves in progress and begins no others, and the balance can be cancelled.
         """
         return OperationKind.ADD_NODE if self is OperationKind.BALANCE else self
 
 
 @frozen
 class OperationStarted:
-    """An operation began. The replay of this event has the operation's immediate effects: a node to drain gets no new
-    replicas, a node to remove leaves the image, and a node to repair has its new disk in the image."""
+    """A long-running cluster operation started, such as draining, removing or repairing a node.
+
+    Replaying this event applies the operation's immediate effects: a node to drain gets no new replicas, a node to
+    remove leaves the image, and a node to repair has its new disk in the image.
+    """
 
     operation: int
     """The operation's id. Ids count from 1 and are never reused."""
@@ -178,7 +182,7 @@ class OperationStarted:
 
 @frozen
 class MoveBegun:
-    """Replica `target` is to replace replica `source` in the group. A group has at most one move at a time."""
+    """A replica move began: `target` will replace `source` in a partition, which has at most one move at a time."""
 
     operation: int
     group: GroupId
@@ -188,14 +192,14 @@ class MoveBegun:
 
 @frozen
 class MoveAbandoned:
-    """The group's move was reverted: its target is not a member of the group."""
+    """A replica move was rolled back, so the new replica is not a member of the partition's Raft group."""
 
     group: GroupId
 
 
 @frozen
 class OperationCancelled:
-    """A user cancelled the operation, or it can never end because its disk was given up."""
+    """A cluster operation was cancelled, either by a user or because a disk that it needs was declared lost."""
 
     operation: int
 

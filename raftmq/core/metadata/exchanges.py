@@ -1,4 +1,6 @@
-"""The records, events and decisions of exchanges and bindings. ``raftmq.core.exchanges`` routes messages by them.
+"""Stores exchanges and bindings in the cluster metadata, and validates requests that change them.
+
+``raftmq.core.exchanges`` uses them to route messages.
 
 Exchanges may be bound to each other in cycles: a router visits each exchange once per message. The topic or exchange
 that a binding or an alternate names must exist when the binding is added or the exchange declared, so that a typing
@@ -31,8 +33,10 @@ if TYPE_CHECKING:
 
 
 class ExchangeKind(IntEnum):
-    """Which bindings of an exchange a record follows. The numbers are also used in events and in
-    raftmq.v1.ExchangeKind, and must never change."""
+    """The exchange type, which determines how records are matched against bindings.
+
+    The numbers are also used in events and in raftmq.v1.ExchangeKind, and must never change.
+    """
 
     DIRECT = 1
     """Bindings whose routing key equals the record's."""
@@ -137,7 +141,7 @@ class ExchangeDeclared:
 
 @frozen
 class ExchangeRecord(ExchangeDeclared):
-    """An exchange in the image."""
+    """An exchange and its bindings, as stored in the cluster metadata."""
 
     bindings: Collection[Binding] = ()
     """The bindings, in the order in which they were added."""
@@ -151,7 +155,7 @@ class ExchangeRelabelled:
 
 @frozen
 class ExchangeDeleted:
-    """An exchange was deleted. Bindings to it are removed, and exchanges whose alternate it was have none any more."""
+    """An exchange was deleted. Bindings to it are removed, and it is no longer any exchange's alternate."""
 
     name: str
 
@@ -177,7 +181,7 @@ Ways = Mapping[Destination, Mapping[Way, None]]
 
 
 def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage:
-    """Return the image after `event`. Raises PoisonEntry if the event contradicts it.
+    """Apply an exchange or binding event and return the new metadata. Raises PoisonEntry if it is inconsistent.
 
     Exchanges that the event does not change stay the same objects: routers look only at exchanges that are new objects.
     """
@@ -225,12 +229,15 @@ def index_ways(exchanges: Iterable[ExchangeRecord]) -> Ways:
 
 
 def without_ways_to(image: MetadataImage, topic: str) -> MetadataImage:
-    """Return the image in which nothing leads to a topic that was deleted."""
+    """Return the metadata image without the bindings to a deleted topic."""
     return _without_ways(image, image.ways[topic, ""]) if (topic, "") in image.ways else image
 
 
 def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
-    """Return the image without these bindings and alternates, each of which it has, and `gone` names once."""
+    """Return the metadata image without the bindings and alternate exchange links in `gone`.
+
+    Each of them must exist and be listed only once.
+    """
     by_exchange: dict[str, list[Binding]] = {}
     by_destination: dict[Destination, list[Way]] = {}
     orphans: set[str] = set()
@@ -364,8 +371,9 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
 
 
 def rebind(image: MetadataImage, exchange: str, before: Binding, binding: Binding) -> list[ExchangeEvent]:
-    """Replace `before` with `binding` atomically, so that no publish falls between the two. Raises as ``bind``, and
-    UnknownBinding if neither is there.
+    """Replace the binding `before` with `binding` atomically, so that every publish sees one of them.
+
+    Raises the same errors as ``bind``, and UnknownBinding if neither binding exists.
     """
     bindings = _exchange(image, exchange, "exchange").bindings
     if before not in bindings and binding not in bindings:

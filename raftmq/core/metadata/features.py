@@ -120,8 +120,10 @@ def needed_for(event: Event) -> int:
 
 
 def supported(settings: QueueSettings, cluster_version: int) -> QueueSettings:
-    """Return `settings` with defaults in place of those that need DUE_TIMES, unless the cluster may use them. Front
-    ends use this so that their clients can still create queues during an upgrade."""
+    """Return `settings`, with those that the cluster version does not support yet (DUE_TIMES) reset to defaults.
+
+    Front ends use this so that their clients can still create queues during an upgrade.
+    """
     if cluster_version == NEW_CLUSTER or cluster_version >= DUE_TIMES:
         return settings
     newer: dict[str, Any] = {one.name: one.default for one in QUEUE_GROUP_SETTINGS if one.since >= DUE_TIMES}
@@ -142,7 +144,10 @@ class VersionStatus:
 
 
 def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatus:
-    """Report how far the cluster version can rise, and which nodes prevent more. See ``allowed`` for `members`."""
+    """Report how far the cluster version can be raised, and which nodes hold it back.
+
+    See ``allowed`` for `members`.
+    """
     newest = max([image.cluster_version, *(node.max_cluster_version for node in image.nodes.values())])
     unheard = _unheard(image, members)
     behind = [
@@ -173,7 +178,7 @@ def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequenc
 
 
 def common(image: MetadataImage, members: Iterable[ReplicaId]) -> int:
-    """Return the newest version that all members and this code understand.
+    """Return the newest cluster version that both this release and all member nodes support.
 
     Returns 0 if the cluster already uses it, or if a member has not reported its version yet.
     """
@@ -219,7 +224,7 @@ class Hold:
 def hold(
     image: MetadataImage, members: Iterable[ReplicaId], windows: Mapping[NodeId, int], elapsed_ms: int
 ) -> Hold | None:
-    """Return why the cluster version does not rise yet, or None if it may rise, or has no reason to.
+    """Return why the cluster version is being held back, or None if it may rise or has no newer version to rise to.
 
     `windows` has each node's configured downgrade window: the milliseconds for which the version is kept after all
     nodes support the next one. 0 keeps it until an operator raises it. `elapsed_ms` is how long all nodes have

@@ -49,7 +49,7 @@ class NodeRecord(events.NodeRegistered):
 
 @frozen
 class PartitionRecord(events.PartitionAssigned):
-    """A partition in the image."""
+    """A partition and its replica assignment, as stored in the cluster metadata."""
 
     move: events.MoveBegun | None = None
     """The replica move that is in progress."""
@@ -82,9 +82,7 @@ class TopicRecord:
 
     @property
     def replicas(self) -> int:
-        """The replicas per partition. It is below `replication_factor` after a restore to a cluster with fewer
-        nodes.
-        """
+        """The number of replicas per partition. It is below `replication_factor` after a restore to fewer nodes."""
         return max((len(partition.replicas) for partition in self.partitions), default=self.replication_factor)
 
 
@@ -128,7 +126,7 @@ def is_vacant(replica: ReplicaId) -> bool:
 
 
 def taken(replicas: Iterable[ReplicaId]) -> tuple[ReplicaId, ...]:
-    """Return the replicas that have a disk.
+    """Return the replicas that are assigned to a disk, leaving out vacant placeholders.
 
     Vacant replicas occur only in a partition that was recovered without a majority and has not regained all of its
     replicas.
@@ -137,7 +135,7 @@ def taken(replicas: Iterable[ReplicaId]) -> tuple[ReplicaId, ...]:
 
 
 def _fields_of(event: Event) -> dict[str, Any]:
-    """Return the fields of `event`, to build the record that extends it."""
+    """Return the fields of `event`, for building the metadata record that has the same fields and more."""
     return {field.name: getattr(event, field.name) for field in fields(event)}
 
 
@@ -169,7 +167,7 @@ def _empty() -> Mapping[Any, Any]:
 
 @dataclass(frozen=True, slots=True)
 class MetadataImage:
-    """Nodes, topics, assignments and counters at one version.
+    """An immutable snapshot of the cluster metadata: nodes, topics, replica assignments and counters.
 
     Invariants: `groups` indexes exactly the partitions of `topics`, and the fields from `topic_names` on follow from
     those before them; every group id, topic id and producer id in use is lower than its `next_` counter; the counters
@@ -228,7 +226,7 @@ class MetadataImage:
         return topic, topic.partitions[found[1]]
 
     def grown_since(self, before: MetadataImage) -> list[GroupId]:
-        """Return the groups of the partitions in `before` whose topics have gained partitions since."""
+        """Return the Raft groups of the partitions in the older image `before` whose topics have since grown."""
         return [
             partition.group
             for old, topic in differences(before.topics, self.topics)
@@ -237,9 +235,11 @@ class MetadataImage:
         ]
 
     def has_heard_of(self, topic_id: int) -> bool:
-        """Whether the topic was created before this version. If it was and is not in `topics`, it has been deleted. If
-        it was not, this image does not show whether the topic exists: the node's image may be old. (A node that only
-        the controller's leader cannot reach does not notice that its image is old.)
+        """Return whether this metadata image is recent enough to include the creation of the topic.
+
+        If so, a topic that is not in `topics` has been deleted. If not, the image does not show whether the topic
+        exists, because it may be stale. A node that only the controller's leader cannot reach does not notice that its
+        image is stale.
         """
         return topic_id < self.next_topic_id
 
@@ -403,7 +403,7 @@ class MetadataImage:
     def _with_partitions(
         self, topic: TopicRecord, event: events.TopicCreated | events.PartitionsAdded, added_ms: int
     ) -> MetadataImage:
-        """Return the image with `topic` and its new partitions, which are those of `event`."""
+        """Return the metadata image with `topic` updated to include the new partitions from `event`."""
         added = tuple(
             PartitionRecord(assigned.group, assigned.partition, assigned.replicas, added_ms=added_ms)
             for assigned in event.partitions

@@ -65,7 +65,7 @@ class MetadataMachine(StateMachine):
         return happened
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Return all rows in key order. `restore` rebuilds the present state from them."""
+        """Return the metadata as storage rows in key order, from which `restore` rebuilds the current state."""
         changes = self._changes_since(MetadataImage())
         return [(StateKind.METADATA, key, value) for key, value in changes if value is not None]
 

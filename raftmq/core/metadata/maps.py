@@ -149,7 +149,7 @@ def differences(
 
 
 def changed_keys(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT]:
-    """Return the keys of the `differences`."""
+    """Return the keys whose values differ between two mappings, as found by `differences`."""
     if after is before:
         return []
     if not before:

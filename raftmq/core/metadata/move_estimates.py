@@ -42,7 +42,7 @@ class Outlook:
 
 
 def moves_of(image: MetadataImage, operation: OperationRecord) -> list[MoveBegun]:
-    """Return all moves of an operation that has just begun. ``plan_balance`` plans those of a balance."""
+    """Return all replica moves that a newly started operation will make. For a balance, use ``plan_balance``."""
     in_flight = [partition.move for partition in image.moves_of(operation.id) if partition.move is not None]
     return in_flight + list(moves_to_begin(image, operation))
 

@@ -1,4 +1,7 @@
-"""Nodes: decisions of the controller's leader on their registration and fencing. ``topics`` explains decisions."""
+"""The controller's logic for registering nodes and for fencing nodes that are down.
+
+The ``topics`` module explains how decision functions work.
+"""
 
 from __future__ import annotations
 

@@ -76,7 +76,9 @@ NAME_SHOWN = 100
 def add_node(
     image: MetadataImage, node: NodeId, answered: ReplicaId, peer_host: str, peer_port: int, wall_ms: int
 ) -> list[Event]:
-    """Add the node with the disk that `answered` at the address, or take a drained node back into use.
+    """Start adding a node to the cluster, or return a drained node to service.
+
+    `answered` identifies the node and disk that responded at the given address.
 
     Raises AlreadyExists, PreconditionFailed.
     """
@@ -148,7 +150,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
 
 
 def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync: InSync, wall_ms: int) -> list[Event]:
-    """Replace every earlier disk of the node by the disk that `answered` at the node's address.
+    """Start repairing a node by replacing its earlier disks with the one that it now reports (`answered`).
 
     Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
     NotEnoughReplicas.
@@ -217,7 +219,7 @@ def move_replica(
 
 
 def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
-    """Begin a balance that is expected to take `moves` moves. Raises PreconditionFailed if one is in progress."""
+    """Start a cluster rebalance of about `moves` replica moves. Raises PreconditionFailed if one is running."""
     for running in image.running():
         if running.kind is OperationKind.BALANCE:
             raise PreconditionFailed(f"operation {running.id} is already balancing the cluster")
@@ -294,13 +296,13 @@ def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRe
 
 
 def moved(image: MetadataImage, group: GroupId) -> list[Event]:
-    """End the group's move: the group's Raft configuration now has the new replica."""
+    """Mark a partition's replica move as finished, once its Raft configuration includes the new replica."""
     found = image.partition(group)
     return [] if found is None or found[1].move is None else [AssignmentChanged(group, found[1].replicas_after)]
 
 
 def abandoned(image: MetadataImage, group: GroupId) -> list[Event]:
-    """Abandon the group's move: the group's Raft configuration is the same as before the move."""
+    """Mark a partition's replica move as rolled back, once its Raft configuration is the same as before the move."""
     found = image.partition(group)
     return [] if found is None or found[1].move is None else [MoveAbandoned(group)]
 
@@ -328,8 +330,10 @@ def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
 
 
 def done_at(image: MetadataImage, operation: OperationRecord) -> str:
-    """Describe for the user what an operation that is done has left to other commands: which one reverts a drain, and
-    which one brings replicas to a node that has none. Empty for operations that need no explanation."""
+    """Return a hint for the user on what to run after a finished operation, or "" if none is needed.
+
+    The hint names the command that reverts a drain, or that moves replicas to an empty node.
+    """
     node = operation.node
     if operation.kind is OperationKind.DRAIN_NODE:
         return _way_back(node)
@@ -477,8 +481,10 @@ def _nodes(partition: PartitionRecord) -> str:
 
 
 def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
-    """Whether the disk was given up while its node stayed in the cluster, to get a new disk. (False for a disk whose
-    node was removed: that node may keep listening until it has learned of its removal.)"""
+    """Return whether a disk was declared lost while its node stayed in the cluster to get a new one.
+
+    This is False for the disk of a removed node, which may keep listening until it has learned of its removal.
+    """
     return replica in image.removed and replica.node in image.nodes
 
 
@@ -510,7 +516,7 @@ def give_up(
 
 
 def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Collection[GroupId]) -> bool:
-    """Whether the operation could never end without the given-up disks."""
+    """Return whether the operation can never finish because it depends on disks that were declared lost."""
     if operation.state is not OperationState.RUNNING or operation.kind is OperationKind.REMOVE_NODE:
         return False
     nodes = {disk.node for disk in disks}
@@ -519,8 +525,10 @@ def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Col
 
 
 def _reassigned(partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
-    """Assign the partition to the replicas that are left, and to vacant nodes. This ends a move that was in progress.
-    The move counts as done if the replica that it added is left and the replica that it was to remove is not.
+    """Reassign a partition that lost disks to its surviving replicas and to vacant placeholders.
+
+    This ends a move that was in progress. The move counts as done if its new replica survives and its old replica does
+    not.
     """
     has_moved = len(left.intersection(partition.replicas_after)) > len(left.intersection(partition.replicas))
     before = partition.replicas_after if has_moved else partition.replicas

@@ -45,7 +45,7 @@ Assignment = tuple[ReplicaId, ...]
 def eligible(
     nodes: Sequence[Candidate], replication_factor: int, unreachable: Collection[NodeId] = ()
 ) -> list[Candidate]:
-    """Return the nodes that ``place`` should choose from: those that are up, and as many others as are still missing.
+    """Return the nodes that may get a new partition's replicas: all live nodes, plus down nodes if too few are up.
 
     A partition works with a majority of its replicas, so a node that is down does not stop the creation of a topic.
     The node creates its replicas when it returns, and catches up like any follower that was down.
@@ -110,8 +110,11 @@ def place_on(
 
 
 def led_by(node: int, nodes: Sequence[Candidate], placed: Sequence[Assignment]) -> list[Assignment]:
-    """Return `placed` with `node` as the preferred leader of each partition, unless it is no live one of `nodes`. Where
-    it has no replica, it takes the place of one in its own rack, or else of the last: so no rack is given up."""
+    """Return the replica placement `placed` with `node` as the preferred leader of every partition.
+
+    Nothing changes unless `node` is a live member of `nodes`. In a partition where it has no replica, it replaces one
+    in its own rack, or else the last one, so that no rack is lost.
+    """
     wanted = next((one for one in nodes if one.id.node == node and not one.fenced), None)
     if wanted is None:
         return list(placed)
@@ -127,9 +130,11 @@ def led_by(node: int, nodes: Sequence[Candidate], placed: Sequence[Assignment]) 
 def substitute(
     nodes: Sequence[Candidate], kept: Collection[NodeId], already: Mapping[NodeId, Load]
 ) -> ReplicaId | None:
-    """Choose a node for a replica that replaces another, in a partition that keeps its replicas on the nodes `kept`: in
-    the rack with the fewest kept replicas, and there the node with the fewest replicas of all partitions. Returns None
-    if every live node holds a replica of the partition."""
+    """Choose the node for a replacement replica, in a partition whose other replicas stay on the nodes `kept`.
+
+    It picks the rack with the fewest kept replicas, and in that rack the node with the fewest replicas overall. Returns
+    None if every live node holds a replica of the partition.
+    """
     racks = {node.id.node: (node.rack, 0 if node.rack else node.id.node) for node in nodes}
     taken = [racks[node] for node in kept if node in racks]
     fit = [node.id for node in nodes if not node.fenced and node.id.node not in kept]
@@ -226,8 +231,10 @@ def _move_leader(chosen: Sequence[Assignment], first: list[ReplicaId], leaders: 
 
 
 def _hand_over(source: ReplicaId, target: ReplicaId, came_by: Mapping[ReplicaId, int], first: list[ReplicaId]) -> None:
-    """Make every node on the chain from `source` to `target` the leader of the partition through which the search
-    reached the node."""
+    """Shift preferred leaderships along the chain of partitions that the search found from `source` to `target`.
+
+    Each node on the chain becomes the leader of the partition through which the search reached it.
+    """
     node = target
     while node != source:
         position = came_by[node]
@@ -240,7 +247,7 @@ SESSION_MIN_MS = 30_000
 
 @frozen
 class Transfer:
-    """The leader of `group`, on node `source`, is to hand over leadership to node `target`."""
+    """A planned leadership transfer of the Raft group `group` from node `source` to node `target`."""
 
     group: GroupId
     source: NodeId
@@ -351,6 +358,6 @@ def _voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozens
 
 
 def _stays(image: MetadataImage, voter: ReplicaId) -> bool:
-    """Whether the voter keeps its vote. An initial voter that has not registered yet keeps it."""
+    """Return whether a node remains a controller voter. An initial voter that has not registered yet does."""
     known = image.nodes.get(voter.node)
     return voter not in image.removed and (known is None or (known.id == voter and not known.leaving))

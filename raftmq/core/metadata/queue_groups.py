@@ -1,4 +1,6 @@
-"""Queue groups: groups of workers that share the records of a topic as a queue. Events, records and decisions.
+"""Stores queue groups in the cluster metadata, and validates requests that change them.
+
+A queue group is a set of workers that consume a topic as a shared queue.
 
 The metadata holds a group's settings, once for all partitions. The log of each partition holds the delivery state of
 the partition's own records. When the settings change, the leader of each partition writes their new version to the
@@ -114,7 +116,10 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
 
 
 def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, QueueSettings]]) -> list[QueueGroupSet]:
-    """Create the groups of a topic that has none yet. Raises as ``set_group``, with fields of CreateTopicRequest."""
+    """Create the initial queue groups of a new topic.
+
+    Raises the same errors as ``set_group``, with the field names of CreateTopicRequest.
+    """
     if len(groups) > GROUPS_OF_TOPIC_MAX:
         raise InvalidArgument(
             f"a topic can have at most {GROUPS_OF_TOPIC_MAX} queue groups, not {len(groups)}", field="queue_groups"
@@ -201,8 +206,10 @@ def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
 
 
 def _comes_back(image: MetadataImage, request: SetQueueGroup) -> bool:
-    """Whether records that fail in the group could return to the group's own topic: as dead letters of this group, then
-    as dead letters of the groups of its dead-letter topic, and so on."""
+    """Return whether the group's dead-letter topic leads to a cycle, so that dead letters could return to its topic.
+
+    The search follows the dead-letter topic of this group, then those of that topic's groups, and so on.
+    """
     seen: set[str] = set()
     ahead = [request.settings.dead_letter_topic]
     while ahead:
@@ -217,7 +224,7 @@ def _comes_back(image: MetadataImage, request: SetQueueGroup) -> bool:
 
 
 def _check_unalterable(present: QueueSettings, wanted: QueueSettings) -> None:
-    """Refuse changes of settings that are not alterable: the state in the partitions' logs depends on them."""
+    """Reject changes to immutable queue group settings, on which the state in the partitions' logs depends."""
     for option in QUEUE_GROUP_SETTINGS:
         if not option.alterable and getattr(present, option.name) != getattr(wanted, option.name):
             raise InvalidArgument(
@@ -227,7 +234,7 @@ def _check_unalterable(present: QueueSettings, wanted: QueueSettings) -> None:
 
 
 def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> MetadataImage:
-    """Return the image after `event`. Raises PoisonEntry if the event contradicts it."""
+    """Apply a queue group event and return the new metadata. Raises PoisonEntry if the event is inconsistent."""
     known, next_id = image.queue_groups.get(event.id), image.next_queue_group_id
     if isinstance(event, QueueGroupDeleted):
         index = _indexed(image, present(known, event), is_gone=True)

@@ -1,4 +1,4 @@
-"""Client quotas, which limit the bytes and requests of a client per second: events, image and decisions. Pure.
+"""Stores client quotas, which limit bytes and requests per second, in the cluster metadata. It does no I/O.
 
 A client that sends a client id has the quota that was set for this id or, if there is none, the default quota. The
 default quota is stored under the empty client id.

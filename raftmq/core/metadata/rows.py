@@ -43,7 +43,7 @@ _Rows = list[tuple[bytes, bytes]]
 
 
 class Table(IntEnum):
-    """The first byte of a key. The numbers are on disk: never change or reuse one."""
+    """The kind of a stored metadata row, which is the first byte of its key. Never change or reuse a number."""
 
     HEADER = 0
     NODES = 1
@@ -135,7 +135,7 @@ def _encode_settings(settings: TopicSettings | QueueSettings) -> bytes:
 def _table_changes(
     table: Table, message: type[Message], before: Mapping[Any, Any], after: Mapping[Any, Any]
 ) -> Iterator[Change]:
-    """Yield the changes of a mapping that has one row per entry."""
+    """Yield the row writes and deletions for the entries that changed between two versions of a mapping."""
     for key in changed_keys(before, after):
         yield table.key(key), _encode(message, after[key]) if key in after else None
 

@@ -37,7 +37,10 @@ _SUSPENDED_RECEIVES = "suspended_receives"
 
 
 def _label(topic: TopicRecord, protocol: str) -> dict[str, Any]:
-    """Parse a label. Anyone who may alter the topic can write any text there, which then counts as empty."""
+    """Parse the JSON label in which a topic stores its AMQP or SQS queue settings.
+
+    Anyone who may alter the topic can write any text there, so invalid text counts as an empty label.
+    """
     text = topic.settings.amqp_settings if protocol == AMQP else topic.settings.sqs_settings
     try:
         label = json.loads(text or "{}")
@@ -51,7 +54,7 @@ def _text(label: dict[str, Any]) -> str:
 
 
 def was_deleted(topic: TopicRecord, protocol: str) -> bool:
-    """Return whether the protocol's label is a tombstone."""
+    """Return whether the clients of `protocol` have deleted their queue, leaving a tombstone on the topic."""
     return _label(topic, protocol).get(_WAS_DELETED) is True
 
 
@@ -70,7 +73,7 @@ def was_created_as_queue(topic: TopicRecord) -> bool:
 
 
 def needs_group_at_once(image: MetadataImage, topic: TopicRecord) -> bool:
-    """Return whether a declaration must create the protocol's group, instead of leaving that to its first consumer.
+    """Return whether declaring a queue must create its queue group now, rather than at the first consumer.
 
     That is so if acknowledgements remove messages from the log, because only a group keeps them there.
     """
@@ -78,7 +81,7 @@ def needs_group_at_once(image: MetadataImage, topic: TopicRecord) -> bool:
 
 
 def joining_settings(image: MetadataImage, topic: TopicRecord, protocol: str, wanted: QueueSettings) -> QueueSettings:
-    """Return the settings of the group with which a protocol joins an existing topic.
+    """Return the queue group settings to use when AMQP or SQS clients declare a queue on an existing topic.
 
     In a topic that was created as a queue, acknowledged messages leave the log even after the first protocol has left.
     An SQS queue's retention period also bounds the AMQP group, which may have been declared only by publishers.
@@ -128,7 +131,7 @@ def apply_shared_limits(
 
 
 def delete_topic(image: MetadataImage, name: str, protocol: str = "") -> list[Event]:
-    """Delete a topic, or as much of it as belongs to the clients of `protocol`.
+    """Delete a topic, or only the queue of `protocol` on it if the topic must be kept for other clients.
 
     Without a protocol, the topic is deleted whoever uses it. Raises InvalidArgument, UnknownTopic, or
     PreconditionFailed if a Kafka client would delete a queue of another protocol.
@@ -152,7 +155,7 @@ def keeps_topic(image: MetadataImage, topic: TopicRecord, protocol: str) -> bool
 
 
 def _leave(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[Event]:
-    """Delete a protocol's group, and replace its label with a tombstone."""
+    """Delete the queue group of one protocol, and leave a tombstone on the topic in place of its queue settings."""
     if protocol == KAFKA:
         raise PreconditionFailed(
             f"topic {topic.name} is a queue of AMQP or SQS clients: delete that queue, or use 'raftmq topic delete'",
@@ -205,7 +208,7 @@ def _set_receives(topic: TopicRecord, group: QueueGroupRecord, *, in_force: int,
 
 
 def _suspend_redrive_policies(image: MetadataImage, name: str) -> list[Event]:
-    """Lift the delivery limit of the SQS queues that lose their dead-letter queue, and keep it in their labels.
+    """Suspend the delivery limit of SQS queues whose dead-letter queue is deleted, saving it in their labels.
 
     As in SQS, their messages then stay in their queue and are delivered again.
     """
@@ -217,7 +220,10 @@ def _suspend_redrive_policies(image: MetadataImage, name: str) -> list[Event]:
 
 
 def resume_redrive_policies(image: MetadataImage, decided: Sequence[Event], name: str) -> list[Event]:
-    """Return `decided` and, if it creates the SQS queue `name`, the events that restore the policies which name it."""
+    """Return the events `decided`, plus events that restore redrive policies when their dead-letter queue returns.
+
+    This applies if `decided` creates the SQS queue `name`, which those policies target.
+    """
     events = list(decided)
     if any(isinstance(one, QueueGroupSet) and one.name == SQS and one.id not in image.queue_groups for one in decided):
         for topic, group in _redriving_to(image, name):

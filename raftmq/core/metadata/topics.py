@@ -1,4 +1,4 @@
-"""Topics: decisions of the controller's leader on creating, altering and deleting them.
+"""The controller's logic for creating, altering and deleting topics.
 
 A *decision* is a function that takes the image and a request, and returns events. For a bad request, it raises an error
 that names the wrong field. No events mean that nothing needs to change.
@@ -52,7 +52,7 @@ _REPLICAS_MAX = 2**31 - 1
 
 @frozen
 class TopicPolicy:
-    """The cluster's defaults and limits for topics. The default of a setting has the setting's name."""
+    """The cluster's defaults and limits for topics. Each default is named after the topic setting it applies to."""
 
     partitions: int = 3
     replication_factor: int = 3
@@ -202,7 +202,7 @@ def alter_topic(
     wall_ms: int = 0,
     unreachable: Collection[NodeId] = (),
 ) -> list[Event]:
-    """Alter the settings of a topic, or give it more partitions. Returns no events if the topic has all that already.
+    """Alter a topic's settings or add partitions. Returns no events if the request changes nothing.
 
     The name and the replication factor cannot be altered: another replication factor requires moving data, not only a
     setting. Nor can a topic lose partitions, because their records would be lost.

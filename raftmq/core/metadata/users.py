@@ -1,4 +1,4 @@
-"""Users who sign in with a password, and their access keys: events, image and decisions. Pure.
+"""Stores users, their password verifiers and their access keys in the cluster metadata. It does no I/O.
 
 The metadata holds verifiers, from which no password can be read, and the secret by which nodes sign sessions. Neither
 appears in a ``repr``, so that no log line, error or trace shows them. They are in the controller's log, and so in
@@ -59,14 +59,17 @@ class UserDeleted:
 
 @frozen
 class ClusterSecretSet:
-    """The cluster has a secret, which only its nodes know. It is set once, when it is needed for the first time."""
+    """The cluster secret, which only the nodes know, was set. This happens once, when it is first needed."""
 
     secret: bytes = field(repr=False)
 
 
 @frozen
 class SealsRequired:
-    """Records that are appended from this time on need a seal to be believed (``records.seals``). It is set once."""
+    """From this time on, a record's sender and origin headers are trusted only with a valid HMAC seal.
+
+    This event occurs once. See ``records.seals``.
+    """
 
     since_ms: int
 
@@ -157,8 +160,10 @@ NO_USERS = Users()
 
 
 def replay_user(users: Users, event: UserEvent) -> Users:
-    """Apply `event` and return the users. No event contradicts them: deleting a user that does not exist changes
-    nothing, and the first secret stays."""
+    """Apply a user event and return the updated users.
+
+    This never fails: deleting a user that does not exist changes nothing, and the first cluster secret is kept.
+    """
     match event:
         case UserSet():
             newest = max(users.newest_version, event.version)
@@ -245,7 +250,10 @@ def set_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
 
 
 def require_seals(image: MetadataImage, secret: bytes, now_ms: int) -> Sequence[UserEvent]:
-    """Require seals from now on, unless they are required already. `secret` is used if the cluster has none yet."""
+    """Start requiring HMAC seals on the sender and origin headers of new records, unless that is already so.
+
+    `secret` becomes the cluster secret if there is none yet.
+    """
     return [] if image.users.seals_since_ms else [*set_secret(image, secret), SealsRequired(now_ms)]
 
 

@@ -67,7 +67,9 @@ class TickCommand:
 
 @frozen
 class TrimCommand:
-    """Trims the log: records before `log_start_offset` become unreadable, and entries before `raft_start` may go."""
+    """Trims the log: records before `log_start_offset` become unreadable, and entries before `raft_start` may be
+    deleted.
+    """
 
     log_start_offset: Offset
     raft_start: LogIndex = LogIndex(0)
@@ -93,7 +95,7 @@ class CompactionPoint:
 
 @frozen
 class CompactCommand:
-    """Sets the compaction target.
+    """Sets the offset up to which every replica of the partition should compact its log.
 
     Before offset `before`, only the latest value per key must be kept. Before `deletions_before`, tombstones may be
     removed too. ``partition.compaction`` describes how and when replicas reach the target.
@@ -112,7 +114,7 @@ PartitionCommand = TickCommand | TrimCommand | WindowCommand | CompactCommand | 
 
 
 def version_of(command: PartitionCommand) -> int:
-    """Return the only version in which `command` may be proposed, once the cluster version allows it."""
+    """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     if isinstance(command, CompactCommand):
         return COMPACT_COMMAND_VERSION
     if not isinstance(command, QueueCommand):

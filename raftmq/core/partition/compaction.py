@@ -47,8 +47,9 @@ POINTS_MAX = 16
 def accepted(
     present: CompactCommand | None, asked: CompactCommand, most: Offset, last: LogIndex
 ) -> CompactCommand | None:
-    """Return the target after `asked` is applied as entry `last`, where `most` is the highest offset allowed. The
-    result is the same on every replica.
+    """Return the compaction target that is in effect after the requested target `asked` is applied.
+
+    `last` is the index of the entry, and `most` is the highest offset allowed. The result is the same on every replica.
     """
     if asked.before > most or asked.index > last:
         return present
@@ -64,7 +65,7 @@ def accepted(
 def following(
     present: CompactCommand | None, before: Offset, index: LogIndex, deletions_before: Offset, wall_ms: int
 ) -> CompactCommand:
-    """Return the target to propose after `present`. `wall_ms` is the timestamp of the command's own entry."""
+    """Return the next compaction target to propose after `present`. `wall_ms` is the timestamp of its log entry."""
     points = [] if present is None else [point for point in present.points if point.before > deletions_before]
     if before > (present.before if present is not None else 0):
         points.append(CompactionPoint(before, wall_ms))

@@ -85,7 +85,7 @@ class _Batch:
 
 
 class PartitionMachine(StateMachine):
-    """The derived state of one replica of a partition.
+    """The state machine of one partition replica, which tracks offsets, producers, transactions and queue groups.
 
     The caller applies committed entries in order, each exactly once. It may persist derived rows (`take_rows`) as
     rarely as it likes, because whatever is missing on disk is replayed from the log. So rows need no fsync, but they
@@ -267,7 +267,7 @@ class PartitionMachine(StateMachine):
             )
 
     def _apply_batch(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
-        """Assert the leader's decision, and remember the batch.
+        """Apply a record batch: verify that the leader was right to accept it, and record it for deduplication.
 
         A batch that should have been refused cannot be refused here: its offsets are given away, and a hole would be
         left in the partition. It means that this replica's state and the leader's differ, so the partition stops.
@@ -292,7 +292,7 @@ class PartitionMachine(StateMachine):
         return ()
 
     def _check_verdicts(self, entry: LogEntry) -> tuple[Settle, ...]:
-        """Return the settlements that share an entry with its batch. The leader has made sure that they are valid."""
+        """Return the queue settlements, such as acks, that are stored in a batch's entry. The leader validated them."""
         try:
             settles = read_settles(entry.inline)
         except ValueError as error:
@@ -303,7 +303,7 @@ class PartitionMachine(StateMachine):
         return settles
 
     def _remember(self, batch: _Batch, entry: LogEntry) -> None:
-        """Assert the leader's decision on a batch with a producer or message id before any change, then remember it."""
+        """Record a batch's producer sequence or message id for deduplication, after verifying that it is valid and new."""
         try:
             original = None
             if batch.message_id:
@@ -329,7 +329,7 @@ class PartitionMachine(StateMachine):
             self.transactions.wrote(batch.transaction, entry.base_offset)
 
     def _remember_records(self, batch: _Batch, entry: LogEntry) -> None:
-        """Do the work of `_remember` for a batch with an id per record. The leader has left out the duplicates."""
+        """Record the per-record ids of a batch for deduplication, after verifying that the leader left out duplicates."""
         try:
             ids = read_record_ids(entry.inline, entry.count)
         except ValueError as error:
@@ -346,9 +346,7 @@ class PartitionMachine(StateMachine):
             self._dirty_ids[remembered.number] = remembered
 
     def _end_transaction(self, marker: _Batch, entry: LogEntry) -> None:
-        """Apply a transaction marker. A leader never appends one twice, so a known marker raises and changes
-        nothing.
-        """
+        """Apply a transaction marker. A leader never appends one twice, so a repeat raises and changes nothing."""
         producer_id, epoch, number = marker.transaction, marker.producer_epoch, marker.first_sequence
         state = self.producers.get(producer_id, entry.log_tick)
         if knows_end(state, epoch, number=number):

@@ -91,7 +91,7 @@ class NamedBatch:
 
     @classmethod
     def of_records(cls, number: int, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
-        """Return one entry for each record of a batch, numbered from `number` on."""
+        """Return one deduplication entry for each record id of a batch, numbered from `number` on."""
         first, rest = placement.base_offset, (placement.index, placement.term, placement.wall_ms, placement.log_tick)
         return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
 
@@ -115,7 +115,7 @@ class NamedBatch:
 
 
 def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
-    """Return `known` as the original of `batch`.
+    """Return the earlier batch `known` after verifying that `batch`, which reuses its message id, is a retry of it.
 
     Raises InvalidArgument if the id belongs to a different batch, because reporting a duplicate would lose records.
     """
@@ -157,7 +157,10 @@ class MessageIdTable:
         return self._batches.get(message_id)
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
-        """Return the original of `batch` at `log_tick`, or None if it is new. Raises InvalidArgument if they differ."""
+        """Return the earlier batch with the same message id, or None if there is none in the window at `log_tick`.
+
+        Raises InvalidArgument if the two batches differ.
+        """
         known = self.original(batch.message_id, log_tick)
         return None if known is None else same_batch(known, batch)
 
@@ -167,7 +170,7 @@ class MessageIdTable:
         return known if known is not None and self._counts(known, log_tick) and not self.is_purged(known) else None
 
     def is_purged(self, batch: NamedBatch) -> bool:
-        """Return whether `batch` stands for the id of a single record that a purge has made the partition forget."""
+        """Return whether `batch` is a per-record id that no longer counts for deduplication because of a purge."""
         return batch.base_offset < self.purged_below and (batch.count, batch.crc) == (1, 0)
 
     def remember(self, batch: SentBatch, placement: LogPosition) -> NamedBatch:
@@ -201,7 +204,7 @@ class MessageIdTable:
 
 
 class MessageIdOverlay:
-    """A leader's uncommitted message ids and windows of one term, layered over the applied `table`.
+    """The message ids and deduplication windows that a leader has proposed in its term, on top of the applied `table`.
 
     Decisions come out as if everything had been applied. The caller's contract is that of
     ``producers.ProducerOverlay``.
@@ -228,7 +231,7 @@ class MessageIdOverlay:
         return self._table.window if self._window is None else self._window
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
-        """Look up `batch` as ``MessageIdTable.find`` does.
+        """Return the earlier batch with the same message id, applied or only proposed. See ``MessageIdTable.find``.
 
         `log_tick` is that of the entry that will carry the batch.
         """
@@ -255,7 +258,7 @@ class MessageIdOverlay:
         self._next = named[-1].number + 1
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
-        """Record a proposed window. Ids that have left the previous window by then stay forgotten under a wider one."""
+        """Record a proposed deduplication window. Widening the window does not bring back ids that have expired."""
         for batch in (*self._table, *self._batches.values()):
             if not self._counts(batch, log_tick):
                 self._floor = max(self._floor, batch.number + 1)
@@ -263,7 +266,7 @@ class MessageIdOverlay:
         self._note(index, window)
 
     def applied(self, index: LogIndex) -> None:
-        """Drop the entries up to `index`, which the table has now applied."""
+        """Drop the pending proposals up to log index `index`, because the message id table now includes them."""
         while self._noted and self._noted[0][0] <= index:
             _, noted = self._noted.popleft()
             if isinstance(noted, NamedBatch) and self._batches.get(noted.message_id) is noted:
@@ -284,7 +287,10 @@ class MessageIdOverlay:
 
 
 class Overlay:
-    """The producer overlay and the message id overlay combined, with the contract of ``ProducerOverlay``."""
+    """A leader's deduplication state for producers and message ids, including entries that are not applied yet.
+
+    It has the same contract as ``ProducerOverlay``.
+    """
 
     def __init__(self, producers: ProducerTable, message_ids: MessageIdTable) -> None:
         self._producers = ProducerOverlay(producers)
@@ -296,7 +302,7 @@ class Overlay:
         return self._message_ids.window
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """Decide on `batch` for an entry stamped `log_tick`. Raises the same errors as ``producers.decide``."""
+        """Decide whether `batch` is new or a duplicate at `log_tick`. Raises the same errors as ``producers.decide``."""
         if batch.message_id:
             original = self._message_ids.find(batch, log_tick)
             if original is not None:
@@ -311,8 +317,10 @@ class Overlay:
         self._producers.note(batch, placement)
 
     def originals(self, ids: Sequence[str], log_tick: int, former_ids: Sequence[str] = ()) -> list[NamedBatch | None]:
-        """Return the original of each id or else of its former id, or None for a new record, as seen by an entry
-        stamped `log_tick`."""
+        """Return, for each record id, the earlier record that it duplicates at `log_tick`, or None if it is new.
+
+        If an id is not found, the record's former id is looked up.
+        """
         original = self._message_ids.original
         return [
             original(record_id, log_tick) or (original(former_ids[position], log_tick) if former_ids else None)

@@ -66,7 +66,7 @@ class SentBatch(Protocol):
     def sequencing(self) -> Sequencing: ...
     @property
     def transaction(self) -> ProducerId:
-        """The producer whose transaction the batch belongs to, or 0. That producer need not use sequences."""
+        """The id of the producer whose transaction includes the batch, or 0. That producer need not use sequences."""
 
 
 @frozen
@@ -274,7 +274,7 @@ def _of_epoch(state: ProducerState | None, epoch: int) -> tuple[tuple[BatchMetad
 
 
 def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log_tick: int) -> ProducerState:
-    """Return the state after queue messages are acknowledged in the producer's transaction of `epoch`, which opens it.
+    """Return the producer's state after it acknowledges queue messages in a transaction, which opens the transaction.
 
     Raises FencedProducer, or NotReady while the marker of the previous transaction has yet to arrive.
     """
@@ -294,7 +294,7 @@ def ended(state: ProducerState | None, epoch: int, log_tick: int, number: int = 
 
 
 def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = False, number: int = 0) -> bool:
-    """Return whether the partition has already ended the transaction whose marker leaves its producer in `epoch`.
+    """Return whether the partition has already applied the transaction marker that moves the producer to `epoch`.
 
     If the producer is in that epoch and has no open transaction, there is nothing to end. If it is in an older epoch,
     its transaction is still open, or its batches may still arrive.
@@ -332,7 +332,7 @@ def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
 
 
 class ProducerTable:
-    """All producers of a partition, as applied. A producer is forgotten `expiry_ms` of log time after its last batch.
+    """The applied state of a partition's producers. Each expires `expiry_ms` of log time after its last batch.
 
     The number of producers is not capped: forgetting one early would turn its retry into a duplicate. ``len`` is there
     for a caller that refuses new ones in time.
@@ -352,7 +352,7 @@ class ProducerTable:
         return iter(self._states.items())
 
     def is_expired(self, state: ProducerState, log_tick: int) -> bool:
-        """Return whether the producer has expired. It never does during a transaction, because the marker needs it."""
+        """Return whether the producer has expired. It never does in an open transaction, whose marker needs its state."""
         return log_tick - state.log_tick >= self.expiry_ms and state.transaction is None
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
@@ -438,7 +438,7 @@ class ProducerOverlay:
         self._noted.append((index, producer_id))
 
     def applied(self, index: LogIndex) -> None:
-        """Drop the entries up to `index`, which the table has now applied."""
+        """Drop the pending proposals up to log index `index`, because the producer table now includes them."""
         while self._noted and self._noted[0][0] <= index:
             _, producer_id = self._noted.popleft()
             noted = self._states.get(producer_id)

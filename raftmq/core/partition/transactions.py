@@ -62,7 +62,10 @@ class Aborted:
 
 
 def is_seen(batch: StoredHeader, aborted: Sequence[Aborted]) -> bool:
-    """Return whether a batch below the last stable offset is visible. `aborted` must include all that may cover it."""
+    """Return whether consumers may see a batch below the last stable offset.
+
+    `aborted` must include every aborted transaction that may contain the batch.
+    """
     header = types_pb2.BatchHeader.FromString(batch.header)
     if not header.flags & (FLAG_TRANSACTIONAL | FLAG_CONTROL):
         return True

@@ -33,7 +33,9 @@ LONG_AGO = Tick(-(2**62))
 
 
 class PendingReady:
-    """The work that accumulates until the host takes the next Ready. Most of it is rare, and has a default here."""
+    """The output that accumulates until the caller collects the next Ready. Most fields are rarely set and have
+    defaults.
+    """
 
     truncate_from: LogIndex | None = None
     snapshot: SnapshotMeta | None = None
@@ -51,7 +53,7 @@ QUICK_ELECTIONS = 8
 
 
 class Core:
-    """The state that roles share. Its methods are for roles and the facade only."""
+    """The Raft state that all roles of a replica share. Only the role classes and ``RaftNode`` may call its methods."""
 
     def __init__(
         self,
@@ -111,7 +113,7 @@ class Core:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this replica may start an election: it is a voter, and is not suspect.
+        """Whether this replica may start an election: it is a voter, and is not suspected of having lost log entries.
 
         This includes a voter that the newest configuration removes, until that configuration is known to be committed.
         The voter may be the only replica with that entry, and then no other log is as up to date (dissertation, section
@@ -199,7 +201,7 @@ class Core:
         self.memberships.drop_below(index)
 
     def completed(self, meta: SnapshotMeta) -> SnapshotMeta:
-        """Return `meta`, with the configuration filled in if its sender did not know it.
+        """Return the snapshot metadata `meta`, with the Raft configuration filled in if the sender did not know it.
 
         A sender that joined the group without a configuration has since read the whole log. If the log holds no
         configuration up to ``meta.index``, the group's initial one is still in force there. The original replicas know
@@ -252,12 +254,15 @@ class Core:
             self.draw_full_timer()
 
     def draw_full_timer(self) -> None:
-        """Restart the timer at full length, as after a vote: an election is in progress, and needs two disk writes."""
+        """Restart the election timer at full length, as after a vote, since an election in progress needs two disk
+        writes.
+        """
         self._start_timer(self.config.election_timeout)
 
     @property
     def election_timeout(self) -> int:
-        """The configured election timeout, or the host's adaptive timeout for the leader or a majority.
+        """The election timeout in effect: the configured one, or the caller's adaptive one for the leader or a
+        majority.
 
         See ``RaftConfig``.
         """
@@ -296,7 +301,9 @@ class Core:
 
     @property
     def is_patient(self) -> bool:
-        """Whether the running timer has full length, unlike the short ones after a leader's death."""
+        """Whether the running election timer has its full length, rather than the short one used after a leader's
+        death.
+        """
         return self._timer_length >= self.config.election_timeout
 
     def heard_leader(self, leader: ReplicaId) -> None:
@@ -328,7 +335,7 @@ class Core:
         self._leader_seen = LONG_AGO
 
     def merge_leader_contact(self) -> Tick:
-        """Merge the host's last contact with the leader into the core's, and return the later of the two ticks."""
+        """Return when the leader was last heard from, by a Raft message or by the host process, and store that tick."""
         if self.leader is None:
             return LONG_AGO
         self._leader_seen = max(self._leader_seen, self.host_contact(self.leader))
@@ -341,7 +348,7 @@ class Core:
             self.led_until = at
 
     def campaign_allowed(self) -> bool:
-        """Return whether the host allows an election now."""
+        """Return whether the host process that runs this replica allows it to start an election now."""
         return self._campaign_allowed is None or self._campaign_allowed()
 
     def host_contact(self, member: ReplicaId) -> Tick:
@@ -352,7 +359,9 @@ class Core:
     # -- outbox --------------------------------------------------------------------------------------------------
 
     def take_outbox(self) -> PendingReady:
-        """Hand the outbox over to the host, which appends its entries to the log."""
+        """Return the output that has accumulated for the next Ready, and reset it. The caller appends the new log
+        entries.
+        """
         outbox, self.outbox = self.outbox, PendingReady()
         self._handed_out = self.log.last
         self.has_output = False
@@ -383,7 +392,9 @@ Handlers = Mapping[type[Message], Callable[[Any, Any], None]]
 
 
 class RoleBehaviour:
-    """The base class of the roles, which follow each other as shown (Raft, figure 4; dissertation, section 9.6).
+    """The base class of the Raft roles: follower, pre-candidate, candidate and leader.
+
+    The roles follow each other as shown below (Raft, figure 4; dissertation, section 9.6).
 
                      timer                      pre-votes of a quorum               votes of a quorum
     FOLLOWER ----------------> PRE_CANDIDATE ------------------------> CANDIDATE --------------------> LEADER
@@ -408,14 +419,14 @@ class RoleBehaviour:
             handler(self, message)
 
     def tick(self) -> None:
-        """Act if ``deadline`` has been reached."""
+        """Run the role's timers, such as the election timeout, if ``deadline`` has been reached."""
 
     def deadline(self) -> Tick | None:
         """Return the next tick at which ``tick`` would act, or None if only another input can cause that."""
         return None
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Return the replicas whose liveness is the only reason to tick, or [] if there are other reasons.
+        """Return the replicas whose liveness is all that this role's timer checks, or [] if the timer has other work.
 
         The host has heard from each at `since` or later. As long as it hears from all of them within every election
         timeout, ``tick`` would do nothing.

@@ -21,19 +21,19 @@ class NotLeader(RaftError):
 
 
 class TooMuchUncommitted(RaftError):
-    """Accepting the entry would hold more than ``max_uncommitted_bytes`` that no quorum has confirmed."""
+    """A proposal was rejected because the uncommitted entries would exceed ``max_uncommitted_bytes``."""
 
 
 class MembershipRefused(RaftError):
-    """The configuration cannot be changed to the target, or not now."""
+    """A membership change was rejected, because the target configuration is invalid or cannot be applied yet."""
 
 
 class TransferRefused(RaftError):
-    """The target is unknown, a learner, suspect, or this replica itself."""
+    """A leadership transfer was rejected: the target is unknown, a learner, suspected of data loss, or this replica."""
 
 
 class HistoryConflict(AssertionError):
-    """The leader's log contradicts an entry that is committed here.
+    """The leader's log contradicts an entry that this replica has committed.
 
     This cannot happen if disks keep what they synced: a majority of the group's disks lost entries, or was restored
     from copies that do not match this one.

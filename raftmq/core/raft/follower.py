@@ -11,7 +11,7 @@ from raftmq.core.raft.types import Entry, Role
 
 
 class Follower(RoleBehaviour):
-    """The follower role. Learners, replicas outside the configuration and suspects have it too, but never campaign."""
+    """The follower role. Learners, non-members and replicas suspected of data loss also follow, but never campaign."""
 
     role: ClassVar[Role] = Role.FOLLOWER
 
@@ -71,7 +71,7 @@ class Follower(RoleBehaviour):
             self.core.commit_to(index)
 
     def _clear_suspicion(self, message: AppendEntries, verified: LogIndex) -> None:
-        """Clear the suspect flag once this replica has recovered every committed entry.
+        """Stop treating this replica as suspected of data loss once it has recovered every committed entry.
 
         A suspect never voted in this term (the host raised its term above every vote), so this leader was elected
         without it, after the loss, and holds every committed entry. Once the leader has committed an entry of its own

@@ -51,7 +51,10 @@ def era(term: Term) -> int:
 
 
 def next_era(newest: Term, leader: ReplicaId) -> Term:
-    """Return the term in which `leader` is to lead alone. `newest` is the highest term of any surviving replica."""
+    """Return the term in which `leader` becomes the sole voter in a forced recovery.
+
+    `newest` is the highest term of any surviving replica.
+    """
     return Term((era(newest) + 1) * ERA + leader.node * _PART % ERA)
 
 
@@ -61,7 +64,7 @@ class ForcedReconfiguration:
     _core: Core
 
     def stand_back(self, term: Term, now: Tick) -> None:
-        """Enter `term` as a suspect follower (step 1).
+        """Prepare for a forced recovery (step 1) by entering `term` as a suspect follower, which does not vote.
 
         Raises MembershipRefused if this replica knows of it or of a later term.
         """
@@ -75,7 +78,7 @@ class ForcedReconfiguration:
         core.set_suspect(True)
 
     def lead_alone(self, term: Term, learners: frozenset[ReplicaId], now: Tick) -> None:
-        """Become the only voter and the leader (step 2).
+        """Complete a forced recovery (step 2) by making this replica the only voter and the leader.
 
         Every surviving replica must have durably completed ``stand_back`` in `term`. Raises MembershipRefused.
         """

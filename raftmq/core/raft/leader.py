@@ -27,7 +27,7 @@ class _Round:
 
 
 class ReadRounds:
-    """Linearizable reads without a write (Raft, section 8; dissertation, section 6.4).
+    """Tracks the heartbeat rounds that confirm linearizable reads (Raft, section 8; dissertation, section 6.4).
 
     A leader may have been deposed without knowing it, so before it answers it must hear from a quorum *after* the
     request came in. Requests wait for the next round; a round is a number in a heartbeat, and a member that answers
@@ -55,7 +55,7 @@ class ReadRounds:
         self.requests.append(request_id)
 
     def begin(self, commit_index: LogIndex) -> int:
-        """Open a round for every request so far; they may be answered from `commit_index` on."""
+        """Start a heartbeat round for all pending read requests, which may be served once `commit_index` is applied."""
         self.newest += 1
         self._rounds.append(_Round(self.newest, commit_index, tuple(self.requests)))
         self.requests.clear()
@@ -141,7 +141,7 @@ class Leader(RoleBehaviour):
 
     @property
     def can_serve(self) -> bool:
-        """Whether the no-op is also applied, so that the state machine has everything that was ever acknowledged."""
+        """Whether this term's no-op entry is applied, so that the state machine has every acknowledged write."""
         return self.core.applied_index >= self._first_index
 
     def match_index(self, member: ReplicaId) -> LogIndex:
@@ -161,8 +161,10 @@ class Leader(RoleBehaviour):
             self._advance_commit()
 
     def _advance_commit(self) -> None:
-        """Commit what a quorum holds, if it ends with an entry of this term: an older one may still be
-        overwritten, however many replicas hold it (section 5.4.2, figure 8)."""
+        """Advance the commit index to the last entry that a quorum holds, if that entry is from the current term.
+
+        An entry from an older term may still be overwritten, however many replicas hold it (section 5.4.2, figure 8).
+        """
         core = self.core
         reached = quorum_value(core.membership, self.voter_matches.__getitem__)
         if reached is None or reached <= core.commit_index or core.log.term_at(LogIndex(reached)) != core.term:
@@ -187,7 +189,7 @@ class Leader(RoleBehaviour):
         return self._append(EntryKind.MEMBERSHIP, None, 0, first_step(self.core.membership, target))
 
     def force_membership(self, target: Membership) -> None:
-        """Append `target` regardless of the previous configuration and without its majority: see ``forcing``."""
+        """Append the configuration `target` without the consent of the previous one's majority. See ``forcing``."""
         self._append(EntryKind.MEMBERSHIP, None, 0, target)
 
     def membership_changed(self) -> None:
@@ -311,7 +313,7 @@ class Leader(RoleBehaviour):
     handlers: ClassVar[Handlers] = {AppendReply: on_append_reply, HeartbeatReply: on_heartbeat_reply}
 
     def asked_for_vote(self, candidate: ReplicaId) -> None:
-        """Contact a member that asks for votes at once, since it does not know that there is a leader."""
+        """Immediately contact a member that requests votes, since it does not know that there is a leader."""
         progress = self.replication.get(candidate)
         if progress is not None:
             progress.poke()

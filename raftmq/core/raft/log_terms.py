@@ -55,7 +55,7 @@ class LogTerms:
         return self._terms[bisect_right(self._firsts, index) - 1]
 
     def matches(self, index: LogIndex, term: Term) -> bool:
-        """Whether the entry at `index` is here and has `term`: then both logs agree up to it (Raft, 5.3)."""
+        """Return whether this log has an entry at `index` with `term`, so that both logs agree up to it (Raft, 5.3)."""
         return self.term_at(index) == term
 
     def is_up_to_date(self, last_index: LogIndex, last_term: Term) -> bool:
@@ -82,7 +82,7 @@ class LogTerms:
         self.last_term = self._terms[-1] if self._terms else self.start_term
 
     def compact(self, start: LogIndex) -> None:
-        """Forget every entry below `start`; at most ``last + 1``. Does nothing when they are gone already."""
+        """Forget the entries below `start`, which must be at most ``last + 1``. Does nothing if they are gone already."""
         if start <= self.start:
             return
         before = self.term_at(LogIndex(start - 1))
@@ -131,7 +131,7 @@ class _Mark:
 
 
 class Durability:
-    """Tracks how much of this replica's log is durable, from persistence marks that come back late.
+    """Tracks how much of this replica's log is on disk, as the caller reports asynchronous writes as complete.
 
     Every Ready is handed out with a mark: the term it was issued in and the last index of the log after it. When its
     batch is durable the mark comes back. By then the log may have changed:
@@ -164,7 +164,7 @@ class Durability:
 
     @property
     def in_flight(self) -> int:
-        """The number of distinct marks in flight."""
+        """The number of distinct persistence marks whose disk writes have not been reported as complete yet."""
         return len(self._in_flight)
 
     def issue(self, term: Term, last: LogIndex) -> None:
@@ -183,14 +183,19 @@ class Durability:
             self._in_flight.pop()
 
     def truncated(self, index: LogIndex) -> None:
-        """Record that entries from `index` on were truncated, so that no mark issued so far vouches for them."""
+        """Record that entries from `index` on were truncated, so that earlier writes no longer make those indexes
+        durable.
+        """
         kept = LogIndex(index - 1)
         self.index = min(self.index, kept)
         for mark in self._in_flight:
             mark.durable_to = min(mark.durable_to, kept)
 
     def persisted(self, term: Term, index: LogIndex) -> bool:
-        """Record that a mark came back, and return whether it was in flight. It matches the oldest equal mark."""
+        """Record that the disk write with this persistence mark has completed, and return whether it was in flight.
+
+        If several marks in flight are equal, the oldest one is matched.
+        """
         in_flight = self._in_flight
         for mark in in_flight:
             if mark.index == index and mark.term == term:

@@ -44,7 +44,7 @@ def majority(voters: int) -> int:
 
 
 def quorum_value(membership: Membership, value_of: Callable[[ReplicaId], int]) -> int | None:
-    """Return the largest value that a quorum has reached, or None if there are no voters.
+    """Return the largest value, such as a match index, that a quorum has reached, or None if there are no voters.
 
     For match indexes, this is the index that is safe to commit. For contact ticks, it is when a quorum was last heard.
     For acknowledged rounds, it is the last read round that a quorum confirmed.
@@ -153,12 +153,12 @@ class MembershipLog:
         return len(self._indexes) < before
 
     def drop_below(self, index: LogIndex) -> None:
-        """Forget what was in force before `index`; the configuration at `index` stays."""
+        """Forget the configurations that were replaced at or before `index`, keeping the one in force at `index`."""
         position = bisect_right(self._indexes, index) - 1
         if position > 0:
             del self._indexes[:position], self._memberships[:position]
 
     def reset(self, index: LogIndex, membership: Membership) -> None:
-        """Start over from a snapshot."""
+        """Replace all known configurations with the one from a snapshot."""
         self._indexes, self._memberships = [index], [membership]
         self.current_index = index

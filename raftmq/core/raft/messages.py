@@ -53,7 +53,7 @@ class VoteReply(Message):
 
 @frozen
 class AppendEntries(Message):
-    """Entries after (``prev_index``, ``prev_term``), which must match the receiver's log; may be empty.
+    """Replicates entries, possibly none, after (``prev_index``, ``prev_term``), which must match the receiver's log.
 
     ``admission`` is the number of the membership change in the leader's term that added the receiver, or 0 if it was a
     member all along.
@@ -120,7 +120,7 @@ class TimeoutNow(Message):
 
 @frozen
 class AppendOrder:
-    """An instruction to the host to build an ``AppendEntries``. It is not itself a message.
+    """Tells the caller which log entries to read in order to build an ``AppendEntries``. It is not itself a message.
 
     The host reads entries [``first``, ``last``] (or fewer: at least one where ``first <= last``, at most ``max_bytes``
     of them unless a single one is larger), and passes them to ``RaftNode.sent``, which checks them against the log and
@@ -149,7 +149,10 @@ class ReadGrant:
 
 @frozen
 class Ready:
-    """One round's work, in the order in which the host must do it. See ``RaftNode`` for the contract."""
+    """The output of one Raft step, such as state to persist and messages to send, in the order to handle it.
+
+    See ``RaftNode`` for the contract.
+    """
 
     hard_state: HardState | None
     """The hard state to write in one atomic batch with ``entries``, or None if it is unchanged."""

@@ -133,7 +133,7 @@ class Transitions:
         self._core = core
 
     def follow(self, term: Term | None = None, leader: ReplicaId | None = None) -> None:
-        """Become a follower: in a higher `term`, or of a `leader` that showed itself, or without a leader yet."""
+        """Become a follower, optionally in a higher `term` and of a known `leader`."""
         core = self._core
         if term is not None:
             core.set_term(term)
@@ -213,7 +213,7 @@ class RaftNode(ForcedReconfiguration):
         self._core.role.tick()
 
     def set_clock(self, now: Tick) -> None:
-        """Advance the clock without acting on it.
+        """Advance the clock without firing any timers.
 
         Call this before sending anything. Timeouts are counted from the core's clock, which in an idle group was last
         set long ago.
@@ -221,9 +221,11 @@ class RaftNode(ForcedReconfiguration):
         self._core.advance_clock(now)
 
     def step(self, message: Message, now: Tick) -> None:
-        """Take a message from another replica. Never raises for anything that a correct peer can send, however
-        late, doubled or reordered. An append that contradicts a committed entry raises HistoryConflict: this replica
-        must not be used any more."""
+        """Handle a Raft message from another replica.
+
+        This never raises for anything that a correct peer can send, even if it is late, duplicated or reordered. An
+        append that contradicts a committed entry raises HistoryConflict, after which this replica must not be used.
+        """
         core = self._core
         core.advance_clock(now)
         if not admits(core, message):
@@ -338,7 +340,7 @@ class RaftNode(ForcedReconfiguration):
             self._core.role.has_appends = True
 
     def wants_snapshot(self, meta: SnapshotMeta) -> bool:
-        """Whether a snapshot is of use: it leads further than the commit index, and the log does not hold its end."""
+        """Return whether a snapshot is needed: it is ahead of the commit index, and the log lacks its last entry."""
         return self._core.wants_snapshot(meta)
 
     def begin_install(self, meta: SnapshotMeta) -> bool:
@@ -356,7 +358,7 @@ class RaftNode(ForcedReconfiguration):
         return True
 
     def snapshot_installed(self, meta: SnapshotMeta, log: LogTerms | None = None) -> None:
-        """Report that the ordered snapshot, or a newer one, has durably replaced the log up to ``meta.index``.
+        """Report that the requested snapshot, or a newer one, has durably replaced the log up to ``meta.index``.
 
         `log` describes the entries that came with the snapshot and can be sent to others, or is None if there are none.
 
@@ -381,11 +383,11 @@ class RaftNode(ForcedReconfiguration):
 
     # -- outputs -----------------------------------------------------------------------------------------------
     def has_ready(self) -> bool:
-        """Return whether a Ready has work or news for the host. A new commit index alone needs no Ready."""
+        """Return whether ``ready`` has output for the caller to handle. A new commit index alone does not count."""
         return self._core.has_output
 
     def has_appends(self) -> bool:
-        """Return whether appends have become available since ``append_targets`` last returned any."""
+        """Return whether new AppendEntries are ready to send since ``append_targets`` last returned any members."""
         role = self._core.role
         return isinstance(role, Leader) and role.has_appends and bool(role.replication.targets())
 
@@ -434,7 +436,7 @@ class RaftNode(ForcedReconfiguration):
         return role.replication.next_append(target, bare) if isinstance(role, Leader) else None
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
-        """Build the message for `order` and record it as sent. `entries` is the order's range or a non-empty prefix."""
+        """Build the AppendEntries for `order` and record it as sent. `entries` is its range or a non-empty prefix."""
         return self._leader().replication.sent(order, entries)
 
     def deadline(self) -> Tick | None:
@@ -442,7 +444,7 @@ class RaftNode(ForcedReconfiguration):
         return self._core.role.deadline()
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Return the replicas whose liveness is the only reason for the deadline, or [] if there are other reasons.
+        """Return the replicas whose liveness is all that the next timer checks, or [] if the timer has other work.
 
         All of them have a ``last_contact`` of `since` or later. As long as that contact never gets an election timeout
         old, ``tick`` is not needed before the next input.
@@ -514,7 +516,9 @@ class RaftNode(ForcedReconfiguration):
 
     @property
     def led_until(self) -> Tick:
-        """Until when the previous leader is known to have led. A new leader continues the log's clock from there."""
+        """The last tick at which the previous leader is known to have led. A new leader continues the log's clock from
+        it.
+        """
         return self._core.led_until
 
     @property
@@ -549,7 +553,7 @@ class RaftNode(ForcedReconfiguration):
         return self._leader().voter_matches
 
     def member_suspect(self, member: ReplicaId) -> bool:
-        """Return whether `member` reported itself suspect or has not responded since it restarted.
+        """Return whether `member` may have lost log entries: it reported so, or has not responded since it restarted.
 
         Only a leader may call this.
         """

@@ -1,4 +1,4 @@
-"""The leader's view of one other member, and the only place where it changes.
+"""The leader's record of each follower's replication progress. Only this module changes that record.
 
                accepted reply                     next_index < log start
     PROBE --------------------------> REPLICATE    (both) ---------------> SNAPSHOT
@@ -119,12 +119,12 @@ class Progress:
 
     @property
     def wants_entries(self) -> bool:
-        """Whether the next append carries entries. A repeated probe and a loss check do not."""
+        """Whether the next append should carry entries. A repeated probe or a check for lost messages is sent empty."""
         return not (self._unanswered if self.state is ProgressState.PROBE else self._is_loss_check_due)
 
     @property
     def _loss_check_at(self) -> Tick:
-        """The first check is due after half an election timeout, and each further one after a whole timeout."""
+        """Return when to check for lost appends: first after half an election timeout, then after each whole timeout."""
         timeout = self.stretched(self.config.election_timeout)
         return Tick(self._moved_at + (timeout if self._unanswered else timeout // 2))
 
@@ -144,7 +144,7 @@ class Progress:
         return due
 
     def _repeat_at(self) -> Tick | None:
-        """PROBE, SNAPSHOT: when the message that waits for an answer is repeated."""
+        """Return when to resend the unanswered message in the PROBE or SNAPSHOT state."""
         if self._waiting_since is None:
             return self._ordered_at if self.state is ProgressState.SNAPSHOT else None
         wait = self.stretched(self.config.election_timeout)
@@ -229,7 +229,7 @@ class Progress:
         return True
 
     def reported(self, suspect: bool) -> None:
-        """Record whether the member reports itself suspect.
+        """Record whether the member reports that it is suspect, which means that it may have lost log entries.
 
         Once cleared, it stays so in this term despite late replies.
         """
@@ -237,7 +237,7 @@ class Progress:
         self.suspect = not self._cleared
 
     def committed(self, now: Tick) -> None:
-        """Schedule the notification of a new commit index.
+        """Schedule a message that tells the member about a new commit index.
 
         It costs nothing with the next entries, but a round trip on its own.
 
@@ -269,7 +269,7 @@ class Progress:
         self.suspect, self._cleared = True, False
 
     def restart(self) -> None:
-        """Stop relying on the messages in flight. What was acknowledged still counts."""
+        """Treat the appends in flight to this member as lost. Entries that it has acknowledged still count."""
         if self.state is ProgressState.REPLICATE:
             self._enter(ProgressState.PROBE)
             self.next_index = LogIndex(self.match_index + 1)
@@ -277,7 +277,7 @@ class Progress:
         self._unanswered = 0
 
     def poke(self) -> None:
-        """Make one message available at once: the member has shown that it does not know its leader."""
+        """Allow one message to be sent to the member immediately, because it does not know who the leader is."""
         self._waiting_since = None
         self._commit_sent = min(self._commit_sent, self.commit_known)
         if self.state is ProgressState.REPLICATE and not self._window:
@@ -323,7 +323,7 @@ class Progress:
 
 
 class ProgressTracker:
-    """The progress of all members in one leader's term.
+    """Tracks the replication progress of all members during one leader's term.
 
     It decides what the leader sends to each: append orders, heartbeats, snapshot orders and retransmissions.
     """
@@ -362,7 +362,7 @@ class ProgressTracker:
         return targets
 
     def next_append(self, member: ReplicaId, bare: bool) -> AppendOrder | None:
-        """Return the next append for `member`, or order a snapshot if it needs trimmed entries.
+        """Return the next append for `member`, or tell it to fetch a snapshot if the entries it needs are trimmed.
 
         With `bare`, act as if there were no further entries to send.
         """
@@ -389,7 +389,7 @@ class ProgressTracker:
             progress.committed(self._core.now)
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
-        """Build the message for `order` and record it as sent. `entries` is the order's range or a prefix of it."""
+        """Build the AppendEntries for `order` and record it as sent. `entries` is the order's range or a prefix of it."""
         core, progress = self._core, self._progress[order.target]
         assert (order.term, order.first) == (core.term, progress.next_index), "the order is out of date"
         assert entries or order.first > order.last, "an order is filled with one entry at least"
@@ -414,7 +414,7 @@ class ProgressTracker:
     # -- snapshots -----------------------------------------------------------------------------------------------
 
     def _order_snapshot(self, member: ReplicaId, progress: Progress) -> None:
-        """Order a snapshot at this replica's applied index. The member may fetch the data from any replica."""
+        """Tell a member to fetch a snapshot at this replica's applied index. It may fetch the data from any replica."""
         core = self._core
         index = core.applied_index
         term, membership = core.log.term_at(index), core.memberships.at(index)
@@ -436,7 +436,7 @@ class ProgressTracker:
 
     @property
     def snapshot_due(self) -> bool:
-        """A member's order to fetch a snapshot is to be repeated, at the next ``retry``."""
+        """Whether the next ``retry`` must resend an InstallSnapshot to some member."""
         return any(progress.snapshot_due for progress in self._progress.values())
 
     def retry(self) -> bool:

@@ -16,7 +16,7 @@ def earlier(first: Tick | None, second: Tick | None) -> Tick | None:
 
 
 class Role(Enum):
-    """What a replica is at this moment (Raft, section 5.1; pre-candidate: dissertation, section 9.6)."""
+    """The current Raft role of a replica (Raft, section 5.1; pre-candidate: dissertation, section 9.6)."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre_candidate"
@@ -25,7 +25,7 @@ class Role(Enum):
 
 
 class EntryKind(IntEnum):
-    """What an entry is. The numbers are on disk and on the wire: never change or reuse one."""
+    """The type of a Raft log entry. The numbers are on disk and on the wire: never change or reuse one."""
 
     NOOP = 1
     """First entry of a leader's term (Raft, section 8)."""
@@ -39,7 +39,7 @@ class EntryKind(IntEnum):
 
 @frozen
 class Membership:
-    """Who replicates and who votes. ``outgoing`` is non-empty only in a joint configuration (Raft, section 6).
+    """The voters and learners of a Raft group. ``outgoing`` is set only in a joint configuration (Raft, section 6).
 
     Invariant: learners are disjoint from voters and from outgoing.
     """
@@ -78,7 +78,7 @@ def _in_order(members: frozenset[ReplicaId]) -> tuple[ReplicaId, ...]:
 
 @frozen
 class HardState:
-    """What must be on disk before a reply that depends on it leaves (Raft, figure 2)."""
+    """The Raft state that must be on disk before any reply that depends on it is sent (Raft, figure 2)."""
 
     term: Term = Term(0)
     vote: ReplicaId | None = None
@@ -86,7 +86,7 @@ class HardState:
 
 @frozen
 class Entry:
-    """One position of the log as the core sees it: numbers, and an opaque payload carried through.
+    """A Raft log entry as the consensus core sees it: its index, term and other metadata, and an opaque payload.
 
     ``size`` is what the entry costs in a frame, in bytes; windows are counted in it.
     ``membership`` is set exactly for ``EntryKind.MEMBERSHIP``.
@@ -111,7 +111,7 @@ class SnapshotMeta:
 
 @frozen
 class InitialState:
-    """What a replica knows when its process starts. All of it comes from disk (or from the group's creation).
+    """The Raft state with which a replica starts, loaded from disk or set when the group is created.
 
     ``runs`` are the log's term runs in order: (term, first index of the run). The log covers
     ``start_index`` .. ``last_index`` (empty: last_index == start_index - 1); ``start_term`` is the term of the
@@ -137,7 +137,7 @@ class InitialState:
 
 @frozen
 class PeerStatus:
-    """The leader's view of one member, for people and scripts."""
+    """The leader's view of one member's replication progress, for status output."""
 
     match_index: LogIndex
     next_index: LogIndex
@@ -149,7 +149,7 @@ class PeerStatus:
 
 @frozen
 class RaftStatus:
-    """A consistent picture of one replica, cheap to take, safe to keep."""
+    """A consistent snapshot of one replica's Raft status, which is cheap to create and safe to keep."""
 
     role: Role
     term: Term

@@ -79,7 +79,7 @@ def _reply(core: Core, request: RequestVote, term: Term, granted: bool) -> None:
 
 
 class _CandidateBase(RoleBehaviour):
-    """What both kinds of candidate share: a tally, a timer, and giving way to a leader of their term."""
+    """The base class of both candidate roles, which counts votes, times out, and yields to a leader of the same term."""
 
     def __init__(self, core: Core) -> None:
         super().__init__(core)
@@ -118,7 +118,7 @@ class _CandidateBase(RoleBehaviour):
 
 
 class PreCandidate(_CandidateBase):
-    """The pre-vote role, which asks about the term it would take.
+    """The pre-candidate role, which checks whether it could win an election before it increments its term.
 
     Nothing is written and the term stays the same, so it may ask forever without harm.
     """

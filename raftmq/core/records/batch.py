@@ -262,7 +262,7 @@ def check_batch(
 
 
 def in_transaction(batch: CheckedBatch, transaction: types_pb2.Transaction) -> CheckedBatch:
-    """Return `batch`, which was built from plain records, as a part of `transaction`.
+    """Return `batch`, which the broker built from plain records, marked as a part of `transaction`.
 
     Its message id applies only within this transaction, so a message from an aborted one is new in the next.
     """
@@ -322,7 +322,7 @@ def gap_batch(size: int) -> types_pb2.RecordBatch:
 
 
 def check_message_id(message_id: str, field: str) -> None:
-    """Raise InvalidArgument where `message_id`, which is not empty, is too long."""
+    """Raise InvalidArgument if the non-empty `message_id` is too long."""
     size = len(message_id.encode())
     if size > MESSAGE_ID_BYTES_MAX:
         raise InvalidArgument(
@@ -331,7 +331,7 @@ def check_message_id(message_id: str, field: str) -> None:
 
 
 def check_records(records: Sequence[types_pb2.Record], field: str = "records") -> None:
-    """Raise InvalidArgument naming the record under `field` (``records[3].priority``) where one breaks a limit."""
+    """Raise InvalidArgument if a record exceeds a limit, naming it under `field`, as in ``records[3].priority``."""
     _checked(records, field)
 
 
@@ -347,8 +347,10 @@ def _checked(records: Sequence[types_pb2.Record], field: str) -> tuple[bytes, in
 
 
 def _are_ordinary(records: Sequence[types_pb2.Record], raw: bytes) -> bool:
-    """Whether `records`, serialised as `raw`, have none of the fields for queues, and are within all limits. Found out
-    field by field, as in ``records.columns``: with no call from Python for a header, and one at most for a record."""
+    """Return whether `records`, serialised as `raw`, are within all limits and use no queue-specific fields.
+
+    The check goes field by field, as in ``records.columns``, with no Python call per header and at most one per record.
+    """
     try:
         joined = columns_pb2.RecordColumns.FromString(raw).records
     except DecodeError:
@@ -372,7 +374,7 @@ def _are_ordinary(records: Sequence[types_pb2.Record], raw: bytes) -> bool:
 
 
 def _check_record(record: types_pb2.Record, field: str, position: int) -> None:
-    """Raise InvalidArgument where `record` breaks a limit. One expression decides for the records that break none."""
+    """Raise InvalidArgument if `record` exceeds a limit. A valid record passes with a single fast check."""
     if (
         0 <= record.timestamp_ms <= TIMESTAMP_MAX_MS
         and (not record.deliver_at_ms or SECONDS_UNTIL <= record.deliver_at_ms <= TIMESTAMP_MAX_MS)
@@ -502,7 +504,7 @@ def _parse(payload: bytes, field: str) -> types_pb2.RecordSet:
 
 
 def merge_header(stored: bytes, into: types_pb2.BatchHeader) -> None:
-    """Read the header of a stored batch, as its readers may see it: without the settlements or ids that follow it."""
+    """Parse the header of a stored batch for consumers, without the queue settlements or record ids stored after it."""
     into.MergeFromString(stored)
     if _APPENDIX_TAG in stored:
         into.DiscardUnknownFields()

@@ -25,7 +25,7 @@ Header = tuple[str, bytes]
 
 
 class Columns(NamedTuple):
-    """The fields of a batch's records, as parallel columns. Some are infinite, so stop when `offset_deltas` ends."""
+    """The fields of a batch's records, as parallel columns. Some iterate forever, so stop when `offset_deltas` ends."""
 
     offset_deltas: Sequence[int]
     """Distances from the offset of the batch."""

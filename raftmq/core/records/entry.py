@@ -59,7 +59,7 @@ def crc32c(data: bytes) -> int:
 
 @frozen
 class LogEntry:
-    """One sealed entry: everything in it is final, and ``row`` is its encoded header."""
+    """An immutable log entry as it is stored and replicated. ``row`` is its encoded header."""
 
     index: LogIndex
     term: Term
@@ -81,12 +81,12 @@ class LogEntry:
 
     @property
     def size(self) -> int:
-        """The number of bytes that the entry takes in a frame."""
+        """The number of bytes that the entry takes in a network frame."""
         return len(self.row) + len(self.payload)
 
     @property
     def stored_bytes(self) -> int:
-        """Bytes of row and payload, also where the payload was not read."""
+        """The stored size of the entry's header and payload in bytes, even if the payload was not loaded."""
         return len(self.row) + int.from_bytes(self.row[_PAYLOAD_LENGTH_AT : _PAYLOAD_LENGTH_AT + 4], "big")
 
 
@@ -105,7 +105,7 @@ def seal(
     payload: bytes = b"",
     payload_crc: int | None = None,
 ) -> LogEntry:
-    """Make an entry. ``payload_crc`` is computed where the caller has not already checked one."""
+    """Build an immutable log entry with its checksums. ``payload_crc`` is computed unless the caller provides it."""
     if payload_crc is None:
         payload_crc = crc32c(payload)
     fixed = _FIXED.pack(
@@ -146,12 +146,12 @@ def next_chain(previous_chain: bytes, fixed: bytes, inline: bytes) -> bytes:
 
 
 def chain_follows(previous_chain: bytes, entry: LogEntry) -> bool:
-    """Return whether `entry` was sealed on top of a log whose chain hash is `previous_chain`."""
+    """Return whether `entry` continues the hash chain of a log whose last chain hash is `previous_chain`."""
     return next_chain(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain
 
 
 def decode(row: bytes, payload: bytes | None) -> LogEntry:
-    """Decode an entry from its row and payload.
+    """Decode a log entry from its encoded header (`row`) and its payload.
 
     To scan headers only, pass ``payload=None``, which gives an empty payload.
 

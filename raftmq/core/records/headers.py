@@ -31,7 +31,7 @@ _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 
 def headers_of(record: types_pb2.Record) -> list[Header]:
-    """Return the headers of a record, with long values joined."""
+    """Return the headers of a record, rejoining long values that were split over several headers."""
     return join_long_values([(header.name, header.value) for header in record.headers])
 
 
@@ -54,7 +54,7 @@ def join_long_values(headers: Iterable[Header]) -> list[Header]:
 
 
 def last_by_name(headers: Iterable[Header]) -> tuple[dict[str, bytes], list[Header]]:
-    """Return the last value of each name, and the earlier headers that these values hide."""
+    """Return the last value of each header name, and separately the earlier headers with a repeated name."""
     last: dict[str, bytes] = {}
     hidden = []
     for name, value in headers:
@@ -65,7 +65,7 @@ def last_by_name(headers: Iterable[Header]) -> tuple[dict[str, bytes], list[Head
 
 
 def describe_headers(headers: Sequence[Header], max_bytes: int) -> bytes:
-    """Return the value of `OTHER_HEADERS`: a JSON array in ASCII, of at most `max_bytes` (256 or more).
+    """Describe headers as an ASCII JSON array of at most `max_bytes` (256 or more), for the `OTHER_HEADERS` header.
 
     Each header becomes an object with its ``name`` and either ``value`` or ``base64``. If the value does not fit,
     ``bytes`` gives its size. If the name does not fit either, a last object counts such headers as ``more``.

@@ -113,8 +113,10 @@ def _header(payload: bytes, crc: int) -> types_pb2.BatchHeader:
 
 
 def check_payload(header: types_pb2.BatchHeader, payload: bytes, field: str) -> None:
-    """Raise CorruptBatch or InvalidArgument unless `payload` is the part of a Kafka batch that is stored, and says the
-    same as `header`."""
+    """Check that `payload` is a valid stored Kafka batch that agrees with `header`.
+
+    Raises CorruptBatch or InvalidArgument otherwise.
+    """
     if len(payload) < _FIXED.size:
         raise CorruptBatch("the Kafka batch is truncated", field=f"{field}.records")
     meant = _header(payload, header.crc32c)
@@ -150,7 +152,7 @@ def control_payload(producer_id: int, epoch: int, coordinator: int, wall_ms: int
 
 
 def length(payload: bytes) -> int:
-    """Return the length that the batch with this payload declares.
+    """Return the value of the length field of the Kafka batch that has this stored payload.
 
     Kafka's limit is 12 bytes more than a round number, and Kafka counts 12 bytes more than this length. So a batch that
     fits there fits here.
@@ -331,7 +333,7 @@ def write_batch(stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | No
 
 
 def write_gap(end: int, leader_epoch: int) -> bytes:
-    """Build an empty batch whose last offset is `end` - 1.
+    """Build an empty Kafka batch with last offset `end` - 1, so that consumers skip offsets without records.
 
     It moves a client's position to `end`, past offsets whose records were removed by log compaction. Kafka keeps such a
     batch at the end of a compacted log for the same purpose.

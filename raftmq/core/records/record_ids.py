@@ -20,7 +20,7 @@ RECORD_IDS_MAX = 1_000
 
 
 def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") -> None:
-    """Raise InvalidArgument unless `ids` may be those of `count` records."""
+    """Raise InvalidArgument unless `ids` has one valid deduplication id for each of `count` records."""
     if len(ids) != count:
         raise InvalidArgument(
             f"each plain record needs one deduplication id, but there are {len(ids)} ids for {count} records",

@@ -51,7 +51,7 @@ class CorruptSegment(ValueError):
 
 @frozen
 class SegmentRow:
-    """The bounds and totals of a compacted segment.
+    """The stored summary of a compacted segment: its offset bounds, record count, size and digest.
 
     Its content is a function of the log and of the first three fields, which only grow.
     """
@@ -81,7 +81,7 @@ class SegmentRow:
 
     @classmethod
     def decode(cls, value: bytes) -> SegmentRow:
-        """Decode the row. Raises CorruptSegment if it is invalid."""
+        """Decode the stored summary of a compacted segment. Raises CorruptSegment if it is invalid."""
         try:
             row = storage_pb2.BaseRow.FromString(value)
         except DecodeError:
@@ -92,7 +92,7 @@ class SegmentRow:
         return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
 
     def changed(self, records: int, size: int, digest: int) -> SegmentRow:
-        """Return the row with these deltas added. Raises CorruptSegment if more is removed than the segment has."""
+        """Return the summary with these deltas added. Raises CorruptSegment if more is removed than the segment has."""
         records, size = self.records + records, self.size + size
         if records < 0 or size < 0 or (not records and (size or self.digest != -digest % _MODULUS)):
             raise CorruptSegment(
@@ -139,7 +139,7 @@ class KeyIndexEntry:
 
     @classmethod
     def decode(cls, value: bytes) -> KeyIndexEntry:
-        """Decode the row of a key. Raises CorruptSegment if it is invalid."""
+        """Decode a stored key index entry. Raises CorruptSegment if it is invalid."""
         if len(value) != _INDEXED.size:
             raise CorruptSegment(
                 f"a key index entry of a compacted segment must be {_INDEXED.size} bytes long, but this one has "
@@ -154,7 +154,7 @@ encode_indexed = _INDEXED.pack
 
 
 def encode_record(record: types_pb2.Record, offset: int, wall_ms: int) -> tuple[bytes, bytes]:
-    """Return the value of a record's row and its hash. `wall_ms` is the record's append time."""
+    """Encode a record for a compacted segment, and return its bytes and hash. `wall_ms` is its append time."""
     if record.HasField("offset_delta"):
         record.ClearField("offset_delta")  # the row's offset replaces whatever a producer has written there
     body = _HEAD.pack(_SINGLE_FORMAT, wall_ms) + record.SerializeToString()
@@ -163,7 +163,7 @@ def encode_record(record: types_pb2.Record, offset: int, wall_ms: int) -> tuple[
 
 
 def encode_whole(count: int, header: bytes, payload: bytes, wall_ms: int) -> bytes:
-    """Encode the row of an unparsable batch, which is kept as it arrived."""
+    """Encode an unparsable batch for a compacted segment, which keeps the batch unchanged."""
     body = _HEAD.pack(_WHOLE_FORMAT, wall_ms) + _WHOLE.pack(count, len(header)) + header + payload
     return body + _CRC.pack(crc32c(body))
 
@@ -177,7 +177,7 @@ class WholeBatch:
 
 @frozen
 class KeptRecord:
-    """The value of a record's row."""
+    """A record that survived log compaction, as it is stored in a compacted segment."""
 
     wall_ms: int
     content: bytes | WholeBatch
@@ -189,7 +189,7 @@ class KeptRecord:
 
 
 def decode_kept(value: bytes) -> KeptRecord:
-    """Decode a record's row. Raises CorruptSegment if it is damaged or has an unknown format."""
+    """Decode a record of a compacted segment. Raises CorruptSegment if it is damaged or has an unknown format."""
     end = len(value) - _CRC.size
     if end < _HEAD.size or _CRC.unpack_from(value, end)[0] != crc32c(value[:end]):
         raise CorruptSegment("a record of a compacted segment fails its checksum")
@@ -217,7 +217,10 @@ _DELTA_TAG = b"\x28"
 
 @frozen
 class SparseBatch:
-    """Records with gaps between their offsets, or one batch as it came. It ends with its last record."""
+    """A batch read from a compacted segment: records with gaps between their offsets, or one unchanged batch.
+
+    Its offset range ends at its last record.
+    """
 
     first: Offset
     """The offset at which the batch begins and its reader continues. The first record may come later."""

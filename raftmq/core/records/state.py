@@ -15,8 +15,9 @@ from raftmq.core.records.entry import LogEntry
 
 
 class StateKind(IntEnum):
-    """The kind of a derived row, which is the second part of a ``state`` key. The numbers are on disk: never change or
-    reuse one.
+    """The kind of a stored state machine row, which is the second part of its ``state`` key.
+
+    The numbers are on disk: never change or reuse one.
     """
 
     APPLIED = 1
@@ -70,7 +71,7 @@ MessageT = TypeVar("MessageT", bound=Message)
 
 
 class PoisonEntry(Exception):
-    """A committed entry cannot be applied: its group stops here, on every replica alike.
+    """A committed log entry cannot be applied, so every replica of its Raft group stops at that entry.
 
     Skipping it would let replicas drift apart: one that understands the entry applies it, one that does not goes on
     without. The message says what is wrong. The state is as it was before the entry.

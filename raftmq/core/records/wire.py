@@ -1,4 +1,4 @@
-"""Protobuf's wire format, where generated code would be too slow, or could be made to take too much memory.
+"""Encodes and checks protobuf's wire format directly, where generated code is too slow or could use too much memory.
 
 *Writing.* A producer of hundreds of thousands of records a second would spend most of its time on making messages that
 live for a moment. A plain record is four numbers and two runs of bytes, so ``encode_record`` writes it directly.
@@ -158,8 +158,9 @@ _RECORD, _HEADER = 1 << 3 | _BYTES, 3 << 3 | _BYTES
 
 
 def check_element_count(raw: bytes, count: int) -> None:
-    """Raise CorruptBatch where `raw`, a serialised ``RecordSet``, has more than ELEMENTS_MAX records and headers, or
-    where it has very many and not `count` records.
+    """Raise CorruptBatch if the serialised ``RecordSet`` in `raw` has more than ELEMENTS_MAX records and headers.
+
+    It also raises if there are very many elements and the number of records is not `count`.
 
     No record or header begins without its tag, though the tag's byte may be anything else as well. So those bytes are
     counted first, with the speed of C, and only where there are too many of them the fields are walked over.
@@ -176,7 +177,7 @@ def check_element_count(raw: bytes, count: int) -> None:
 
 
 def _count_elements(raw: bytes, count: int) -> None:
-    """Walk the elements. Raises CorruptBatch at the first one too many, and IndexError if the bytes end early."""
+    """Count a batch's records and headers. Raises CorruptBatch once over the limit, or IndexError if it is truncated."""
     at = record_ends = records = headers = 0
     stop = len(raw)
     while at < stop:
@@ -247,7 +248,7 @@ def parse_request(request_class: type[Message], data: bytes) -> Message:
 
 
 def _count_fields(data: bytes, at: int, end: int, descriptor: Descriptor, left: int) -> int:
-    """Return `left` minus the number of fields in the message ``data[at:end]``.
+    """Count the protobuf fields in ``data[at:end]`` against the budget `left`, and return what remains of it.
 
     Raises _TooManyFields, or IndexError if the bytes end early.
     """
@@ -277,7 +278,7 @@ def _count_fields(data: bytes, at: int, end: int, descriptor: Descriptor, left: 
 
 
 def _count_within(data: bytes, at: int, end: int, field: Field | None, left: int) -> int:
-    """Return `left` minus the number of fields or packed numbers inside a length-delimited field."""
+    """Count the fields or packed numbers in a length-delimited field against the budget `left`, and return the rest."""
     if field is None:
         return left
     name, inner, packed = field

@@ -82,14 +82,14 @@ Change = TakeOver | Enlist | End | Abort | Finish | Forget
 
 @frozen
 class Trim:
-    """Allows the entries before `raft_start` to be removed, since the state contains their effects."""
+    """Allows the Raft log to be truncated before `raft_start`, since the stored state covers those entries."""
 
     raft_start: LogIndex
 
 
 @frozen
 class Changes:
-    """The changes of one entry, each with its transactional id."""
+    """The transaction changes in one log entry, each paired with its transactional id."""
 
     changes: tuple[tuple[str, Change], ...]
 
@@ -104,7 +104,7 @@ _FIELDS = {cls: name for name, cls in _CLASSES.items()}
 
 
 def version_of(command: TransactionsCommand) -> int:
-    """Return the only version in which `command` may be proposed, once the cluster version allows it."""
+    """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     changes = command.changes if isinstance(command, Changes) else ()
     return NUMBERED_VERSION if any(_is_numbered(change) for _, change in changes) else VERSION
 

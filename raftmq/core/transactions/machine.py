@@ -28,7 +28,7 @@ Result = RaftmqError | Transaction | None
 
 
 class TransactionsMachine(StateMachine):
-    """The transactional ids of one coordinator.
+    """The state machine that holds the transactional ids of one transaction coordinator.
 
     If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
     """
@@ -109,8 +109,10 @@ class TransactionsMachine(StateMachine):
         return results
 
     def decide(self, name: str, change: Change, now: Moment) -> Transaction | None:
-        """Return the state that `change` would give the id now, or None if it is forgotten. Raises if it is
-        rejected.
+        """Return the state of a transactional id after `change`, without applying it, or None if the id would be
+        dropped.
+
+        Raises an error if the change is rejected.
         """
         known = self.transactions.get(name)
         match change:

@@ -53,7 +53,7 @@ class State(IntEnum):
 
 
 class Moment(NamedTuple):
-    """The timestamps of the entry that carries a change."""
+    """The timestamps of the log entry that changes a transaction's state."""
 
     log_tick: int
     wall_ms: int
@@ -112,7 +112,7 @@ class Transaction:
 def take_over(
     known: Transaction | None, expected: tuple[int, int] | None, new_id: ProducerId, timeout_ms: int, now: Moment
 ) -> Transaction:
-    """Give the id to a producer that starts or restarts.
+    """Assign the transactional id to a producer that starts or restarts.
 
     With `expected`, this succeeds only if the id has that producer and epoch, or had them last and nobody has taken it
     over since. That lets a producer continue when it never learned how its transaction ended. `new_id` is used if
@@ -192,7 +192,7 @@ def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep
 
 
 def next_number(known: Transaction, *, may_begin: bool) -> int:
-    """Return the number of the next end that keeps the epoch.
+    """Return the sequence number for the next commit or abort that does not bump the producer epoch.
 
     `may_begin` means that the coordinator knows that the cluster version allows numbers. Once an end has had a number,
     all later ones get one too, because the next coordinator may not have learned the cluster version yet.
@@ -208,7 +208,7 @@ def abort(known: Transaction, new_id: ProducerId, now: Moment) -> Transaction:
 
 
 def finish(known: Transaction, last: End, now: Moment) -> Transaction:
-    """Record that all participants know the end `last`. Repeating this changes nothing."""
+    """Record that all participants have applied the commit or abort `last`. Repeating this changes nothing."""
     if known.ended != last or not known.state.is_ending:
         return known
     state = State.COMMITTED if known.state is State.COMMITTING else State.ABORTED
@@ -216,7 +216,7 @@ def finish(known: Transaction, last: End, now: Moment) -> Transaction:
 
 
 def expect_user(known: Transaction, producer_id: int, epoch: int) -> None:
-    """Raise FencedProducer unless this producer and epoch hold the id."""
+    """Raise FencedProducer unless this producer id and epoch currently own the transactional id."""
     if not known.is_of(producer_id, epoch):
         raise FencedProducer(
             "another process has taken over this transactional id, or the transaction timed out",
@@ -244,5 +244,5 @@ def _decided(
 
 
 def _after(producer_id: ProducerId, epoch: int, new_id: ProducerId) -> tuple[ProducerId, int]:
-    """Return the next producer id and epoch. The last epoch is reserved for participants, after the final end."""
+    """Return the next producer id and epoch. The highest epoch is reserved for the final marker sent to participants."""
     return (producer_id, epoch + 1) if epoch + 1 < EPOCH_MAX else (new_id, 0)

@@ -41,7 +41,7 @@ def _check_states(group: QueueGroup) -> None:
 
 
 def _check_index(group: QueueGroup, now: Now) -> None:
-    """Compare the index with what ``reindex`` finds."""
+    """Check that the group's in-memory indexes match those that ``reindex`` rebuilds from its stored state."""
     before: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
     kept = vars(group).copy()
     times = (group.next_tick(), group.next_wall(), group.aging.next())

@@ -52,7 +52,7 @@ def command_from_proto(message: queues_pb2.QueueCommand) -> QueueCommand:
 
 
 def add_settles(header: bytes, settles: Sequence[Settle]) -> bytes:
-    """Return a serialised batch header with `settles` appended, to be applied in the same entry.
+    """Return a serialised batch header with queue settlements, such as acks, appended to be applied atomically.
 
     They replace any settlements that the header had.
     """
@@ -61,7 +61,7 @@ def add_settles(header: bytes, settles: Sequence[Settle]) -> bytes:
 
 
 def read_settles(stored: bytes) -> tuple[Settle, ...]:
-    """Decode the settlements that follow a batch header. Raises ValueError if no correct leader writes them."""
+    """Decode the queue settlements that follow a batch header. Raises ValueError if they are invalid."""
     try:
         command = queues_pb2.BatchVerdicts.FromString(stored).command
     except DecodeError:

@@ -113,7 +113,7 @@ class Grant:
 
 @frozen
 class Settle:
-    """Settle records of one lease. The result is Settled, with a status for each."""
+    """Acknowledge, release or otherwise settle records of one lease. The result is Settled, with a status for each."""
 
     group: QueueId
     lease: LeaseId
@@ -186,7 +186,7 @@ class Seek:
 
 @frozen
 class Resume:
-    """Close the circuit breaker. The result is Done."""
+    """Resume deliveries by closing the queue group's circuit breaker. The result is Done."""
 
     group: QueueId
 
@@ -240,7 +240,7 @@ class Drop:
 
 
 class Cause(IntEnum):
-    """Why records are swept. The numbers are in the log."""
+    """The reason why a Sweep removes records from a queue group. The numbers are stored in the log."""
 
     EXPIRED = 1
     """The records are older than the group allows. Leased ones expire when they return, and redriven ones never do."""
@@ -251,7 +251,7 @@ class Cause(IntEnum):
 
 @frozen
 class Sweep:
-    """Close a limited number of the records before `below` that are neither leased nor parked.
+    """Remove from a queue group a limited number of the records before `below` that are neither leased nor parked.
 
     They are parked instead if the group's settings say so for this cause. Records that are not enqueued yet are taken
     too if they are purged or, before DUE_RULES, if they are expired and would not be parked. The result is Swept.
@@ -269,7 +269,7 @@ class Sweep:
 
 @frozen
 class Hold:
-    """Keep a record beside the log while it is open in any group, so that the log can be trimmed.
+    """Keep a copy of a record outside the log while a queue group still needs it, so that the log can be trimmed.
 
     The result is Done, or Rejected(NOT_NEEDED) if no group has the record open or it was trimmed already.
     """
@@ -321,7 +321,7 @@ def bytes_at_most(op: QueueOp) -> int:
 
 @frozen
 class QueueCommand:
-    """The ops that are proposed together as the body of one entry."""
+    """The queue operations that are proposed together as the body of one log entry."""
 
     ops: tuple[QueueOp, ...]
 
@@ -347,7 +347,7 @@ class Rejected:
 
 @frozen
 class Done:
-    """The op succeeded."""
+    """The result of a queue operation that succeeded and has nothing to return."""
 
 
 @frozen

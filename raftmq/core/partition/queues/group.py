@@ -127,7 +127,7 @@ class QueueGroup:
         self._clear(lane_cursor=0)
 
     def _clear(self, lane_cursor: int) -> None:
-        """Reset everything that ``reindex`` rebuilds."""
+        """Clear the in-memory indexes of the queue group, which ``reindex`` rebuilds."""
         self.dispatch = Dispatch(self.settings.is_fair, lane_cursor)
         self.waiting = OffsetSet()
         self.delayed = OffsetSet()
@@ -143,13 +143,13 @@ class QueueGroup:
 
     @property
     def floor(self) -> int:
-        """The offset below which every record is closed."""
+        """The offset below which every record is closed, which means acknowledged or otherwise finished."""
         lowest = self.open.lowest()
         return self.frontier if lowest is None else lowest
 
     @property
     def schedules(self) -> tuple[Schedule, Schedule, Schedule]:
-        """The schedules of all time-driven changes except lease expiry."""
+        """The timer queues for all time-driven changes of record state, except lease expiry."""
         return self.due_ticks, self.due_walls, self.expiries
 
     @property
@@ -163,7 +163,7 @@ class QueueGroup:
 
     @property
     def rate(self) -> Rate:
-        """The drain rate. It is meaningful only if the group has one."""
+        """The group's delivery rate limit (drain rate). It is meaningful only if one is configured."""
         return Rate(self.settings.drain_per_s, self.settings.drain_parts)
 
     @property
@@ -203,7 +203,7 @@ class QueueGroup:
         return takewhile(below.__gt__, merge(*(place.offsets(first) for place in places if place)))
 
     def scheduled_ms(self, offset: int) -> int:
-        """Return the due time from which the age of a scheduled record counts, or 0 if it counts from its append."""
+        """Return the delivery time from which a scheduled record's age counts, or 0 if it counts from the append time."""
         if self.settings.rules < DUE_RULES:
             return 0
         due = self.records.due[offset]
@@ -227,13 +227,13 @@ class QueueGroup:
         return self._totals.total((page, backlog(page)) for page in self.open.pages())
 
     def parks(self, how: QueueCounter) -> bool:
-        """Return whether idle records that leave the group for this reason are parked rather than closed."""
+        """Return whether records removed for this reason are parked as dead letters rather than discarded."""
         if how is QueueCounter.EXPIRED:
             return self.settings.parks_expired
         return how is QueueCounter.OVERFLOWED and self.settings.parks_overflowed
 
     def set_aside(self) -> Iterator[int]:
-        """Yield the leased, delayed and parked records that are not held, in ascending order.
+        """Yield, in ascending order, the leased, delayed and parked records that have no copy outside the log yet.
 
         They are found as the open records in no other state, so the cost does not depend on the number of leases.
         """
@@ -256,9 +256,7 @@ class QueueGroup:
         return was_delayed and not (self.settings.rules and self.has_come(offset, now))
 
     def waiting_with_time(self, below: int, now: Now) -> Iterator[int]:
-        """Return the waiting records before an offset that will be delayed once they stop waiting, in ascending
-        order.
-        """
+        """Return the records before an offset that wait behind another of their key and are not due yet, ascending."""
         for number, page in sorted(self.records.due.pages.items()):
             first = number << SHIFT
             if first >= below:
@@ -278,8 +276,9 @@ class QueueGroup:
         return count
 
     def grantable_from(self, log_tick: int) -> int | None:
-        """Return the first tick from `log_tick` on at which a grant gets a record that is ready now, or None if waiting
-        is not enough.
+        """Return the earliest log tick, from `log_tick` on, at which a record that is ready now can be leased.
+
+        Returns None if waiting alone is not enough.
         """
         settings = self.settings
         if not self.ready:
@@ -318,8 +317,7 @@ class QueueGroup:
         self._place_idle(offset, self._key(offset), now)
 
     def defer_expiry(self, offset: int) -> bool:
-        """Leave the expiry of a record before `expired_below` to a later sweep if it is scheduled, and return whether
-        it is."""
+        """If a record before `expired_below` is scheduled, postpone its expiry to a later sweep and return True."""
         if due_ms := self.scheduled_ms(offset):
             self.aging.add(due_ms, offset)
         return bool(due_ms)
@@ -343,21 +341,21 @@ class QueueGroup:
         records.set(records.deliveries, offset, before + 1)
 
     def park(self, offset: int, reason: str, error: str, now: Now) -> None:
-        """Park a record that was taken out of its previous state."""
+        """Park a record, so that it is not delivered until it is redriven. It must have left its previous state."""
         self.parked.add(offset, ParkedRecord(reason, error, now.log_tick, now.wall_ms))  # type: ignore[arg-type]
         self.counters[QueueCounter.PARKED] += 1
         if key := self._leave_key_queue(offset):
             self._promote(key, now)
 
     def close(self, offset: int, how: QueueCounter, now: Now) -> None:
-        """Close a record that was taken out of its previous state."""
+        """Mark a record as finished for this queue group. The caller must have removed it from its previous state."""
         key = self._key(offset)
         self._close(offset, how, key)
         if key:
             self._promote(key, now)
 
     def close_idle(self, offset: int, how: QueueCounter, now: Now) -> bool:
-        """Close or park the record as ``lose`` does if it is idle, and return whether it was."""
+        """Discard or park a record if it is ready, waiting or delayed, and return whether it was. See ``lose``."""
         if not self._withdraw(offset):
             return False
         self.lose(offset, how, now)
@@ -374,7 +372,7 @@ class QueueGroup:
             self.close(offset, how, now)
 
     def close_all_idle(self, offsets: Sequence[int], how: QueueCounter, now: Now) -> None:
-        """Close or park many idle records as ``lose`` does. `offsets` must be ascending."""
+        """Discard or park many ready, waiting or delayed records, as ``lose`` does. `offsets` must be ascending."""
         self.dispatch.discard_sorted(offsets, self.records)
         for place in (self.waiting, self.delayed):
             if place:
@@ -391,8 +389,11 @@ class QueueGroup:
             self._promote(key, now)
 
     def close_ready(self, below: int, how: QueueCounter) -> int:
-        """Close ready records before an offset, except those that are held. Returns how many. Only for groups without
-        order, lanes and priorities: it goes by pages, because there may be many millions."""
+        """Discard the ready records before an offset that have no copy outside the log, and return how many.
+
+        This works on whole bitmap pages, because there may be many millions of records. It is only for groups without
+        ordering, lanes or priorities.
+        """
         assert not self.is_ordered
         assert not self.dispatch.has_lanes
         ready, closed = self.dispatch.ready, 0
@@ -408,7 +409,7 @@ class QueueGroup:
         return closed
 
     def close_parked(self, offset: int, how: QueueCounter) -> None:
-        """Close a parked record, which is not in the queue of its key."""
+        """Mark a parked record as finished. Parked records are not in their key's queue, so that queue is unchanged."""
         self.parked.remove(offset)
         self._close(offset, how, 0)
 
@@ -493,7 +494,7 @@ class QueueGroup:
             self._offer(offset, now)
 
     def _promote(self, key: int, now: Now) -> None:
-        """Let the first record of a key become ready or delayed, unless it has to wait for the key's leases."""
+        """Make the first record of a key ready or delayed, unless earlier records of that key are still in flight."""
         if key not in self.keys.leased or self.settings.early_key_retries:
             head = self.keys.head(key)
             if head is not None and self.waiting.discard(head):
@@ -513,7 +514,7 @@ class QueueGroup:
         self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
 
     def _withdraw(self, offset: int) -> bool:
-        """Take a record out of its state if it is idle. Returns whether it was."""
+        """Remove a record from the ready, waiting or delayed set, and return whether it was in one of them."""
         if self.waiting.discard(offset) or self.delayed.discard(offset):
             return True
         return self.dispatch.discard(offset, self.records.priorities[offset], self.records.lanes[offset])
@@ -572,7 +573,7 @@ class GroupCounts:
 
     @property
     def done(self) -> int:
-        """The number of closed messages."""
+        """The number of messages that the group has finished with, for example by acknowledging or dropping them."""
         return self.closed - self.counters[QueueCounter.HIDDEN]
 
     @classmethod

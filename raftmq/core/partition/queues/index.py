@@ -32,7 +32,7 @@ COMPACT = 64
 
 
 class Line:
-    """A sorted list of offsets with cheap removal. It starts with at least two."""
+    """A sorted list of offsets with cheap removal. It is created with at least two offsets."""
 
     __slots__ = ("_entries", "_first", "_gone")
 
@@ -134,7 +134,7 @@ class OffsetsByHash:
 
 
 class KeyQueues(OffsetsByHash):
-    """The open records of each key in a group that is ordered by key.
+    """The unfinished records of each key, in offset order, for a queue group that delivers in order per key.
 
     Parked records are left out, because their key continues without them. Only the first record of a key may be
     delivered, and only while no other record of that key is leased, unless the group has ``early_key_retries``.
@@ -166,7 +166,7 @@ class KeyQueues(OffsetsByHash):
 
 
 class _Lanes(OffsetsByHash):
-    """Ready records of one priority, by lane."""
+    """The ready records of one priority, grouped into lanes that take turns for fair delivery."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -198,7 +198,7 @@ class _Lanes(OffsetsByHash):
 
 
 class Dispatch:
-    """The ready records of a group."""
+    """The records of a queue group that are ready for delivery, and the order in which to deliver them."""
 
     def __init__(self, is_fair: bool, cursor: int = 0) -> None:
         self.is_fair = is_fair
@@ -286,7 +286,7 @@ class Schedule:
             self._note_first(offset >> SHIFT)
 
     def forget(self, page: int) -> None:
-        """Cancel the timers of all records in a page."""
+        """Cancel the timers of all records in one page, which is a fixed-size range of offsets."""
         self._pages.pop(page, None)
 
     def next(self) -> Moment | None:
@@ -302,14 +302,12 @@ class Schedule:
         return None
 
     def next_time(self) -> int | None:
-        """Return the time of the next timer. If one is late, return its time, which is enough to trigger another
-        pass.
-        """
+        """Return when the next timer is due. For an overdue timer this is in the past, which triggers another pass."""
         moment = self.late or self.next()
         return None if moment is None else moment.time
 
     def pass_time(self, now: int, most: int, happens: Callable[[int], object]) -> int:
-        """Call ``happens`` for up to `most` offsets that are due, and return how many there were."""
+        """Fire up to `most` due timers by calling ``happens`` with each offset, and return how many fired."""
         count = 0
         while (moment := self.next()) is not None and moment.time <= now:
             if count == most:
@@ -334,7 +332,7 @@ class Schedule:
             del self._pages[number]
 
     def _note_first(self, number: int) -> None:
-        """Record that a page has a new first timer."""
+        """Record that the earliest timer in a page of offsets has changed."""
         heappush(self._first, _unpacked(number, self._pages[number][0]))
         if len(self._first) > 2 * len(self._pages) + WIDTH:
             self._first = sorted(_unpacked(number, page[0]) for number, page in self._pages.items())

@@ -34,7 +34,7 @@ SETTLED_MAX = 4096
 
 
 class Lease:
-    """The records that one grant delivered to a worker, with their deadline and settlements.
+    """A set of records that are in flight to one worker, with their deadline and how each was settled.
 
     Invariant: `outstanding` and the masks in `settled` are disjoint.
     """
@@ -85,7 +85,9 @@ class Lease:
         return at if at < len(self.offsets) and self.offsets[at] == offset else None
 
     def outstanding_mask(self, offsets: array[int]) -> int:
-        """Return the position mask of the ascending `offsets`, or 0 unless all are outstanding and distinct."""
+        """Return a bitmask of the positions of the ascending `offsets` in the lease, or 0 unless all are unsettled and
+        distinct.
+        """
         first = bisect_left(self.offsets, offsets[0]) if offsets else 0
         if self.offsets[first : first + len(offsets)] == offsets:
             mask = (1 << len(offsets)) - 1 << first
@@ -94,7 +96,9 @@ class Lease:
         return mask if (mask & self.outstanding).bit_count() == len(offsets) else 0
 
     def settle(self, mask: int, kind: int | None) -> None:
-        """Settle the positions in `mask`, which are outstanding. `kind` None: they have moved, and are forgotten."""
+        """Mark the unsettled records in the bitmask `mask` as settled. If `kind` is None, they moved to another lease
+        and are forgotten.
+        """
         self.outstanding &= ~mask
         if kind is None:
             return
@@ -158,7 +162,7 @@ class Lease:
 
 
 class Leases:
-    """The leases of a group, by number."""
+    """The leases of a queue group, indexed by lease id."""
 
     def __init__(self) -> None:
         self._leases: dict[LeaseId, Lease] = {}
@@ -194,12 +198,12 @@ class Leases:
         return self._leases.get(lease_id)
 
     def named(self, lease_id: LeaseId, secret: bytes, log_tick: int) -> Lease | None:
-        """Return the lease that a token names, or None if it has ended, even if its records are not ready again yet."""
+        """Return the lease for a delivery token, or None if it has ended, even if its records are not requeued yet."""
         lease = self._leases.get(lease_id)
         return None if lease is None or lease.origin or lease.secret != secret or lease.deadline <= log_tick else lease
 
     def holding(self, lease_id: LeaseId, secret: bytes, offset: int, log_tick: int) -> tuple[LeaseId, Lease | None]:
-        """Return the id and the lease that hold the record now, following a split.
+        """Return the id and lease that now hold the record, even if it was split off from its original lease.
 
         The lease is None as in ``named``.
         """
@@ -227,7 +231,9 @@ class Leases:
         self.changed.add(lease_id)
 
     def settle(self, lease_id: LeaseId, lease: Lease, mask: int, kind: int | None) -> None:
-        """Settle the positions in `mask`, which are outstanding. Forgets the oldest of too many settled leases."""
+        """Settle a lease's unsettled records in the bitmask `mask`. If too many settled leases are kept, drop the
+        oldest.
+        """
         lease.settle(mask, kind)
         self.outstanding -= mask.bit_count()
         self.changed.add(lease_id)
@@ -251,8 +257,10 @@ class Leases:
         return None
 
     def expire(self, log_tick: int, most: int) -> list[Lease]:
-        """Remove leases that have ended at `log_tick`, until they have `most` outstanding records. Returns them by
-        deadline and number."""
+        """Remove and return the leases that have expired at `log_tick`, ordered by deadline and id.
+
+        It stops once the removed leases have `most` unsettled records in total.
+        """
         over: list[Lease] = []
         while most > 0 and self._ends and self._ends[0][0] <= log_tick:
             deadline, lease_id = heappop(self._ends)
@@ -265,7 +273,7 @@ class Leases:
         return over
 
     def reserved(self, producer_id: ProducerId) -> Collection[Lease]:
-        """Return the leases that end with this producer's transaction."""
+        """Return the leases whose records were acknowledged in this producer's open transaction."""
         return self._reserved.get(producer_id, {}).values()
 
     def end_reserved(self, producer_id: ProducerId) -> list[Lease]:
@@ -343,12 +351,12 @@ class Rate(NamedTuple):
 
     @property
     def record(self) -> int:
-        """Tokens that a record costs."""
+        """The number of token bucket tokens that delivering one record costs."""
         return _RECORD * self.parts
 
 
 class TokenBucket:
-    """Limits the drain rate of a group. All partitions together begin with the tokens of one record."""
+    """A token bucket that limits a queue group's delivery rate. All partitions together start with one record's tokens."""
 
     __slots__ = ("tick", "tokens")
 
@@ -362,7 +370,7 @@ class TokenBucket:
         return self._at(rate, log_tick) // rate.record
 
     def take(self, rate: Rate, log_tick: int, count: int) -> None:
-        """Take the tokens of `count` records, which were allowed."""
+        """Consume the tokens for delivering `count` records, which ``allowed`` must have permitted."""
         self.tokens = self._at(rate, log_tick) - count * rate.record
         self.tick = log_tick
 

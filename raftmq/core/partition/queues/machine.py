@@ -43,7 +43,7 @@ class Bounds(NamedTuple):
 
 
 class Due(NamedTuple):
-    """The next time, on each clock, at which queue state changes by time alone. None means never on that clock."""
+    """When the next queue timer is due, in log ticks and in wall-clock time. None means no timer on that clock."""
 
     log_tick: int | None
     wall_ms: int | None
@@ -93,7 +93,9 @@ class Queues:
         return GroupCounts.of(self.groups[queue_id])
 
     def pinned(self, below: Offset, most: int) -> list[Offset]:
-        """Return up to `most` leased, delayed or parked records below an offset that are not held yet, ascending.
+        """Return up to `most` leased, delayed or parked records below an offset that block log trimming, ascending.
+
+        A record that is held, which means copied outside the log, does not block trimming.
 
         A trim would take them from a queue, so the leader first proposes a Hold for each.
         """
@@ -116,7 +118,10 @@ class Queues:
         return Offset(min(self._first_idle(group) for group in asked))
 
     def done_below(self) -> Offset:
-        """Return the offset before which no group needs the log, once pinned records are held. There must be a group.
+        """Return the offset before which no queue group needs the log, once leased, delayed and parked records are
+        copied out.
+
+        There must be at least one group.
 
         If a group removes closed records, the log may be trimmed there at once. With ``keeps_for_all``, the consumer
         groups must agree too.
@@ -131,11 +136,11 @@ class Queues:
         return Offset(min(group.frontier for group in self.groups.values()))
 
     def keeps_for_all(self) -> bool:
-        """Whether ``needed_from`` asks every group of the topic: then consumer groups have to be asked as well."""
+        """Whether retention must wait for every group of the topic, so that consumer groups have to be checked as well."""
         return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
 
     def objection(self, settles: Sequence[Settle], log_tick: int) -> str:
-        """Return why the next entry, stamped `log_tick`, could not settle all these messages, or "" if it could."""
+        """Return why these settlements would be invalid in the next entry, at `log_tick`, or "" if they are valid."""
         settled: set[tuple[QueueId, LeaseId, int]] = set()
         for op in settles:
             group = self.groups.get(op.group)
@@ -196,8 +201,10 @@ class Queues:
         self._free()
 
     def trim(self, wanted: Offset, now: Now, *, makes_room: bool) -> Offset:
-        """Prepare a trim below `wanted`: records that were never leased are skipped, unless they are held. Returns
-        where the log may begin: not behind a record that a queue needs and that is not held.
+        """Prepare the queue groups for trimming the log below `wanted`, and return the offset at which it may start.
+
+        Records that were never leased are skipped, unless they are held outside the log. The result is never past a
+        record that a queue needs and that is not held.
 
         Records that a group does not know yet, scheduled ones among them, are only taken if `makes_room` is set.
         """
@@ -217,7 +224,9 @@ class Queues:
         return start
 
     def bound(self, wanted: Offset) -> Offset:
-        """Return `wanted`, or the first pinned offset before it."""
+        """Return how far the log can be trimmed: to `wanted`, or to an earlier record that a queue group pins in the
+        log.
+        """
         return Offset(min([wanted, *self.pinned(wanted, 1)]))
 
     # -- rows ------------------------------------------------------------------------------------------------------
@@ -364,7 +373,7 @@ class Queues:
         return DONE
 
     def _free(self) -> None:
-        """Free held records that are not open in any group any more."""
+        """Delete the copies of records held outside the log once no queue group needs them."""
         for offset in sorted(self.held.closed):
             if offset in self.held and not self._is_open(offset):
                 self.held.free(offset)
@@ -378,7 +387,7 @@ class Queues:
             yield from _first_not_held(offsets, below, most, self.held)
 
     def _first_idle(self, group: QueueGroup) -> int:
-        """Return the first ready or waiting record that is not held, or else the group's frontier."""
+        """Return the first ready or waiting offset without a copy outside the log, or else the next offset to enqueue."""
         lowest = [
             offset
             for offsets in (group.dispatch.ready, group.waiting)

@@ -82,7 +82,7 @@ class OffsetSet:
             self._put(number, mask)
 
     def discard_range(self, first: int, after: int) -> int:
-        """Remove [first, after) and return how many were present. The cost depends on those, not on the range."""
+        """Remove the offsets in [first, after) and return their count. The cost depends on that count, not the range."""
         if after - first <= WIDTH:
             return sum(self._take(number, mask) for number, mask in _masks(first, after))
         low = bisect_left(self._order, first >> SHIFT)
@@ -113,7 +113,7 @@ class OffsetSet:
         return taken
 
     def part(self, first: int, width: int) -> int:
-        """Return the bits of [first, first + width), which must lie within one page."""
+        """Return the bitmap of the offsets in [first, first + width), which must lie within one page."""
         return self._pages.get(first >> SHIFT, 0) >> (first & _LAST) & ((1 << width) - 1)
 
     def page(self, number: int) -> int:

@@ -1,4 +1,4 @@
-"""The effect of each op on a queue group. Every replica computes the same one when it applies the op's entry."""
+"""Applies each queue operation to a queue group. Every replica computes the same result from the log entry."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
 
 
 def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:
-    """Take up to `count` records: the next ready ones, each followed by the due records that wait for it."""
+    """Take up to `count` records to deliver: the next ready ones, each followed by due records of the same key."""
     taken, records = array("Q"), group.records
     while len(taken) < count and group.ready:
         taken += _take(group, 1, len(taken))
@@ -150,7 +150,7 @@ def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
 
 
 def _within_limit(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
-    """Return those of `offsets`, which were ready, that may be delivered once more, and park or drop the others."""
+    """Return the `offsets` that are still within the delivery limit, and park or drop the other records."""
     allowed = array("Q")
     for offset in offsets:
         if group.is_exhausted(offset):
@@ -183,8 +183,11 @@ def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled
 
 
 def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, now: Now) -> Status:
-    """Acknowledge a record that was delivered, and that nobody has now. The secret of a lease is forgotten with it, so
-    it cannot be compared here. The leader has checked that the token is of this group (``replica.queues.scope``)."""
+    """Accept a late acknowledgement for a record whose lease has ended and that no other worker has leased.
+
+    The secret of a lease is forgotten with the lease, so it cannot be compared. The leader has checked that the token
+    belongs to this group (``replica.queues.scope``).
+    """
     if not (0 < op.lease < group.next_lease and group.start <= offset < group.frontier):
         return Status.LEASE_EXPIRED
     if offset not in group.open:
@@ -199,7 +202,7 @@ def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, n
 
 
 def _overtakes(group: QueueGroup, offset: int) -> bool:
-    """Return whether an earlier record of the same key is open. A late ack would then break the order of the key."""
+    """Return whether an earlier record of the same key is unfinished, so that a late ack would break key order."""
     key = group.records.keys[offset] if group.is_ordered and group.settings.rules >= TIMED_RULES else 0
     head = group.keys.head(key) if key else None
     return head is not None and head < offset
@@ -331,8 +334,10 @@ def _end(group: QueueGroup, offset: int, reason: str, error: str, now: Now) -> S
 
 
 def expire(group: QueueGroup, now: Now, most: int) -> int:
-    """End leases that have run out, until they have `most` records. Each of these counts as a delivery, and as a
-    failure if the settings say so. Returns how many there were."""
+    """End expired leases, up to about `most` records, and return the number of records affected.
+
+    Each record counts as delivered once, and as failed if the settings say so.
+    """
     count = 0
     for lease in group.leases.expire(now.log_tick, most):
         for offset in lease.open_offsets():
@@ -358,7 +363,7 @@ def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extende
 
 
 def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed:
-    """Give records their own deadline. One that has already passed takes effect with the next entry, like any other."""
+    """Give individual leased records their own deadline. A deadline in the past takes effect with the next entry."""
     leases, deadline, statuses = group.leases, now.log_tick + op.lease_ms, dict[int, Status]()
     for offset in dict.fromkeys(op.offsets):
         lease_id, lease = leases.holding(op.lease, op.secret, offset, now.log_tick)
@@ -413,7 +418,7 @@ def routed(group: QueueGroup, op: commands.Routed) -> Done:
 
 
 def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Rejected:
-    """Close a record that waits for its `deliver_at`; not one that waits for a retry, which has been delivered."""
+    """Cancel a scheduled record that is not due yet. A record that is waiting for a retry cannot be cancelled."""
     if op.offset >= group.frontier:
         return Rejected(RejectReason.UNKNOWN_RECORD)
     due = group.records.due[op.offset]
@@ -439,7 +444,7 @@ def swept_max(group: QueueGroup, cause: Cause) -> int:
 
 
 def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) -> commands.Swept:
-    """Take idle records from the group, the oldest first."""
+    """Remove records that are neither leased nor parked from the queue group, oldest first."""
     how, most, below = QueueCounter[op.cause.name], swept_max(group, op.cause), min(op.below, committed)
     if op.cause is Cause.OVERFLOWED:
         idle = excess(group, below, op.keep, op.keep_bytes, most + 1)
@@ -461,14 +466,19 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
 
 
 def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
-    """Return whether records must be enqueued before a sweep can take them. An unseen offset cannot be parked, because
-    it may hold no message, and it cannot expire, because it may be scheduled."""
+    """Return whether a sweep must be limited to records that the queue group has already enqueued.
+
+    An unseen offset cannot be parked, because it may hold no message, and it cannot expire, because it may be
+    scheduled.
+    """
     return group.parks(QueueCounter[cause.name]) or (cause is Cause.EXPIRED and group.settings.rules >= DUE_RULES)
 
 
 def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int) -> list[int]:
-    """Return up to `most` of the oldest ready and waiting records before `below` that must go, so that at most `keep`
-    stay, with values of at most `keep_bytes` (0: any size)."""
+    """Return up to `most` of the oldest ready and waiting records before `below` that exceed the depth limit.
+
+    The limit is `keep` records and `keep_bytes` bytes of values, where 0 bytes means any size.
+    """
     count = sum(len(place) - place.count_from(below) for place in (group.dispatch.ready, group.waiting)) - keep
     size = group.value_bytes(below) - keep_bytes if keep_bytes else 0
     found: list[int] = []
@@ -481,7 +491,7 @@ def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int)
 
 
 def skip(group: QueueGroup, below: int, now: Now) -> int:
-    """Close the ready and waiting records that a trim at `below` removes, unless they are held, and count them."""
+    """Close and count the ready and waiting records that trimming the log at `below` deletes, except for held copies."""
     if not group.is_ordered and not group.dispatch.has_lanes:
         return group.close_ready(below, QueueCounter.SKIPPED) + pass_over(group, below, (), QueueCounter.SKIPPED, now)
     idle = [offset for offset in idle_below(group, below, now) if offset not in group.held]
@@ -489,8 +499,7 @@ def skip(group: QueueGroup, below: int, now: Now) -> int:
 
 
 def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCounter, now: Now) -> int:
-    """Close records before `below` that the group does not know yet, and `idle` ones, ascending. Returns how
-    many."""
+    """Close the records before `below` that are not enqueued yet and the ascending `idle` ones, and return how many."""
     unseen = max(0, below - group.frontier)
     group.frontier += unseen
     group.closed += unseen

@@ -115,7 +115,7 @@ class Records:
                 self.changed.add(number)
 
     def pages(self) -> Iterator[int]:
-        """Iterate over the numbers of the pages that have something to store, in ascending order."""
+        """Iterate over the numbers of the pages of record attributes that need to be stored, in ascending order."""
         columns = self._columns.values()
         numbers = {number for column in columns for number in column.pages}
         return (number for number in sorted(numbers) if any(column.stored(number) for column in columns))
@@ -201,8 +201,10 @@ class Parked:
         return True
 
     def unrouted(self, first: int, most: int, without: OffsetSet | None = None) -> list[int]:
-        """Return up to `most` parked records from an offset on that are neither copied yet nor in `without`,
-        ascending.
+        """Return up to `most` parked records that are not copied to the dead-letter topic yet, ascending from an
+        offset.
+
+        Offsets in `without` are skipped.
         """
         found: list[int] = []
         for page in self.offsets.pages():
@@ -252,7 +254,7 @@ class Processed(NamedTuple):
 
 
 class ProcessedKeys:
-    """The keys of processed work, as a bounded first-in-first-out set."""
+    """The idempotency keys of messages that workers have processed, as a bounded first-in-first-out set."""
 
     def __init__(self, total: int = 0) -> None:
         self.total = total
@@ -302,7 +304,7 @@ class ProcessedKeys:
         return True
 
     def trim(self, most: int) -> None:
-        """Forget the oldest of more than `most` keys."""
+        """Forget the oldest processed keys until at most `most` remain."""
         while len(self._order) > most:
             forgotten = self._known.pop(self._order.popleft())
             self.changed[forgotten.number] = None
@@ -328,7 +330,7 @@ class HeldRecords:
         return offset in self.records
 
     def put(self, offset: int, record: bytes) -> None:
-        """Keep a record, which was not held."""
+        """Store a copy of a record outside the log. The record must not have such a copy already."""
         self.records[offset] = record
         self.offsets.add(offset)
         self.bytes += len(record)

@@ -1,4 +1,4 @@
-"""Queue groups as rows of the ``state`` family.
+"""Encodes the state of queue groups as key-value rows in the ``state`` column family, and restores it from them.
 
 Every key begins with the group's number. A row is a function of the group's state, not of when rows were taken: what is
 stored of a replica can be compared with what a replay gives.
@@ -58,7 +58,7 @@ def changed_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[StateRow]:
 
 
 def all_keys(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, bytes]]:
-    """Yield the keys of all rows of the group that exist or were stored."""
+    """Yield the storage keys of all of a queue group's rows, both current rows and rows that were written earlier."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id)
     leases, records, parked, processed = group.leases, group.records, group.parked, group.processed
     for kind, numbers, changed in (

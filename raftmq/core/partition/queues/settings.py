@@ -21,7 +21,7 @@ class Ordering(IntEnum):
 
 
 class AtEnd(IntEnum):
-    """What becomes of a record that has failed too often. The numbers are in the log."""
+    """What happens to a record that has failed too often. The numbers are stored in the log."""
 
     PARK = 0
     DROP = 1
