@@ -348,7 +348,9 @@ class ConsumerGroup:
                 raise error
 
     def expect_room_beside(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
-        """Raise PreconditionFailed if committing the `wanted` offsets would exceed the group's offset metadata limit."""
+        """Raise PreconditionFailed if committing the `wanted` offsets would exceed the group's offset metadata
+        limit.
+        """
         more = sum(len(position.metadata) for _, position in wanted)
         if not more:
             return

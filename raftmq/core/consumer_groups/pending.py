@@ -114,7 +114,9 @@ class ProducerEpoch:
     """The number of the last transaction marker in this epoch, or 0 if no marker had one."""
 
     def expect_turn(self, epoch: int, *, is_open: bool) -> None:
-        """Raise FencedProducer if `epoch` is stale, or NotReady if the producer's previous transaction is still open."""
+        """Raise FencedProducer if `epoch` is stale, or NotReady if the producer's previous transaction is still
+        open.
+        """
         if epoch < self.epoch:
             raise FencedProducer(
                 f"the producer is now in epoch {self.epoch}, so its transaction in epoch {epoch} has ended"

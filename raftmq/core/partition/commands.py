@@ -193,7 +193,7 @@ def decode(body: bytes, version: int) -> PartitionCommand:
     except ValueError as error:
         raise PoisonEntry(str(error)) from None
     if version != version_of(command):
-        raise PoisonEntry(f"a {type(command).__name__} that is marked with the wrong command version, {version}")
+        raise PoisonEntry(f"a {type(command).__name__} that is wrongly marked as command version {version}")
     return command
 
 

@@ -303,7 +303,9 @@ class PartitionMachine(StateMachine):
         return settles
 
     def _remember(self, batch: _Batch, entry: LogEntry) -> None:
-        """Record a batch's producer sequence or message id for deduplication, after verifying that it is valid and new."""
+        """Record a batch's producer sequence or message id for deduplication, after verifying that it is valid and
+        new.
+        """
         try:
             original = None
             if batch.message_id:
@@ -329,7 +331,9 @@ class PartitionMachine(StateMachine):
             self.transactions.wrote(batch.transaction, entry.base_offset)
 
     def _remember_records(self, batch: _Batch, entry: LogEntry) -> None:
-        """Record the per-record ids of a batch for deduplication, after verifying that the leader left out duplicates."""
+        """Record the per-record ids of a batch for deduplication, after verifying that the leader left out
+        duplicates.
+        """
         try:
             ids = read_record_ids(entry.inline, entry.count)
         except ValueError as error:

@@ -302,7 +302,9 @@ class Overlay:
         return self._message_ids.window
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """Decide whether `batch` is new or a duplicate at `log_tick`. Raises the same errors as ``producers.decide``."""
+        """Decide whether `batch` is new or a duplicate at `log_tick`. Raises the same errors as
+        ``producers.decide``.
+        """
         if batch.message_id:
             original = self._message_ids.find(batch, log_tick)
             if original is not None:

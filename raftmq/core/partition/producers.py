@@ -352,7 +352,9 @@ class ProducerTable:
         return iter(self._states.items())
 
     def is_expired(self, state: ProducerState, log_tick: int) -> bool:
-        """Return whether the producer has expired. It never does in an open transaction, whose marker needs its state."""
+        """Return whether the producer has expired. It never does in an open transaction, whose marker needs its
+        state.
+        """
         return log_tick - state.log_tick >= self.expiry_ms and state.transaction is None
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:

@@ -82,7 +82,9 @@ class LogTerms:
         self.last_term = self._terms[-1] if self._terms else self.start_term
 
     def compact(self, start: LogIndex) -> None:
-        """Forget the entries below `start`, which must be at most ``last + 1``. Does nothing if they are gone already."""
+        """Forget the entries below `start`, which must be at most ``last + 1``. Does nothing if they are gone
+        already.
+        """
         if start <= self.start:
             return
         before = self.term_at(LogIndex(start - 1))

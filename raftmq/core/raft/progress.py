@@ -124,7 +124,9 @@ class Progress:
 
     @property
     def _loss_check_at(self) -> Tick:
-        """Return when to check for lost appends: first after half an election timeout, then after each whole timeout."""
+        """Return when to check for lost appends: first after half an election timeout, then after each whole
+        timeout.
+        """
         timeout = self.stretched(self.config.election_timeout)
         return Tick(self._moved_at + (timeout if self._unanswered else timeout // 2))
 
@@ -389,7 +391,9 @@ class ProgressTracker:
             progress.committed(self._core.now)
 
     def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
-        """Build the AppendEntries for `order` and record it as sent. `entries` is the order's range or a prefix of it."""
+        """Build the AppendEntries for `order` and record it as sent. `entries` is the order's range or a prefix of
+        it.
+        """
         core, progress = self._core, self._progress[order.target]
         assert (order.term, order.first) == (core.term, progress.next_index), "the order is out of date"
         assert entries or order.first > order.last, "an order is filled with one entry at least"

@@ -79,7 +79,9 @@ def _reply(core: Core, request: RequestVote, term: Term, granted: bool) -> None:
 
 
 class _CandidateBase(RoleBehaviour):
-    """The base class of both candidate roles, which counts votes, times out, and yields to a leader of the same term."""
+    """The base class of both candidate roles, which counts votes, times out, and yields to a leader of the same
+    term.
+    """
 
     def __init__(self, core: Core) -> None:
         super().__init__(core)

@@ -177,7 +177,9 @@ def check_element_count(raw: bytes, count: int) -> None:
 
 
 def _count_elements(raw: bytes, count: int) -> None:
-    """Count a batch's records and headers. Raises CorruptBatch once over the limit, or IndexError if it is truncated."""
+    """Count a batch's records and headers. Raises CorruptBatch once over the limit, or IndexError if it is
+    truncated.
+    """
     at = record_ends = records = headers = 0
     stop = len(raw)
     while at < stop:

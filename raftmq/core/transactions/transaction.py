@@ -244,5 +244,7 @@ def _decided(
 
 
 def _after(producer_id: ProducerId, epoch: int, new_id: ProducerId) -> tuple[ProducerId, int]:
-    """Return the next producer id and epoch. The highest epoch is reserved for the final marker sent to participants."""
+    """Return the next producer id and epoch. The highest epoch is reserved for the final marker sent to
+    participants.
+    """
     return (producer_id, epoch + 1) if epoch + 1 < EPOCH_MAX else (new_id, 0)

@@ -56,7 +56,7 @@ def test_a_drain_waits_for_the_replica_that_is_being_moved_to_the_node_and_moves
 def test_a_node_is_not_removed_while_a_replica_is_being_moved_to_it(moving: MetadataImage) -> None:
     image = drained(moving)
     image = replayed(image, operations.ended(image, draining(image).id, 3))
-    with pytest.raises(PreconditionFailed, match="is to get them"):
+    with pytest.raises(PreconditionFailed, match="holds or is receiving"):
         operations.remove_node(image, TARGET, 4)
     image = replayed(image, operations.abandoned(image, partition(image).group))
     assert operations.remove_node(image, TARGET, 5)

@@ -41,7 +41,7 @@ def test_a_fold_has_a_version_of_its_own_and_comes_back() -> None:
     )
     assert commands.decode(commands.encode(asked), COMPACT_COMMAND_VERSION) == asked
     assert commands.encode(target(300, 7)).hex() == "220508ac021007"
-    with pytest.raises(PoisonEntry, match="marked with the wrong command version, 1"):
+    with pytest.raises(PoisonEntry, match="wrongly marked as command version 1"):
         commands.decode(commands.encode(asked), commands.VERSION)
 
 

@@ -259,7 +259,7 @@ def header(**fields: Any) -> bytes:
         (
             EntryKind.COMMAND,
             {"inline": b"\x0a\x00", "version": 2},
-            "holds a TickCommand that is marked with the wrong command version, 2",
+            "holds a TickCommand that is wrongly marked as command version 2",
         ),
         (EntryKind.COMMAND, {"inline": b"\x0a\x00", "version": 99}, "holds a command of version 99"),
         (EntryKind.COMMAND, {"inline": b"\x52\x02\x0a\x00", "version": 2}, "holds an empty queue operation"),

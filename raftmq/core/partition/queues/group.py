@@ -203,7 +203,9 @@ class QueueGroup:
         return takewhile(below.__gt__, merge(*(place.offsets(first) for place in places if place)))
 
     def scheduled_ms(self, offset: int) -> int:
-        """Return the delivery time from which a scheduled record's age counts, or 0 if it counts from the append time."""
+        """Return the delivery time from which a scheduled record's age counts, or 0 if it counts from the append
+        time.
+        """
         if self.settings.rules < DUE_RULES:
             return 0
         due = self.records.due[offset]

@@ -356,7 +356,9 @@ class Rate(NamedTuple):
 
 
 class TokenBucket:
-    """A token bucket that limits a queue group's delivery rate. All partitions together start with one record's tokens."""
+    """A token bucket that limits a queue group's delivery rate. All partitions together start with one record's
+    tokens.
+    """
 
     __slots__ = ("tick", "tokens")
 

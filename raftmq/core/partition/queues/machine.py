@@ -136,7 +136,9 @@ class Queues:
         return Offset(min(group.frontier for group in self.groups.values()))
 
     def keeps_for_all(self) -> bool:
-        """Whether retention must wait for every group of the topic, so that consumer groups have to be checked as well."""
+        """Whether retention must wait for every group of the topic, so that consumer groups have to be checked as
+        well.
+        """
         return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
 
     def objection(self, settles: Sequence[Settle], log_tick: int) -> str:
@@ -387,7 +389,9 @@ class Queues:
             yield from _first_not_held(offsets, below, most, self.held)
 
     def _first_idle(self, group: QueueGroup) -> int:
-        """Return the first ready or waiting offset without a copy outside the log, or else the next offset to enqueue."""
+        """Return the first ready or waiting offset without a copy outside the log, or else the next offset to
+        enqueue.
+        """
         lowest = [
             offset
             for offsets in (group.dispatch.ready, group.waiting)

@@ -82,7 +82,9 @@ class OffsetSet:
             self._put(number, mask)
 
     def discard_range(self, first: int, after: int) -> int:
-        """Remove the offsets in [first, after) and return their count. The cost depends on that count, not the range."""
+        """Remove the offsets in [first, after) and return their count. The cost depends on that count, not the
+        range.
+        """
         if after - first <= WIDTH:
             return sum(self._take(number, mask) for number, mask in _masks(first, after))
         low = bisect_left(self._order, first >> SHIFT)

@@ -491,7 +491,9 @@ def excess(group: QueueGroup, below: int, keep: int, keep_bytes: int, most: int)
 
 
 def skip(group: QueueGroup, below: int, now: Now) -> int:
-    """Close and count the ready and waiting records that trimming the log at `below` deletes, except for held copies."""
+    """Close and count the ready and waiting records that trimming the log at `below` deletes, except for held
+    copies.
+    """
     if not group.is_ordered and not group.dispatch.has_lanes:
         return group.close_ready(below, QueueCounter.SKIPPED) + pass_over(group, below, (), QueueCounter.SKIPPED, now)
     idle = [offset for offset in idle_below(group, below, now) if offset not in group.held]
