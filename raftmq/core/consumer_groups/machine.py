@@ -30,7 +30,7 @@ Result = RaftmqError | list[RaftmqError | None] | None
 
 
 class GroupsMachine(StateMachine):
-    """The consumer groups of one coordinator.
+    """The state machine that holds the consumer groups of one group coordinator.
 
     If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
     """
@@ -149,9 +149,9 @@ class GroupsMachine(StateMachine):
         """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
-            raise poison(entry, "goes back in time")
+            raise poison(entry, "has a timestamp earlier than that of the previous entry")
         if entry.kind is EntryKind.DATA or entry.base_offset:
-            raise poison(entry, "holds records, which consumer groups never take")
+            raise poison(entry, "holds records, which are not allowed in a group coordinator's log")
         command = None
         if entry.kind is EntryKind.COMMAND:
             try:
@@ -190,7 +190,7 @@ class GroupsMachine(StateMachine):
         return result
 
     def _settle(self, name: str, group: ConsumerGroup) -> None:
-        """Mark the group's changes for storage, and drop the group if nothing is left of it."""
+        """Mark the group's changes to be written to disk, and drop the group if it has no members and no offsets."""
         self._dirty_producers.update((name, producer_id) for producer_id in group.pending.changed)
         group.pending.changed.clear()
         if group.is_forgettable:
@@ -219,7 +219,10 @@ class GroupsMachine(StateMachine):
         self._dirty_producers.add((name, producer_id))
 
     def _end_transaction(self, name: str, end: commands.EndTransaction, entry: LogEntry) -> None:
-        """End a transaction, unless its end is known already. The producer is remembered even if the group is gone."""
+        """Apply a transaction's commit or abort, unless it was applied already.
+
+        The producer is remembered even if the group is gone.
+        """
         producer_id, group = end.producer_id, self.groups.get(name)
         known = self.producers.get((name, producer_id))
         is_open = self._is_open(name, producer_id)
@@ -254,7 +257,9 @@ class GroupsMachine(StateMachine):
         match change:
             case commands.Join() | commands.SetOffsets() | commands.SetClassic() | commands.Commit(member_id=""):
                 if len(self.groups) >= GROUPS_MAX:
-                    raise PreconditionFailed(f"its coordinator has {GROUPS_MAX} groups: no more", field="group")
+                    raise PreconditionFailed(
+                        f"the group coordinator has reached the limit of {GROUPS_MAX} consumer groups", field="group"
+                    )
                 return ConsumerGroup(name)
             case commands.Commit() | commands.ConfirmRevocation() | commands.Leave():
                 raise UnknownMember(f"group {name} has no members", field="member_id")

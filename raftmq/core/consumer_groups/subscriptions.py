@@ -22,7 +22,7 @@ def subscribes(members: ClassicMembers, topic: str) -> bool:
 
 
 def have_same_topics(one: bytes, other: bytes) -> bool:
-    """Return whether two subscriptions name the same topics. Those that cannot be parsed must be equal."""
+    """Return whether two subscriptions list the same topics. If they cannot be parsed, their bytes are compared."""
     try:
         return _topics(one) == _topics(other)
     except (struct.error, ValueError):
@@ -48,6 +48,6 @@ def _topics(metadata: bytes) -> set[bytes]:
         (size,) = _SIZE.unpack_from(metadata, at)
         begin, at = at + _SIZE.size, at + _SIZE.size + size
         if size < 0 or at > len(metadata):
-            raise ValueError("a name is cut short")
+            raise ValueError("a topic name in the subscription is truncated")
         found.add(metadata[begin:at])
     return found

@@ -90,7 +90,7 @@ class TopicAltered:
 
 @frozen
 class PartitionsAdded:
-    """The topic has more partitions, numbered on from those that it had. Its version rises by one."""
+    """Partitions were added to a topic, numbered after the existing ones. The topic's version rises by one."""
 
     topic_id: int
     partitions: tuple[PartitionAssigned, ...]
@@ -113,21 +113,21 @@ class ProducerIdsAllocated:
 
 @frozen
 class ClusterVersionRaised:
-    """The cluster version is `version` now: every node understands it, and leaders may use its features."""
+    """The cluster version was raised to `version`: every node supports it, and leaders may use its features."""
 
     version: int
 
 
 @frozen
 class AssignmentChanged:
-    """The group has new replicas, in order of preference. This ends the group's move."""
+    """A partition has a new list of replicas, in order of leader preference. This ends its replica move."""
 
     group: GroupId
     replicas: tuple[ReplicaId, ...]
 
 
 class OperationKind(IntEnum):
-    """The kinds of operations. The numbers are on disk: never change or reuse a number."""
+    """The kinds of long-running cluster operations. The numbers are on disk: never change or reuse one."""
 
     ADD_NODE = 1
     """A node that is not in cluster.yml joins the cluster, or a drained node is taken back into use."""
@@ -144,17 +144,21 @@ class OperationKind(IntEnum):
 
     @property
     def written(self) -> OperationKind:
-        """The kind as the log and the API have it: a balance is the addition of node 0, which does not exist. So
-        releases that know no balance understand it. If one of them leads the controller, it finishes the moves in
-        progress and begins no others, and the balance can be cancelled.
+        """The operation kind as it is written to the log and the API, where a balance appears as adding node 0.
+
+        Node 0 does not exist, and this encoding lets releases without balancing read the event. If such a release leads
+        the controller, it finishes the moves in progress and begins no others, and the balance can be cancelled.
         """
         return OperationKind.ADD_NODE if self is OperationKind.BALANCE else self
 
 
 @frozen
 class OperationStarted:
-    """An operation began. The replay of this event has the operation's immediate effects: a node to drain gets no new
-    replicas, a node to remove leaves the image, and a node to repair has its new disk in the image."""
+    """A long-running cluster operation started, such as draining, removing or repairing a node.
+
+    Replaying this event applies the operation's immediate effects: a node to drain gets no new replicas, a node to
+    remove leaves the image, and a node to repair has its new disk in the image.
+    """
 
     operation: int
     """The operation's id. Ids count from 1 and are never reused."""
@@ -178,7 +182,7 @@ class OperationStarted:
 
 @frozen
 class MoveBegun:
-    """Replica `target` is to replace replica `source` in the group. A group has at most one move at a time."""
+    """A replica move began: `target` will replace `source` in a partition, which has at most one move at a time."""
 
     operation: int
     group: GroupId
@@ -188,14 +192,14 @@ class MoveBegun:
 
 @frozen
 class MoveAbandoned:
-    """The group's move was reverted: its target is not a member of the group."""
+    """A replica move was rolled back, so the new replica is not a member of the partition's Raft group."""
 
     group: GroupId
 
 
 @frozen
 class OperationCancelled:
-    """A user cancelled the operation, or it can never end because its disk was given up."""
+    """A cluster operation was cancelled, either by a user or because a disk that it needs was declared lost."""
 
     operation: int
 
@@ -250,11 +254,13 @@ def decode(body: bytes, version: int) -> list[Event]:
 def decode_command(body: bytes, version: int) -> tuple[list[Event], LogIndex]:
     """Decode like `decode`, and also return the index before which the entry truncates the log, or 0."""
     if version != VERSION:
-        raise PoisonEntry(f"events of version {version}; this node understands {VERSION} and must be upgraded")
+        raise PoisonEntry(
+            f"the metadata events have version {version}, but this node supports {VERSION} and must be upgraded"
+        )
     try:
         message = parse_strictly(storage_pb2.MetadataRecord, body)
     except ValueError as error:
-        raise PoisonEntry(f"events that cannot be read: {error}") from None
+        raise PoisonEntry(f"the metadata events cannot be read: {error}") from None
     return [_from_proto(event) for event in message.events], LogIndex(message.raft_start)
 
 
@@ -291,7 +297,7 @@ def _to_proto(event: Event) -> storage_pb2.MetadataEvent:
 def _from_proto(event: storage_pb2.MetadataEvent) -> Event:
     name = event.WhichOneof("event")
     if name is None:
-        raise PoisonEntry("an event without content")
+        raise PoisonEntry("a metadata event is empty")
     cls, message = _CLASSES[name], getattr(event, name)
     others = {}
     if cls in _SETTINGS:
@@ -299,13 +305,13 @@ def _from_proto(event: storage_pb2.MetadataEvent) -> Event:
         try:
             others["settings"] = schema.from_log(message)
         except ValueError as error:
-            raise PoisonEntry(f"{owner} with a setting that this version does not know: {error}") from None
+            raise PoisonEntry(f"{owner} has a setting that this release does not support: {error}") from None
     try:
         read = from_message(cls, message, **others)
     except ValueError as error:
         if cls in _KINDS:
-            raise PoisonEntry(f"{_KINDS[cls]} of kind {message.kind}, which this version does not know") from None
-        raise PoisonEntry(f"a rule that this version does not know: {error}") from None
+            raise PoisonEntry(f"{_KINDS[cls]} has kind {message.kind}, which this release does not support") from None
+        raise PoisonEntry(f"an ACL rule has a value that this release does not support: {error}") from None
     if isinstance(read, OperationStarted) and (read.kind, read.node) == (OperationKind.ADD_NODE, 0):
         return replace(read, kind=OperationKind.BALANCE)
     return read

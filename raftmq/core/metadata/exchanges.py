@@ -1,4 +1,6 @@
-"""The records, events and decisions of exchanges and bindings. ``raftmq.core.exchanges`` routes messages by them.
+"""Stores exchanges and bindings in the cluster metadata, and validates requests that change them.
+
+``raftmq.core.exchanges`` uses them to route messages.
 
 Exchanges may be bound to each other in cycles: a router visits each exchange once per message. The topic or exchange
 that a binding or an alternate names must exist when the binding is added or the exchange declared, so that a typing
@@ -31,8 +33,10 @@ if TYPE_CHECKING:
 
 
 class ExchangeKind(IntEnum):
-    """Which bindings of an exchange a record follows. The numbers are also used in events and in
-    raftmq.v1.ExchangeKind, and must never change."""
+    """The exchange type, which determines how records are matched against bindings.
+
+    The numbers are also used in events and in raftmq.v1.ExchangeKind, and must never change.
+    """
 
     DIRECT = 1
     """Bindings whose routing key equals the record's."""
@@ -137,7 +141,7 @@ class ExchangeDeclared:
 
 @frozen
 class ExchangeRecord(ExchangeDeclared):
-    """An exchange in the image."""
+    """An exchange and its bindings, as stored in the cluster metadata."""
 
     bindings: Collection[Binding] = ()
     """The bindings, in the order in which they were added."""
@@ -151,7 +155,7 @@ class ExchangeRelabelled:
 
 @frozen
 class ExchangeDeleted:
-    """An exchange was deleted. Bindings to it are removed, and exchanges whose alternate it was have none any more."""
+    """An exchange was deleted. Bindings to it are removed, and it is no longer any exchange's alternate."""
 
     name: str
 
@@ -177,7 +181,7 @@ Ways = Mapping[Destination, Mapping[Way, None]]
 
 
 def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage:
-    """Return the image after `event`. Raises PoisonEntry if the event contradicts it.
+    """Apply an exchange or binding event and return the new metadata. Raises PoisonEntry if it is inconsistent.
 
     Exchanges that the event does not change stay the same objects: routers look only at exchanges that are new objects.
     """
@@ -225,12 +229,15 @@ def index_ways(exchanges: Iterable[ExchangeRecord]) -> Ways:
 
 
 def without_ways_to(image: MetadataImage, topic: str) -> MetadataImage:
-    """Return the image in which nothing leads to a topic that was deleted."""
+    """Return the metadata image without the bindings to a deleted topic."""
     return _without_ways(image, image.ways[topic, ""]) if (topic, "") in image.ways else image
 
 
 def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
-    """Return the image without these bindings and alternates, each of which it has, and `gone` names once."""
+    """Return the metadata image without the bindings and alternate exchange links in `gone`.
+
+    Each of them must exist and be listed only once.
+    """
     by_exchange: dict[str, list[Binding]] = {}
     by_destination: dict[Destination, list[Way]] = {}
     orphans: set[str] = set()
@@ -288,7 +295,7 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
     check_name(wanted.name, "name", "an exchange")
     _check_label(wanted.label, "label")
     if wanted.alternate == wanted.name:
-        raise InvalidArgument("an exchange is no alternate of its own", field="alternate_exchange")
+        raise InvalidArgument("an exchange cannot be its own alternate exchange", field="alternate_exchange")
     if wanted.alternate:
         _exchange(image, wanted.alternate, "alternate_exchange")
     known = image.exchanges.get(wanted.name)
@@ -297,11 +304,11 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
             return []
         alternate = f"alternate {known.alternate!r}" if known.alternate else "no alternate"
         raise AlreadyExists(
-            f"exchange {wanted.name} exists, of kind {known.kind.name.lower()} and with {alternate}", field="name"
+            f"exchange {wanted.name} already exists with kind {known.kind.name.lower()} and {alternate}", field="name"
         )
     if len(image.exchanges) >= EXCHANGES_MAX:
         raise PreconditionFailed(
-            f"the cluster has {len(image.exchanges)} exchanges and may have no more: delete some", field="name"
+            f"the cluster has reached its limit with {len(image.exchanges)} exchanges: delete some", field="name"
         )
     return [wanted]
 
@@ -314,7 +321,7 @@ def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -
     _check_label(label, "label")
     known = _exchange(image, name, "name")
     if known.label not in (before, label):
-        raise PreconditionFailed(f"exchange {name} has another label by now", field="replaced_label")
+        raise PreconditionFailed(f"the label of exchange {name} was changed by another request", field="replaced_label")
     return [] if known.label == label else [ExchangeRelabelled(name, label)]
 
 
@@ -332,8 +339,8 @@ def delete_exchange(
         shown = [user for user in users if names(user)][:5]
         more = [f"{len(users) - len(shown)} more"] if len(users) > len(shown) else []
         raise PreconditionFailed(
-            f"exchanges lead to {name}, by a binding or as their alternate: {', '.join(shown + more)}. Unbind or "
-            "delete them, or force it",
+            f"other exchanges are bound to {name} or use it as their alternate: {', '.join(shown + more)}. Unbind or "
+            "delete them, or force the deletion",
             field="name",
         )
     return [ExchangeDeleted(name)]
@@ -354,18 +361,19 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
         return []
     if len(known.bindings) >= BINDINGS_MAX:
         raise PreconditionFailed(
-            f"exchange {exchange} has {len(known.bindings)} bindings and may have no more: bind another exchange to "
-            "it, and go on there",
+            f"exchange {exchange} has reached its limit with {len(known.bindings)} bindings: bind another exchange to "
+            "it, and add further bindings to that one",
             field="binding",
         )
     if image.binding_count >= BINDINGS_TOTAL_MAX:
-        raise PreconditionFailed(f"the cluster has {BINDINGS_TOTAL_MAX} bindings and may have no more", field="binding")
+        raise PreconditionFailed(f"the cluster has reached the limit of {BINDINGS_TOTAL_MAX} bindings", field="binding")
     return [BindingAdded(exchange, binding)]
 
 
 def rebind(image: MetadataImage, exchange: str, before: Binding, binding: Binding) -> list[ExchangeEvent]:
-    """Replace `before` with `binding` atomically, so that no publish falls between the two. Raises as ``bind``, and
-    UnknownBinding if neither is there.
+    """Replace the binding `before` with `binding` atomically, so that every publish sees one of them.
+
+    Raises the same errors as ``bind``, and UnknownBinding if neither binding exists.
     """
     bindings = _exchange(image, exchange, "exchange").bindings
     if before not in bindings and binding not in bindings:
@@ -409,25 +417,30 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
     another kind.
     """
     if bool(binding.topic) == bool(binding.exchange):
-        raise InvalidArgument("leads either to a topic or to an exchange", field="binding")
+        raise InvalidArgument(
+            "a binding must have exactly one destination, either a topic or an exchange", field="binding"
+        )
     for name, field in ((binding.topic, "binding.topic"), (binding.exchange, "binding.exchange")):
         if is_own(name):
-            raise InvalidArgument(f"{name[:50]} belongs to raftmq", field=field)
+            raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field=field)
     kind = exchange.kind
     if binding.routing_key and kind not in (ExchangeKind.DIRECT, ExchangeKind.TOPIC):
         raise InvalidArgument(
-            f"{exchange.name} is of kind {kind.name.lower()}, which looks at no routing key",
+            f"{exchange.name} is a {kind.name.lower()} exchange, so its bindings cannot have a routing key",
             field="binding.routing_key",
         )
     if (binding.headers or binding.any) and kind is not ExchangeKind.HEADERS:
         raise InvalidArgument(
-            f"{exchange.name} is of kind {kind.name.lower()}, which looks at no headers", field="binding.headers"
+            f"{exchange.name} is a {kind.name.lower()} exchange, so its bindings cannot match on headers",
+            field="binding.headers",
         )
     check_routing_key(binding.routing_key, "binding.routing_key")
     if kind is ExchangeKind.TOPIC and not binding.label:  # AMQP clients may bind any key, such as "C#.jobs"
         check_pattern(binding.routing_key)
     if binding.any and not binding.headers:
-        raise InvalidArgument("any of no headers fits nothing", field="binding.headers")
+        raise InvalidArgument(
+            "a binding that matches any of its headers must list at least one header", field="binding.headers"
+        )
     _check_headers(binding)
     _check_label(binding.label, "binding.label")
 
@@ -435,14 +448,16 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
 def _check_label(label: str, field: str) -> None:
     size, most = len(label.encode()), SNS_LABEL_BYTES_MAX if label.startswith(SNS) else LABEL_BYTES_MAX
     if size > most:
-        raise InvalidArgument(f"a label has at most {most} bytes, not {size}", field=field)
+        raise InvalidArgument(f"a label must be at most {most} bytes long, not {size}", field=field)
 
 
 def check_routing_key(routing_key: str, field: str) -> None:
     """Raise InvalidArgument if the routing key is too long."""
     size = len(routing_key.encode())
     if size > ROUTING_KEY_BYTES_MAX:
-        raise InvalidArgument(f"a routing key has at most {ROUTING_KEY_BYTES_MAX} bytes, not {size}", field=field)
+        raise InvalidArgument(
+            f"a routing key must be at most {ROUTING_KEY_BYTES_MAX} bytes long, not {size}", field=field
+        )
 
 
 def check_pattern(pattern: str) -> None:
@@ -450,23 +465,28 @@ def check_pattern(pattern: str) -> None:
     words = pattern.split(".")
     if len(words) > PATTERN_WORDS_MAX:
         raise InvalidArgument(
-            f"a pattern has at most {PATTERN_WORDS_MAX} words, not {len(words)}", field="binding.routing_key"
+            f"a binding pattern must have at most {PATTERN_WORDS_MAX} words, not {len(words)}",
+            field="binding.routing_key",
         )
     if any(len(word) > 1 and ("*" in word or "#" in word) for word in words):
-        raise InvalidArgument("'*' and '#' stand for whole words between dots", field="binding.routing_key")
+        raise InvalidArgument("the wildcards '*' and '#' must be whole words between dots", field="binding.routing_key")
 
 
 def _check_headers(binding: Binding) -> None:
     names = [name for name, _ in binding.headers]
     if len(names) > HEADERS_MAX:
-        raise InvalidArgument(f"a binding has at most {HEADERS_MAX} headers, not {len(names)}", field="binding.headers")
+        raise InvalidArgument(
+            f"a binding must have at most {HEADERS_MAX} headers, not {len(names)}", field="binding.headers"
+        )
     if len(set(names)) < len(names):
-        raise InvalidArgument("a binding names each header once", field="binding.headers")
+        raise InvalidArgument("a binding must not list the same header twice", field="binding.headers")
     for name, value in binding.headers:
         if not 1 <= len(name.encode()) <= HEADER_NAME_BYTES_MAX:
-            raise InvalidArgument(f"a header's name has 1 to {HEADER_NAME_BYTES_MAX} bytes", field="binding.headers")
+            raise InvalidArgument(
+                f"a header name must be 1 to {HEADER_NAME_BYTES_MAX} bytes long", field="binding.headers"
+            )
         if len(value) > HEADER_VALUE_BYTES_MAX:
             raise InvalidArgument(
-                f"a header's value has at most {HEADER_VALUE_BYTES_MAX} bytes, not {len(value)}",
+                f"a header value must be at most {HEADER_VALUE_BYTES_MAX} bytes long, not {len(value)}",
                 field="binding.headers",
             )

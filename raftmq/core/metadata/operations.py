@@ -76,23 +76,25 @@ NAME_SHOWN = 100
 def add_node(
     image: MetadataImage, node: NodeId, answered: ReplicaId, peer_host: str, peer_port: int, wall_ms: int
 ) -> list[Event]:
-    """Add the node with the disk that `answered` at the address, or take a drained node back into use.
+    """Start adding a node to the cluster, or return a drained node to service.
+
+    `answered` identifies the node and disk that responded at the given address.
 
     Raises AlreadyExists, PreconditionFailed.
     """
     if answered.node != node:
         raise PreconditionFailed(
-            f"{peer_host}:{peer_port} is answered by node {answered.node}, not by node {node}", field="peer_port"
+            f"the node at {peer_host}:{peer_port} is node {answered.node}, not node {node}", field="peer_port"
         )
     _refuse_busy(image, node)
     known = image.nodes.get(node)
     if known is not None and known.id != answered:
         raise PreconditionFailed(
-            f"node {node} is in the cluster with another disk, which this one may take the place of: repair the node",
+            f"node {node} is already in the cluster with another disk: repair the node to replace that disk",
             field="node_id",
         )
     if known is not None and not known.leaving:
-        raise AlreadyExists(f"node {node} is in the cluster", field="node_id")
+        raise AlreadyExists(f"node {node} is in the cluster already", field="node_id")
     if answered in image.removed:
         raise PreconditionFailed(
             f"the disk of node {node} was removed from the cluster: empty its data directory first", field="node_id"
@@ -118,8 +120,9 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
         _healthy(topic, partition, node, in_sync, "node_id")
         if not _can_move(partition, target_nodes):
             raise PreconditionFailed(
-                f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and no "
-                f"other node is live and stays: its {topic.replicas} replicas need another node first",
+                f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and "
+                f"every other node is down or drained: add or start another node first, to keep {topic.replicas} "
+                "replicas",
                 field="node_id",
             )
     return [_started(image, OperationKind.DRAIN_NODE, node, wall_ms, known.id, moves=len(held))]
@@ -137,8 +140,8 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
     if held := _held(image, lambda replica: replica.node == node, is_coming_too=True):
         topic, partition = held[0]
         raise PreconditionFailed(
-            f"node {node} holds {len(held)} replicas, or is to get them (one of partition {partition.partition} of "
-            f"{topic.name}): drain it first",
+            f"node {node} holds or is receiving {len(held)} replicas (for example of partition {partition.partition} "
+            f"of {topic.name}): drain it first",
             field="node_id",
         )
     _refuse_last(image, node)
@@ -147,7 +150,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
 
 
 def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync: InSync, wall_ms: int) -> list[Event]:
-    """Replace every earlier disk of the node by the disk that `answered` at the node's address.
+    """Start repairing a node by replacing its earlier disks with the one that it now reports (`answered`).
 
     Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
     NotEnoughReplicas.
@@ -156,7 +159,7 @@ def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync
     _refuse_busy(image, node)
     if answered.node != node:
         raise PreconditionFailed(
-            f"{known.peer_host}:{known.peer_port} is answered by node {answered.node}, not by node {node}",
+            f"the node at {known.peer_host}:{known.peer_port} is node {answered.node}, not node {node}",
             field="node_id",
         )
     if answered in image.removed:
@@ -164,13 +167,13 @@ def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync
     lost = _held(image, lambda replica: replica.node == node and replica != answered)
     if known.id == answered and not lost:
         raise PreconditionFailed(
-            f"node {node} runs with the disk that the cluster knows: nothing is to be repaired", field="node_id"
+            f"node {node} still has its registered disk, so there is nothing to repair", field="node_id"
         )
     for topic, partition in lost:
         if len(partition.replicas) == 1:
             raise PreconditionFailed(
-                f"partition {partition.partition} of {topic.name} had its only replica on the disk that is lost: "
-                "restore the old directory, delete the topic, or restart it empty: 'raftmq cluster recover'",
+                f"partition {partition.partition} of {topic.name} had its only replica on the lost disk: restore the "
+                "old directory, delete the topic, or restart it empty with 'raftmq cluster recover'",
                 field="node_id",
             )
         living = {partition.group: [live_node for live_node in in_sync.get(partition.group, ()) if live_node != node]}
@@ -189,20 +192,23 @@ def move_replica(
     _node(image, source, "from_node_id")
     if held is None:
         raise PreconditionFailed(
-            f"node {source} holds no replica of partition {number} of {topic_name}: nodes {_nodes(partition)} do",
+            f"node {source} holds no replica of partition {number} of {topic_name}: its replicas are on nodes "
+            f"{_nodes(partition)}",
             field="from_node_id",
         )
     to = _node(image, target, "to_node_id")
     if any(replica.node == target for replica in partition.replicas_after):
-        raise AlreadyExists(f"node {target} holds a replica of partition {number} of {topic_name}", field="to_node_id")
+        raise AlreadyExists(
+            f"node {target} already holds a replica of partition {number} of {topic_name}", field="to_node_id"
+        )
     if to.fenced:
-        raise PreconditionFailed(f"node {target} is not heard: it must be live to take a replica", field="to_node_id")
+        raise PreconditionFailed(f"node {target} is down, so it cannot receive a replica", field="to_node_id")
     if to.leaving:
-        raise PreconditionFailed(f"node {target} is drained: it gets no replicas", field="to_node_id")
+        raise PreconditionFailed(f"node {target} is drained, so it cannot receive a replica", field="to_node_id")
     if partition.move is not None:
         raise PreconditionFailed(
-            f"operation {partition.move.operation} is moving a replica of partition {number} of {topic_name}: "
-            "one change at a time",
+            f"operation {partition.move.operation} is moving a replica of partition {number} of {topic_name}: wait "
+            "until that move has finished",
             field="partition",
         )
     _healthy(topic, partition, source, in_sync, "partition")
@@ -213,10 +219,10 @@ def move_replica(
 
 
 def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
-    """Begin a balance that is expected to take `moves` moves. Raises PreconditionFailed if one is in progress."""
+    """Start a cluster rebalance of about `moves` replica moves. Raises PreconditionFailed if one is running."""
     for running in image.running():
         if running.kind is OperationKind.BALANCE:
-            raise PreconditionFailed(f"operation {running.id} balances the cluster already")
+            raise PreconditionFailed(f"operation {running.id} is already balancing the cluster")
     return [_started(image, OperationKind.BALANCE, _NO_NODE, wall_ms, None, moves=moves)]
 
 
@@ -228,10 +234,12 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
     if known.is_over:
         is_drained = known.kind is OperationKind.DRAIN_NODE and known.state is OperationState.DONE
         back = f". {_way_back(known.node)}" if is_drained else ""
-        raise PreconditionFailed(f"operation {operation} is over: {known.state.name}{back}", field="operation_id")
+        raise PreconditionFailed(
+            f"operation {operation} has already ended: {known.state.name}{back}", field="operation_id"
+        )
     if known.kind is OperationKind.REMOVE_NODE:
         raise PreconditionFailed(
-            f"node {known.node} is removed already; what is left of operation {operation} is to forget it",
+            f"node {known.node} is removed already, so operation {operation} can no longer be cancelled",
             field="operation_id",
         )
     return [] if known.state is OperationState.CANCELLING else [OperationCancelled(operation)]
@@ -288,13 +296,13 @@ def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRe
 
 
 def moved(image: MetadataImage, group: GroupId) -> list[Event]:
-    """End the group's move: the group's Raft configuration now has the new replica."""
+    """Mark a partition's replica move as finished, once its Raft configuration includes the new replica."""
     found = image.partition(group)
     return [] if found is None or found[1].move is None else [AssignmentChanged(group, found[1].replicas_after)]
 
 
 def abandoned(image: MetadataImage, group: GroupId) -> list[Event]:
-    """Abandon the group's move: the group's Raft configuration is the same as before the move."""
+    """Mark a partition's replica move as rolled back, once its Raft configuration is the same as before the move."""
     found = image.partition(group)
     return [] if found is None or found[1].move is None else [MoveAbandoned(group)]
 
@@ -322,8 +330,10 @@ def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
 
 
 def done_at(image: MetadataImage, operation: OperationRecord) -> str:
-    """Describe for the user what an operation that is done has left to other commands: which one reverts a drain, and
-    which one brings replicas to a node that has none. Empty for operations that need no explanation."""
+    """Return a hint for the user on what to run after a finished operation, or "" if none is needed.
+
+    The hint names the command that reverts a drain, or that moves replicas to an empty node.
+    """
     node = operation.node
     if operation.kind is OperationKind.DRAIN_NODE:
         return _way_back(node)
@@ -370,20 +380,20 @@ def check_address(peer_host: str, peer_port: int) -> None:
     """Raise InvalidArgument if no node can have this address."""
     check_host(peer_host, "peer_host")
     if not 1 <= peer_port <= _PORT_MAX:
-        raise InvalidArgument(f"is {peer_port}, allowed are 1 to {_PORT_MAX}", field="peer_port")
+        raise InvalidArgument(f"must be between 1 and {_PORT_MAX}, not {peer_port}", field="peer_port")
 
 
 def _node(image: MetadataImage, node: NodeId, field: str) -> NodeRecord:
     known = image.nodes.get(node)
     if known is None:
         nodes = ", ".join(map(str, sorted(image.nodes)))
-        raise UnknownNode(f"there is no node {node}: the cluster has {nodes}", field=field)
+        raise UnknownNode(f"there is no node {node}: the cluster has nodes {nodes}", field=field)
     return known
 
 
 def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecord, PartitionRecord]:
     if not name:
-        raise InvalidArgument("names no topic", field="topic")
+        raise InvalidArgument("a topic name is required", field="topic")
     topic = image.topics.get(name)
     if topic is None:
         raise UnknownTopic(f"there is no topic {name[:NAME_SHOWN]!r}", field="topic")
@@ -438,7 +448,8 @@ def _refuse_last(image: MetadataImage, node: NodeId) -> None:
     least = min(VOTERS_LEAST, len(image.nodes))
     if len(staying) < least:
         raise PreconditionFailed(
-            f"{len(staying)} nodes would stay, and the controller needs {least}: add a node first", field="node_id"
+            f"only {len(staying)} nodes would remain, but the controller needs {least}: add a node first",
+            field="node_id",
         )
 
 
@@ -452,7 +463,8 @@ def _healthy(topic: TopicRecord, partition: PartitionRecord, source: NodeId, in_
     where = f"partition {partition.partition} of {topic.name}"
     if len(now) < majority(replicas):
         raise NotEnoughReplicas(
-            f"{where} has {len(now)} of {replicas} replicas in sync: to change them takes {majority(replicas)}",
+            f"{where} has {len(now)} of {replicas} replicas in sync, but moving a replica requires "
+            f"{majority(replicas)}",
             field=field,
         )
     after = len(now - {source}) + 1
@@ -469,8 +481,10 @@ def _nodes(partition: PartitionRecord) -> str:
 
 
 def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
-    """Whether the disk was given up while its node stayed in the cluster, to get a new disk. (False for a disk whose
-    node was removed: that node may keep listening until it has learned of its removal.)"""
+    """Return whether a disk was declared lost while its node stayed in the cluster to get a new one.
+
+    This is False for the disk of a removed node, which may keep listening until it has learned of its removal.
+    """
     return replica in image.removed and replica.node in image.nodes
 
 
@@ -502,7 +516,7 @@ def give_up(
 
 
 def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Collection[GroupId]) -> bool:
-    """Whether the operation could never end without the given-up disks."""
+    """Return whether the operation can never finish because it depends on disks that were declared lost."""
     if operation.state is not OperationState.RUNNING or operation.kind is OperationKind.REMOVE_NODE:
         return False
     nodes = {disk.node for disk in disks}
@@ -511,8 +525,10 @@ def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Col
 
 
 def _reassigned(partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
-    """Assign the partition to the replicas that are left, and to vacant nodes. This ends a move that was in progress.
-    The move counts as done if the replica that it added is left and the replica that it was to remove is not.
+    """Reassign a partition that lost disks to its surviving replicas and to vacant placeholders.
+
+    This ends a move that was in progress. The move counts as done if its new replica survives and its old replica does
+    not.
     """
     has_moved = len(left.intersection(partition.replicas_after)) > len(left.intersection(partition.replicas))
     before = partition.replicas_after if has_moved else partition.replicas

@@ -1,4 +1,6 @@
-"""Queue groups: groups of workers that share the records of a topic as a queue. Events, records and decisions.
+"""Stores queue groups in the cluster metadata, and validates requests that change them.
+
+A queue group is a set of workers that consume a topic as a shared queue.
 
 The metadata holds a group's settings, once for all partitions. The log of each partition holds the delivery state of
 the partition's own records. When the settings change, the leader of each partition writes their new version to the
@@ -94,7 +96,8 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
         return []
     if request.expected_version not in (0, version):
         raise UnexpectedVersion(
-            f"group {request.name} is of version {version}, not {request.expected_version}",
+            f"group {request.name} is at version {version}, but the request expected version "
+            f"{request.expected_version}",
             field="expected_version",
             metadata={"version": str(version)},
         )
@@ -102,7 +105,9 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
     if known is not None:
         _check_unalterable(known.settings, request.settings)
     elif len(image.queue_groups_of(topic_id)) >= GROUPS_OF_TOPIC_MAX:
-        raise PreconditionFailed(f"the topic has {GROUPS_OF_TOPIC_MAX} groups already", field="group")
+        raise PreconditionFailed(
+            f"the topic has reached the limit of {GROUPS_OF_TOPIC_MAX} queue groups", field="group"
+        )
     _check_dead_letters(image, request)
     if known is not None and known.settings == request.settings:
         return []
@@ -111,14 +116,19 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
 
 
 def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, QueueSettings]]) -> list[QueueGroupSet]:
-    """Create the groups of a topic that has none yet. Raises as ``set_group``, with fields of CreateTopicRequest."""
+    """Create the initial queue groups of a new topic.
+
+    Raises the same errors as ``set_group``, with the field names of CreateTopicRequest.
+    """
     if len(groups) > GROUPS_OF_TOPIC_MAX:
-        raise InvalidArgument(f"{len(groups)} of them, at most {GROUPS_OF_TOPIC_MAX}", field="queue_groups")
+        raise InvalidArgument(
+            f"a topic can have at most {GROUPS_OF_TOPIC_MAX} queue groups, not {len(groups)}", field="queue_groups"
+        )
     decided: dict[str, QueueGroupSet] = {}
     for position, (name, settings) in enumerate(groups):
         try:
             if name in decided:
-                raise InvalidArgument(f"group {name} is named twice", field="group")
+                raise InvalidArgument(f"group {name} is listed twice in the request", field="group")
             (event,) = set_group(image, SetQueueGroup(topic, name, settings))
         except RaftmqError as error:
             error.field = f"queue_groups[{position}].{'name' if error.field == 'group' else error.field}"
@@ -157,15 +167,18 @@ def check_settings(settings: QueueSettings) -> None:
     QUEUE_GROUP_SETTINGS.check(settings, "settings.")
     QUEUE_GROUP_SETTINGS["backoff_max_ms"].check(settings.backoff_max_ms, "settings.", low=settings.backoff_first_ms)
     if not _FAIR_BY.fullmatch(settings.fair_by):
-        raise InvalidArgument('is neither "key" nor "header:NAME"', field="settings.fair_by")
+        raise InvalidArgument('must be "key" or "header:NAME"', field="settings.fair_by")
     if settings.dead_letter_exchange:
         check_name(settings.dead_letter_exchange, "settings.dead_letter_exchange", "an exchange")
         check_routing_key(settings.dead_letter_routing_key, "settings.dead_letter_routing_key")
         if settings.dead_letter_topic:
-            raise InvalidArgument("dead letters go to a topic or an exchange", field="settings.dead_letter_exchange")
+            raise InvalidArgument(
+                "set either a dead-letter topic or a dead-letter exchange, not both",
+                field="settings.dead_letter_exchange",
+            )
     elif settings.dead_letter_routing_key:
         raise InvalidArgument(
-            "is required where dead letters have a routing key", field="settings.dead_letter_exchange"
+            "a dead-letter routing key requires a dead-letter exchange", field="settings.dead_letter_exchange"
         )
 
 
@@ -174,23 +187,29 @@ def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
     name, field = request.settings.dead_letter_topic, "settings.dead_letter_topic"
     if not name:
         if request.settings.dead_letter_remove and not request.settings.dead_letter_exchange:
-            raise InvalidArgument("is required to remove what is copied to it", field=field)
+            raise InvalidArgument("dead_letter_remove requires a dead-letter topic or exchange", field=field)
     elif name == request.topic:
-        raise InvalidArgument("is the group's own topic: what failed would be handed out once more", field=field)
+        raise InvalidArgument(
+            "the dead-letter topic must not be the group's own topic, or failed messages would be delivered again",
+            field=field,
+        )
     elif is_own(name):
-        raise InvalidArgument(f"{name[:50]} belongs to raftmq", field=field)
+        raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field=field)
     elif name not in image.topics:
         raise UnknownTopic(f"there is no topic {name[:249]!r}", field=field)
     elif _comes_back(image, request):
         raise InvalidArgument(
-            "leads back here by the dead letters of its own groups: what fails everywhere would loop forever",
+            "the dead-letter topics would form a cycle back to this topic, so a message that always fails would loop "
+            "forever",
             field=field,
         )
 
 
 def _comes_back(image: MetadataImage, request: SetQueueGroup) -> bool:
-    """Whether records that fail in the group could return to the group's own topic: as dead letters of this group, then
-    as dead letters of the groups of its dead-letter topic, and so on."""
+    """Return whether the group's dead-letter topic leads to a cycle, so that dead letters could return to its topic.
+
+    The search follows the dead-letter topic of this group, then those of that topic's groups, and so on.
+    """
     seen: set[str] = set()
     ahead = [request.settings.dead_letter_topic]
     while ahead:
@@ -205,17 +224,17 @@ def _comes_back(image: MetadataImage, request: SetQueueGroup) -> bool:
 
 
 def _check_unalterable(present: QueueSettings, wanted: QueueSettings) -> None:
-    """Refuse changes of settings that are not alterable: the state in the partitions' logs depends on them."""
+    """Reject changes to immutable queue group settings, on which the state in the partitions' logs depends."""
     for option in QUEUE_GROUP_SETTINGS:
         if not option.alterable and getattr(present, option.name) != getattr(wanted, option.name):
             raise InvalidArgument(
-                f"{option.name} cannot be altered: make another group, or delete this one",
+                f"{option.name} cannot be altered: create another group, or delete and recreate this one",
                 field=f"settings.{option.path}",
             )
 
 
 def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> MetadataImage:
-    """Return the image after `event`. Raises PoisonEntry if the event contradicts it."""
+    """Apply a queue group event and return the new metadata. Raises PoisonEntry if the event is inconsistent."""
     known, next_id = image.queue_groups.get(event.id), image.next_queue_group_id
     if isinstance(event, QueueGroupDeleted):
         index = _indexed(image, present(known, event), is_gone=True)

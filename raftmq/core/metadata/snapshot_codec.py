@@ -43,7 +43,7 @@ _Rows = list[tuple[bytes, bytes]]
 
 
 class Table(IntEnum):
-    """The first byte of a key. The numbers are on disk: never change or reuse one."""
+    """The kind of a stored metadata row, which is the first byte of its key. Never change or reuse a number."""
 
     HEADER = 0
     NODES = 1
@@ -135,7 +135,7 @@ def _encode_settings(settings: TopicSettings | QueueSettings) -> bytes:
 def _table_changes(
     table: Table, message: type[Message], before: Mapping[Any, Any], after: Mapping[Any, Any]
 ) -> Iterator[Change]:
-    """Yield the changes of a mapping that has one row per entry."""
+    """Yield the row writes and deletions for the entries that changed between two versions of a mapping."""
     for key in changed_keys(before, after):
         yield table.key(key), _encode(message, after[key]) if key in after else None
 
@@ -213,7 +213,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
     for key, value in sorted(stored):
         tables[Table(int.from_bytes(key[:1], "big"))].append((key[1:], value))
     if not tables[Table.HEADER]:
-        raise ValueError("the metadata has no header row")
+        raise ValueError("the stored metadata snapshot has no header row")
     head = _only(rows_pb2.MetadataHeaderRow, tables[Table.HEADER])
     nodes = _only(rows_pb2.MetadataNodesRow, tables[Table.NODES])
     operations = _records(OperationRecord, rows_pb2.MetadataOperationRow, tables[Table.OPERATION])
@@ -261,7 +261,7 @@ def _topics(topic_rows: _Rows, partition_rows: _Rows) -> Iterator[TopicRecord]:
     for key, value in topic_rows:
         topic, partitions = parse_strictly(rows_pb2.MetadataTopicRow, value), tuple(by_topic[key])
         if not partitions or partitions[-1].partition != len(partitions) - 1:
-            raise ValueError(f"a partition of topic {topic.name} has no row")
+            raise ValueError(f"a partition of topic {topic.name} is missing from the stored metadata snapshot")
         settings = _decode_settings(TopicSettings, topic.settings)
         yield from_message(TopicRecord, topic, partitions=partitions, settings=settings)
 

@@ -1,4 +1,4 @@
-"""Users who sign in with a password, and their access keys: events, image and decisions. Pure.
+"""Stores users, their password verifiers and their access keys in the cluster metadata. It does no I/O.
 
 The metadata holds verifiers, from which no password can be read, and the secret by which nodes sign sessions. Neither
 appears in a ``repr``, so that no log line, error or trace shows them. They are in the controller's log, and so in
@@ -59,14 +59,17 @@ class UserDeleted:
 
 @frozen
 class ClusterSecretSet:
-    """The cluster has a secret, which only its nodes know. It is set once, when it is needed for the first time."""
+    """The cluster secret, which only the nodes know, was set. This happens once, when it is first needed."""
 
     secret: bytes = field(repr=False)
 
 
 @frozen
 class SealsRequired:
-    """Records that are appended from this time on need a seal to be believed (``records.seals``). It is set once."""
+    """From this time on, a record's sender and origin headers are trusted only with a valid HMAC seal.
+
+    This event occurs once. See ``records.seals``.
+    """
 
     since_ms: int
 
@@ -157,8 +160,10 @@ NO_USERS = Users()
 
 
 def replay_user(users: Users, event: UserEvent) -> Users:
-    """Apply `event` and return the users. No event contradicts them: deleting a user that does not exist changes
-    nothing, and the first secret stays."""
+    """Apply a user event and return the updated users.
+
+    This never fails: deleting a user that does not exist changes nothing, and the first cluster secret is kept.
+    """
     match event:
         case UserSet():
             newest = max(users.newest_version, event.version)
@@ -197,7 +202,9 @@ def set_user(
     if not is_known and known is not None:
         raise AlreadyExists(f"there is a user {name} already", field="name")
     if known is None and len(image.users.by_name) >= USERS_MAX:
-        raise PreconditionFailed(f"there are {USERS_MAX} users: delete some first", field="name")
+        raise PreconditionFailed(
+            f"the cluster has reached the limit of {USERS_MAX} users: delete some first", field="name"
+        )
     return [*set_secret(image, secret), UserSet(name, image.users.newest_version + 1, verifiers)]
 
 
@@ -216,16 +223,20 @@ def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
     if key.key_id in image.users.keys:
         return []  # ids are random, so this is a retry of the same request
     if len(image.users.keys_of(key.user)) >= KEYS_OF_USER_MAX:
-        raise PreconditionFailed(f"{key.user} has {KEYS_OF_USER_MAX} access keys: withdraw one first", field="user")
+        raise PreconditionFailed(
+            f"{key.user} has reached the limit of {KEYS_OF_USER_MAX} access keys: revoke one first", field="user"
+        )
     if len(image.users.keys) >= KEYS_MAX:
-        raise PreconditionFailed(f"there are {KEYS_MAX} access keys: withdraw some first", field="user")
+        raise PreconditionFailed(
+            f"the cluster has reached the limit of {KEYS_MAX} access keys: revoke some first", field="user"
+        )
     return [key]
 
 
 def withdraw_key(image: MetadataImage, key_id: str) -> Sequence[UserEvent]:
     """Revoke an access key. Raises NotFound without quoting the id, in case the caller passed the secret instead."""
     if key_id not in image.users.keys:
-        raise NotFound("there is no access key of this id", field="key_id")
+        raise NotFound("there is no access key with this id", field="key_id")
     return [AccessKeyWithdrawn(key_id)]
 
 
@@ -239,26 +250,29 @@ def set_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
 
 
 def require_seals(image: MetadataImage, secret: bytes, now_ms: int) -> Sequence[UserEvent]:
-    """Require seals from now on, unless they are required already. `secret` is used if the cluster has none yet."""
+    """Start requiring HMAC seals on the sender and origin headers of new records, unless that is already so.
+
+    `secret` becomes the cluster secret if there is none yet.
+    """
     return [] if image.users.seals_since_ms else [*set_secret(image, secret), SealsRequired(now_ms)]
 
 
 def check_name(name: str, where: str) -> None:
     """Validate a user name. Raises InvalidArgument, which names the field `where`."""
     if not _NAME.fullmatch(name):
-        raise InvalidArgument("a user's name has 1 to 128 of a-z, A-Z, 0-9 and '._@+-'", field=where)
+        raise InvalidArgument("a user name must have 1 to 128 characters from a-z, A-Z, 0-9 and '._@+-'", field=where)
 
 
 def _check(verifiers: Sequence[Verifier]) -> None:
     if sorted(verifier.mechanism for verifier in verifiers) != sorted(MECHANISMS):
-        raise InvalidArgument(f"must have one for each of {', '.join(MECHANISMS)}", field="verifiers")
+        raise InvalidArgument(f"must have one SCRAM verifier for each of {', '.join(MECHANISMS)}", field="verifiers")
     for number, verifier in enumerate(verifiers):
         size = 32 if verifier.mechanism == "SCRAM-SHA-256" else 64
         where = f"verifiers[{number}]"
         if len(verifier.salt) not in SALT_BYTES:
-            raise InvalidArgument("has 8 to 64 bytes", field=f"{where}.salt")
+            raise InvalidArgument("must be 8 to 64 bytes long", field=f"{where}.salt")
         if not ITERATIONS_MIN <= verifier.iterations <= ITERATIONS_MAX:
-            raise InvalidArgument(f"is not in {ITERATIONS_MIN} to {ITERATIONS_MAX}", field=f"{where}.iterations")
+            raise InvalidArgument(f"must be between {ITERATIONS_MIN} and {ITERATIONS_MAX}", field=f"{where}.iterations")
         for name in ("stored_key", "server_key"):
             if len(getattr(verifier, name)) != size:
-                raise InvalidArgument(f"has {size} bytes with {verifier.mechanism}", field=f"{where}.{name}")
+                raise InvalidArgument(f"must be {size} bytes long for {verifier.mechanism}", field=f"{where}.{name}")

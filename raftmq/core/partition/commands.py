@@ -67,7 +67,9 @@ class TickCommand:
 
 @frozen
 class TrimCommand:
-    """Trims the log: records before `log_start_offset` become unreadable, and entries before `raft_start` may go."""
+    """Trims the log: records before `log_start_offset` become unreadable, and entries before `raft_start` may be
+    deleted.
+    """
 
     log_start_offset: Offset
     raft_start: LogIndex = LogIndex(0)
@@ -93,7 +95,7 @@ class CompactionPoint:
 
 @frozen
 class CompactCommand:
-    """Sets the compaction target.
+    """Sets the offset up to which every replica of the partition should compact its log.
 
     Before offset `before`, only the latest value per key must be kept. Before `deletions_before`, tombstones may be
     removed too. ``partition.compaction`` describes how and when replicas reach the target.
@@ -112,7 +114,7 @@ PartitionCommand = TickCommand | TrimCommand | WindowCommand | CompactCommand | 
 
 
 def version_of(command: PartitionCommand) -> int:
-    """Return the only version in which `command` may be proposed, once the cluster version allows it."""
+    """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     if isinstance(command, CompactCommand):
         return COMPACT_COMMAND_VERSION
     if not isinstance(command, QueueCommand):
@@ -180,7 +182,7 @@ def decode(body: bytes, version: int) -> PartitionCommand:
     """Decode an entry's body. Raises PoisonEntry if this release does not understand all of it."""
     if not VERSION <= version <= NEWEST_VERSION:
         raise PoisonEntry(
-            f"a command of version {version}; this node understands {NEWEST_VERSION} and must be upgraded"
+            f"a command of version {version}, but this node supports only up to {NEWEST_VERSION} and must be upgraded"
         )
     try:
         message = parse_strictly(storage_pb2.PartitionCommand, body)
@@ -191,7 +193,7 @@ def decode(body: bytes, version: int) -> PartitionCommand:
     except ValueError as error:
         raise PoisonEntry(str(error)) from None
     if version != version_of(command):
-        raise PoisonEntry(f"a {type(command).__name__} in a command of version {version}")
+        raise PoisonEntry(f"a {type(command).__name__} that is wrongly marked as command version {version}")
     return command
 
 
@@ -204,14 +206,14 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
             return from_message(TrimCommand, message.trim)
         case "window":
             if not (message.window.count and message.window.age_ms):
-                raise ValueError("a window in which nothing is remembered")
+                raise ValueError("a deduplication window whose count or age is 0")
             return WindowCommand(from_message(Window, message.window))
         case "fold":
             return checked_compact_command(from_message(CompactCommand, message.fold))
         case "queue":
             return command_from_proto(message.queue)
         case _:
-            raise ValueError("a command without content")
+            raise ValueError("an empty command")
 
 
 def checked_compact_command(target: CompactCommand) -> CompactCommand:
@@ -220,5 +222,5 @@ def checked_compact_command(target: CompactCommand) -> CompactCommand:
     if not target.index or target.deletions_before > target.before or offsets != sorted({*offsets}):
         raise ValueError(f"an invalid compaction target: {target}")
     if offsets and not target.deletions_before < offsets[0] <= offsets[-1] <= target.before:
-        raise ValueError(f"a compaction target with invalid points: {target}")
+        raise ValueError(f"a compaction target whose checkpoint offsets are out of range: {target}")
     return target

@@ -66,7 +66,7 @@ class SentBatch(Protocol):
     def sequencing(self) -> Sequencing: ...
     @property
     def transaction(self) -> ProducerId:
-        """The producer whose transaction the batch belongs to, or 0. That producer need not use sequences."""
+        """The id of the producer whose transaction includes the batch, or 0. That producer need not use sequences."""
 
 
 @frozen
@@ -210,8 +210,8 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     if state is None:
         if batch.first_sequence != 0 and batch.sequencing is not Sequencing.RESUMING:
             raise UnknownProducer(
-                f"producer {batch.producer_id} is not known here (any more); its sequence would begin at 0, "
-                f"not at {batch.first_sequence}"
+                f"this partition has no state for producer {batch.producer_id}, so it expected sequence 0 but got "
+                f"{batch.first_sequence}"
             )
         return APPEND
     expected = state.next_sequence if batch.producer_epoch == state.epoch else 0
@@ -227,7 +227,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
         is_repeated = any(known.first_sequence == batch.first_sequence for known in remembered)
     if not is_repeated:
         raise OutOfOrderSequence(
-            f"producer {batch.producer_id} would go on with sequence {expected}, not {batch.first_sequence}",
+            f"expected sequence {expected} from producer {batch.producer_id}, but got {batch.first_sequence}",
             metadata={"expected_sequence": str(expected)},
         )
     return _duplicate(state, batch)
@@ -237,18 +237,24 @@ def _expect_its_turn(state: ProducerState, batch: SentBatch, producer_id: Produc
     """Raise if the producer's epoch or open transaction rules out `batch`, regardless of its sequence."""
     if batch.producer_epoch < state.epoch:
         raise FencedProducer(
-            f"producer {producer_id} has moved on to epoch {state.epoch}, this batch is of {batch.producer_epoch}"
+            f"producer {producer_id} has moved on to epoch {state.epoch}, but this batch has the older epoch "
+            f"{batch.producer_epoch}"
         )
     if state.transaction is None:
         return
     if not batch.transaction:
-        raise InvalidArgument(f"producer {producer_id} has a transaction open here", field="batch.header.flags")
+        raise InvalidArgument(
+            f"producer {producer_id} has a transaction open in this partition, so its batches must be transactional",
+            field="batch.header.flags",
+        )
     if batch.producer_epoch > state.epoch:
         raise _not_ended(producer_id)
 
 
 def _not_ended(producer_id: ProducerId) -> NotReady:
-    return NotReady(f"the transaction before of producer {producer_id} has yet to end here", retry_after_ms=5)
+    return NotReady(
+        f"the previous transaction of producer {producer_id} has not ended in this partition yet", retry_after_ms=5
+    )
 
 
 def advance(state: ProducerState | None, batch: SentBatch, placement: LogPosition) -> ProducerState:
@@ -268,7 +274,7 @@ def _of_epoch(state: ProducerState | None, epoch: int) -> tuple[tuple[BatchMetad
 
 
 def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log_tick: int) -> ProducerState:
-    """Return the state after queue messages are acknowledged in the producer's transaction of `epoch`, which opens it.
+    """Return the producer's state after it acknowledges queue messages in a transaction, which opens the transaction.
 
     Raises FencedProducer, or NotReady while the marker of the previous transaction has yet to arrive.
     """
@@ -288,7 +294,7 @@ def ended(state: ProducerState | None, epoch: int, log_tick: int, number: int = 
 
 
 def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = False, number: int = 0) -> bool:
-    """Return whether the partition has already ended the transaction whose marker leaves its producer in `epoch`.
+    """Return whether the partition has already applied the transaction marker that moves the producer to `epoch`.
 
     If the producer is in that epoch and has no open transaction, there is nothing to end. If it is in an older epoch,
     its transaction is still open, or its batches may still arrive.
@@ -312,21 +318,21 @@ def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
             if (known.count, known.crc) == (batch.count, batch.crc):
                 return Duplicate(known)
             raise InvalidArgument(
-                f"sequence {batch.first_sequence} of producer {batch.producer_id} was another batch before: "
-                f"{known.count} records with CRC-32C {known.crc:#010x}",
+                f"sequence {batch.first_sequence} of producer {batch.producer_id} was already used for a different "
+                f"batch, which had {known.count} records with CRC-32C {known.crc:#010x}",
                 field=where,
             )
     if batch.first_sequence + batch.count <= state.batches[0].first_sequence:
         return Duplicate(state.batches[0], is_forgotten=True)
     raise InvalidArgument(
         f"sequences {batch.first_sequence} to {batch.first_sequence + batch.count - 1} of producer "
-        f"{batch.producer_id} overlap batches that were divided differently",
+        f"{batch.producer_id} overlap earlier batches with different boundaries: a retry must resend the same batch",
         field=where,
     )
 
 
 class ProducerTable:
-    """All producers of a partition, as applied. A producer is forgotten `expiry_ms` of log time after its last batch.
+    """The applied state of a partition's producers. Each expires `expiry_ms` of log time after its last batch.
 
     The number of producers is not capped: forgetting one early would turn its retry into a duplicate. ``len`` is there
     for a caller that refuses new ones in time.
@@ -346,7 +352,9 @@ class ProducerTable:
         return iter(self._states.items())
 
     def is_expired(self, state: ProducerState, log_tick: int) -> bool:
-        """Return whether the producer has expired. It never does during a transaction, because the marker needs it."""
+        """Return whether the producer has expired. It never does in an open transaction, whose marker needs its
+        state.
+        """
         return log_tick - state.log_tick >= self.expiry_ms and state.transaction is None
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
@@ -432,7 +440,7 @@ class ProducerOverlay:
         self._noted.append((index, producer_id))
 
     def applied(self, index: LogIndex) -> None:
-        """Drop the entries up to `index`, which the table has now applied."""
+        """Drop the pending proposals up to log index `index`, because the producer table now includes them."""
         while self._noted and self._noted[0][0] <= index:
             _, producer_id = self._noted.popleft()
             noted = self._states.get(producer_id)

@@ -51,7 +51,10 @@ def era(term: Term) -> int:
 
 
 def next_era(newest: Term, leader: ReplicaId) -> Term:
-    """Return the term in which `leader` is to lead alone. `newest` is the highest term of any surviving replica."""
+    """Return the term in which `leader` becomes the sole voter in a forced recovery.
+
+    `newest` is the highest term of any surviving replica.
+    """
     return Term((era(newest) + 1) * ERA + leader.node * _PART % ERA)
 
 
@@ -61,26 +64,31 @@ class ForcedReconfiguration:
     _core: Core
 
     def stand_back(self, term: Term, now: Tick) -> None:
-        """Enter `term` as a suspect follower (step 1).
+        """Prepare for a forced recovery (step 1) by entering `term` as a suspect follower, which does not vote.
 
         Raises MembershipRefused if this replica knows of it or of a later term.
         """
         core = self._core
         core.advance_clock(now)
         if term <= core.term:
-            raise MembershipRefused(f"term {core.term} has begun here, {term} is to be a new one")
+            raise MembershipRefused(
+                f"a forced reconfiguration needs a new term, but {term} is not above this replica's term {core.term}"
+            )
         core.roles.follow(term=term)
         core.set_suspect(True)
 
     def lead_alone(self, term: Term, learners: frozenset[ReplicaId], now: Tick) -> None:
-        """Become the only voter and the leader (step 2).
+        """Complete a forced recovery (step 2) by making this replica the only voter and the leader.
 
         Every surviving replica must have durably completed ``stand_back`` in `term`. Raises MembershipRefused.
         """
         core = self._core
         core.advance_clock(now)
         if core.term != term or not core.suspect or core.hard_state.vote is not None or core.leader is not None:
-            raise MembershipRefused(f"this replica does not stand back in term {term}, or there is a leader in it")
+            raise MembershipRefused(
+                f"this replica was not prepared for a forced reconfiguration in term {term}, or that term already has "
+                "a leader"
+            )
         core.set_suspect(False)
         core.vote_for(core.me)
         core.roles.lead()

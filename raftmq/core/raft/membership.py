@@ -44,7 +44,7 @@ def majority(voters: int) -> int:
 
 
 def quorum_value(membership: Membership, value_of: Callable[[ReplicaId], int]) -> int | None:
-    """Return the largest value that a quorum has reached, or None if there are no voters.
+    """Return the largest value, such as a match index, that a quorum has reached, or None if there are no voters.
 
     For match indexes, this is the index that is safe to commit. For contact ticks, it is when a quorum was last heard.
     For acknowledged rounds, it is the last read round that a quorum confirmed.
@@ -83,16 +83,18 @@ def first_step(current: Membership, target: Membership) -> Membership:
     majority of the other. Else it is the joint configuration of both. Raises MembershipRefused.
     """
     if current.is_joint:
-        raise MembershipRefused("a joint configuration is in force: its second half comes first")
+        raise MembershipRefused("a membership change is in progress: the joint configuration must end first")
     if target.is_joint or not target.voters:
-        raise MembershipRefused("the target must be a plain configuration with at least one voter")
+        raise MembershipRefused("the target configuration must have at least one voter and must not be joint")
     if target == current:
-        raise MembershipRefused("the target is the present configuration")
+        raise MembershipRefused("the target configuration is the same as the current one")
     if len(current.voters ^ target.voters) <= 1:
         return target
     if target.learners & current.voters:
         # A joint entry has no place to remember who is to become a learner when it is left.
-        raise MembershipRefused("a voter becomes a learner in a change of its own, not in a joint one")
+        raise MembershipRefused(
+            "demoting a voter to a learner must be a separate membership change, not part of a joint one"
+        )
     return Membership(voters=target.voters, outgoing=current.voters, learners=target.learners)
 
 
@@ -151,12 +153,12 @@ class MembershipLog:
         return len(self._indexes) < before
 
     def drop_below(self, index: LogIndex) -> None:
-        """Forget what was in force before `index`; the configuration at `index` stays."""
+        """Forget the configurations that were replaced at or before `index`, keeping the one in force at `index`."""
         position = bisect_right(self._indexes, index) - 1
         if position > 0:
             del self._indexes[:position], self._memberships[:position]
 
     def reset(self, index: LogIndex, membership: Membership) -> None:
-        """Start over from a snapshot."""
+        """Replace all known configurations with the one from a snapshot."""
         self._indexes, self._memberships = [index], [membership]
         self.current_index = index

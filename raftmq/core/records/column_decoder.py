@@ -25,7 +25,7 @@ Header = tuple[str, bytes]
 
 
 class Columns(NamedTuple):
-    """The fields of a batch's records, as parallel columns. Some are infinite, so stop when `offset_deltas` ends."""
+    """The fields of a batch's records, as parallel columns. Some iterate forever, so stop when `offset_deltas` ends."""
 
     offset_deltas: Sequence[int]
     """Distances from the offset of the batch."""
@@ -90,7 +90,7 @@ def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field:
         found = next((position for position, record in enumerate(batch) if not record.HasField("key")), None)
     if found is not None:
         raise KeyRequired(
-            f"record {found} has no key, and this topic keeps the newest record of each key",
+            f"record {found} has no key, but a compacted topic requires one",
             field=f"{field}[{found}].key",
             metadata={"position": str(found)},
         )

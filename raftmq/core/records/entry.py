@@ -59,7 +59,7 @@ def crc32c(data: bytes) -> int:
 
 @frozen
 class LogEntry:
-    """One sealed entry: everything in it is final, and ``row`` is its encoded header."""
+    """An immutable log entry as it is stored and replicated. ``row`` is its encoded header."""
 
     index: LogIndex
     term: Term
@@ -81,12 +81,12 @@ class LogEntry:
 
     @property
     def size(self) -> int:
-        """The number of bytes that the entry takes in a frame."""
+        """The number of bytes that the entry takes in a network frame."""
         return len(self.row) + len(self.payload)
 
     @property
     def stored_bytes(self) -> int:
-        """Bytes of row and payload, also where the payload was not read."""
+        """The stored size of the entry's header and payload in bytes, even if the payload was not loaded."""
         return len(self.row) + int.from_bytes(self.row[_PAYLOAD_LENGTH_AT : _PAYLOAD_LENGTH_AT + 4], "big")
 
 
@@ -105,7 +105,7 @@ def seal(
     payload: bytes = b"",
     payload_crc: int | None = None,
 ) -> LogEntry:
-    """Make an entry. ``payload_crc`` is computed where the caller has not already checked one."""
+    """Build an immutable log entry with its checksums. ``payload_crc`` is computed unless the caller provides it."""
     if payload_crc is None:
         payload_crc = crc32c(payload)
     fixed = _FIXED.pack(
@@ -146,22 +146,24 @@ def next_chain(previous_chain: bytes, fixed: bytes, inline: bytes) -> bytes:
 
 
 def chain_follows(previous_chain: bytes, entry: LogEntry) -> bool:
-    """Return whether `entry` was sealed on top of a log whose chain hash is `previous_chain`."""
+    """Return whether `entry` continues the hash chain of a log whose last chain hash is `previous_chain`."""
     return next_chain(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain
 
 
 def decode(row: bytes, payload: bytes | None) -> LogEntry:
-    """Decode an entry from its row and payload.
+    """Decode a log entry from its encoded header (`row`) and its payload.
 
     To scan headers only, pass ``payload=None``, which gives an empty payload.
 
     Raises CorruptEntry when a length, a checksum or a number does not fit.
     """
     if len(row) < _INLINE_AT + _CRC.size:
-        raise CorruptEntry(f"a row has at least {_INLINE_AT + _CRC.size} bytes, this one {len(row)}")
+        raise CorruptEntry(
+            f"a log entry header must be at least {_INLINE_AT + _CRC.size} bytes long, but this one has {len(row)}"
+        )
     (row_crc,) = _CRC.unpack_from(row, len(row) - _CRC.size)
     if crc32c(row[: -_CRC.size]) != row_crc:
-        raise CorruptEntry("row checksum mismatch")
+        raise CorruptEntry("log entry header checksum mismatch")
     (
         fmt,
         kind,
@@ -177,17 +179,20 @@ def decode(row: bytes, payload: bytes | None) -> LogEntry:
         payload_crc,
     ) = _FIXED.unpack_from(row)
     if fmt != FORMAT:
-        raise CorruptEntry(f"row format {fmt} is not known here (this version reads {FORMAT})")
+        raise CorruptEntry(f"the log entry has format {fmt}, but this release reads only format {FORMAT}")
     if len(row) != _INLINE_AT + inline_length + _CRC.size:
-        raise CorruptEntry(f"inline length {inline_length} does not fit a row of {len(row)} bytes")
+        raise CorruptEntry(
+            f"the log entry declares an inline length of {inline_length}, which does not match its header size of "
+            f"{len(row)} bytes"
+        )
     try:
         entry_kind = EntryKind(kind)
     except ValueError:
-        raise CorruptEntry(f"entry kind {kind} is not known here") from None
+        raise CorruptEntry(f"the log entry has the unknown kind {kind}") from None
     if payload is None:
         payload = b""
     elif len(payload) != payload_length:
-        raise CorruptEntry(f"payload of {len(payload)} bytes, the row says {payload_length}")
+        raise CorruptEntry(f"the log entry has a payload of {len(payload)} bytes, but its header says {payload_length}")
     elif crc32c(payload) != payload_crc:
         raise CorruptEntry("payload checksum mismatch")
     return LogEntry(

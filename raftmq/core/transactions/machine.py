@@ -28,7 +28,7 @@ Result = RaftmqError | Transaction | None
 
 
 class TransactionsMachine(StateMachine):
-    """The transactional ids of one coordinator.
+    """The state machine that holds the transactional ids of one transaction coordinator.
 
     If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
     """
@@ -86,9 +86,9 @@ class TransactionsMachine(StateMachine):
         """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
-            raise poison(entry, "goes back in time")
+            raise poison(entry, "has a timestamp earlier than that of the previous entry")
         if entry.kind is EntryKind.DATA or entry.base_offset:
-            raise poison(entry, "holds records, which coordinators of transactions never take")
+            raise poison(entry, "holds records, which are not allowed in a transaction coordinator's log")
         command = None
         if entry.kind is EntryKind.COMMAND:
             try:
@@ -109,14 +109,18 @@ class TransactionsMachine(StateMachine):
         return results
 
     def decide(self, name: str, change: Change, now: Moment) -> Transaction | None:
-        """Return the state that `change` would give the id now, or None if it is forgotten. Raises if it is
-        rejected.
+        """Return the state of a transactional id after `change`, without applying it, or None if the id would be
+        dropped.
+
+        Raises an error if the change is rejected.
         """
         known = self.transactions.get(name)
         match change:
             case commands.TakeOver(timeout_ms, new_id, producer_id, epoch):
                 if known is None and len(self.transactions) >= IDS_MAX:
-                    raise PreconditionFailed(f"its coordinator has {IDS_MAX} transactional ids: no more", field="id")
+                    raise PreconditionFailed(
+                        f"the transaction coordinator has reached the limit of {IDS_MAX} transactional ids", field="id"
+                    )
                 return transaction.take_over(
                     known, (producer_id, epoch) if producer_id else None, new_id, timeout_ms, now
                 )
