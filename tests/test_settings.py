@@ -86,10 +86,10 @@ def test_words_as_people_type_them(words: list[str], meaning: dict[str, object])
         ("retension_ms=7d", "did you mean retention_ms?"),
         ("colour=blue", "settings are min_in_sync_replicas, "),
         ("retention_ms", "'retention_ms' is not in the form SETTING=VALUE"),
-        ("retention_ms=-1", "retention_ms is a number of milliseconds, or a time such as"),
-        ("retention_bytes=7d", "retention_bytes is a number of bytes"),
-        ("max_depth_records=1GiB", "max_depth_records is a number, not '1GiB'"),
-        ("overflow=burst", "overflow is reject or block or"),
+        ("retention_ms=-1", "retention_ms must be a number of milliseconds, or a time such as"),
+        ("retention_bytes=7d", "retention_bytes must be a number of bytes"),
+        ("max_depth_records=1GiB", "max_depth_records must be a number, not '1GiB'"),
+        ("overflow=burst", "overflow must be reject or block or"),
     ],
 )
 def test_a_word_that_means_nothing_is_refused(word: str, said: str) -> None:
@@ -101,7 +101,7 @@ def test_a_word_that_means_nothing_is_refused(word: str, said: str) -> None:
 def test_what_is_beyond_a_limit_is_refused_with_setting_value_and_limits() -> None:
     with pytest.raises(InvalidArgument) as refused:
         QUEUE_GROUP_SETTINGS.check(QueueSettings(lease_ms=99), "settings.")
-    assert refused.value.message == "lease_ms is 99ms, allowed are 100ms to 12h"
+    assert refused.value.message == "lease_ms is 99ms, but must be 100ms to 12h"
     assert refused.value.field == "settings.lease"
 
 

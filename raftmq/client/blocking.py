@@ -152,7 +152,9 @@ class BlockingProducer(Facade[Producer]):
         )
         with self._lock:
             if self._posted_bytes + size > POSTED_BYTES_MAX:
-                raise Overloaded(f"{self._posted_bytes} bytes are waiting to be delivered", field="value")
+                raise Overloaded(
+                    f"the send buffer is full: {self._posted_bytes} bytes are waiting to be delivered", field="value"
+                )
             self._posted_bytes += size
             self._posts.append(posted)
             first = len(self._posts) == 1

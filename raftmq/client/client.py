@@ -215,7 +215,7 @@ class Client(PublishingClient):
         if max_in_flight is None:
             max_in_flight = DEFAULT_IN_FLIGHT if idempotent else 1
         if idempotent and acks in (Acks.LEADER, Acks.NONE):
-            raise InvalidArgument(f"idempotence needs QUORUM or ALL, not {acks.name}", field="acks")
+            raise InvalidArgument(f"an idempotent producer needs acks QUORUM or ALL, not {acks.name}", field="acks")
         in_range(1, MAX_IN_FLIGHT, max_in_flight=max_in_flight)
         in_range(1, 2**31 - 1, max_batch_bytes=max_batch_bytes, max_batch_records=max_batch_records)
         in_range(1, 2**31 - 1, buffer_bytes=buffer_bytes)
@@ -414,9 +414,9 @@ class Client(PublishingClient):
         Raises InvalidArgument, naming the parameter.
         """
         if not isinstance(id, str) or not id:
-            raise InvalidArgument(f"a string is expected, not {id!r}", field="id")
+            raise InvalidArgument(f"the transactional id must be a non-empty string, not {id!r}", field="id")
         if consumer is not None and not isinstance(consumer, GroupConsumer):
-            raise InvalidArgument(f"a member of a group is expected, not {consumer!r}", field="consumer")
+            raise InvalidArgument(f"consumer must be a GroupConsumer, not {consumer!r}", field="consumer")
         in_range(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, timeout_ms=timeout_ms)
         user = self._transaction_users.get(id)
         if user is None:
@@ -450,7 +450,7 @@ class Client(PublishingClient):
 def to_compression(name: str) -> Compression:
     """Parse the name of a compression codec. Raises InvalidArgument."""
     if name not in ("none", "zstd", "lz4"):
-        raise InvalidArgument(f'compression is "none", "zstd" or "lz4", not {name!r}', field="compression")
+        raise InvalidArgument(f'compression must be "none", "zstd" or "lz4", not {name!r}', field="compression")
     return Compression[name.upper()]
 
 
@@ -458,7 +458,7 @@ def _joined(addresses: Sequence[str]) -> str:
     try:
         return ",".join(addresses)
     except TypeError:
-        text = f'"host:port,host:port" or a list of such strings is expected, not {addresses!r}'
+        text = f'must be "host:port,host:port" or a list of such strings, not {addresses!r}'
         raise InvalidArgument(text, field="addresses") from None
 
 

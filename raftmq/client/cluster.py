@@ -341,7 +341,10 @@ class Cluster(ClientPart):
             if operation.is_over:
                 return operation
             if loop.time() >= deadline:
-                raise DeadlineExceeded(f"operation {operation_id} goes on: {operation.reason}", outcome=Outcome.APPLIED)
+                raise DeadlineExceeded(
+                    f"operation {operation_id} is still running after the timeout: {operation.reason}",
+                    outcome=Outcome.APPLIED,
+                )
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def recover(self, plan_id: str = "", *, timeout_ms: int = RECOVERY_TIMEOUT_MS) -> RecoveryPlan:

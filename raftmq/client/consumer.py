@@ -95,7 +95,7 @@ def check_place(place: object, words: Sequence[str], field: str) -> None:
     Raises InvalidArgument, naming `field`.
     """
     accepted = (
-        f"{field} is {', '.join(map(repr, words))}, a datetime with a time zone, an offset, or one for each partition"
+        f"{field} must be {', '.join(map(repr, words))}, a datetime with a time zone, an offset, or one per partition"
     )
     if not (place in words if isinstance(place, str) else isinstance(place, datetime | int | Mapping)):
         raise InvalidArgument(f"{accepted}, not {place!r}", field=field)
@@ -320,7 +320,7 @@ class Consumer:
             return dict.fromkeys(partitions, start), ends
         missing = sorted(set(partitions) - set(start))
         if missing:
-            raise InvalidArgument(f"no start is given for partitions {missing}", field="start")
+            raise InvalidArgument(f"no start offset is given for partitions {missing}", field="start")
         return start, ends
 
     async def _offsets(

@@ -130,7 +130,7 @@ class Exchanges(ClientPart):
         different exchange has this name.
         """
         if kind not in _KINDS:
-            raise InvalidArgument(f"kind is one of {', '.join(_KINDS)}, not {kind!r}", field="kind")
+            raise InvalidArgument(f"kind must be one of {', '.join(_KINDS)}, not {kind!r}", field="kind")
         request = checked(exchanges_pb2.DeclareExchangeRequest)(
             name=name, kind=_KINDS[kind], alternate_exchange=alternate, label=label, validate_only=validate_only
         )
@@ -254,7 +254,7 @@ def _binding(
     if bool(topic) == bool(to_exchange):
         raise InvalidArgument("specify either a topic or an exchange as the destination", field="topic")
     if match not in _MATCHES:
-        raise InvalidArgument(f'match is "all" or "any", not {match!r}', field="match")
+        raise InvalidArgument(f'match must be "all" or "any", not {match!r}', field="match")
     binding = checked(exchanges_pb2.Binding)(
         routing_key=routing_key, headers=wire_headers(headers), match=_MATCHES[match], label=label
     )

@@ -305,7 +305,7 @@ class GroupConsumer:
             if not error.retriable or not any(other.pending or other.fetcher.has_answered(since) for other in others):
                 raise
             _log.warning(
-                "group %s: nothing could be read of %s/%d for %.0f s, while other partitions answer; it is tried again "
+                "group %s: nothing could be read from %s/%d for %.0f s, while other partitions respond; retrying "
                 "(%s: %s)",
                 self.group,
                 *owned.key,
@@ -479,8 +479,8 @@ class GroupConsumer:
                     await self._hand_free.wait()
             except TimeoutError:
                 _log.warning(
-                    "group %s: work on a record of %s/%d took longer than %.0f s after the partition was to be given "
-                    "up, half of rebalance_timeout_ms: the record comes again, to whoever gets the partition",
+                    "group %s: work on a record of %s/%d took longer than %.0f s after the partition was revoked "
+                    "(half of rebalance_timeout_ms): the record will be redelivered to the partition's next owner",
                     self.group,
                     *worked_on[0].key,
                     self._settings.revoke_wait_ms / 1000,

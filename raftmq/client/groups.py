@@ -105,11 +105,11 @@ def group_consumer(
         raise InvalidArgument("must name at least one topic", field="topic")
     commit, start = options.get("commit", "after"), options.get("start", "earliest")
     if commit not in ("after", "before", "manual", "none"):
-        raise InvalidArgument(f'commit is "after", "before", "manual" or "none", not {commit!r}', field="commit")
+        raise InvalidArgument(f'commit must be "after", "before", "manual" or "none", not {commit!r}', field="commit")
     if start not in ("earliest", "latest", "error"):
-        raise InvalidArgument(f'start is "earliest", "latest" or "error" in a group, not {start!r}', field="start")
+        raise InvalidArgument(f'start must be "earliest", "latest" or "error" in a group, not {start!r}', field="start")
     if options.get("assignor", "") not in _ASSIGNORS:
-        raise InvalidArgument(f"assignor is one of {sorted(_ASSIGNORS)[1:]}", field="assignor")
+        raise InvalidArgument(f"assignor must be one of {sorted(_ASSIGNORS)[1:]}", field="assignor")
     session_ms, rebalance_ms = options.get("session_timeout_ms", 30_000), options.get("rebalance_timeout_ms", 60_000)
     in_range(1_000, _HOUR_MS, session_timeout_ms=session_ms, rebalance_timeout_ms=rebalance_ms)
     interval_ms = options.get("commit_interval_ms", 1_000)
@@ -149,7 +149,9 @@ def _expect_known(options: Mapping[str, object]) -> None:
         if name in GroupOptions.__annotations__ or (name in _WITHOUT_GROUP and value is None):
             continue
         if name in _WITHOUT_GROUP:
-            raise InvalidArgument(f"{name} is for a consumer without a group: {_WITHOUT_GROUP[name]}", field=name)
+            raise InvalidArgument(
+                f"{name} applies only to a consumer without a group: {_WITHOUT_GROUP[name]}", field=name
+            )
         raise unknown_option(name, "a member of a group", GroupOptions.__annotations__, _OPTION_SYNONYMS)
 
 
@@ -350,7 +352,7 @@ class Groups(ClientPart):
         elif to == "latest":
             request.latest = True
         else:
-            raise InvalidArgument(f'to is "earliest", "latest", an offset or a time, not {to!r}', field="to")
+            raise InvalidArgument(f'to must be "earliest", "latest", an offset or a time, not {to!r}', field="to")
         calls = CoordinatorCalls(self._router, group)
         judge = may_retry_read if shift is None else may_retry_write
         response = await calls.call(lambda node: node.groups.ResetOffsets, request, timeout_ms=timeout_ms, judge=judge)

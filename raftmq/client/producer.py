@@ -165,7 +165,7 @@ class Producer:
             value, key, headers, timestamp_ms, deliver_at_ms, expires_at_ms, priority, deliver_after_ms
         )
         if not self._budget.try_take(size):
-            raise Overloaded(f"the buffer of {self._budget.limit} bytes is full", field="buffer_bytes")
+            raise Overloaded(f"the producer's buffer of {self._budget.limit} bytes is full", field="buffer_bytes")
         return self._append(data, size, timestamp, priority, key, partition)
 
     def _check(

@@ -406,7 +406,7 @@ class PublishingClient:
         """
         check_acks(acks)
         if not isinstance(routing_key, str):
-            raise InvalidArgument(f"a str is expected, not {type(routing_key).__name__}", field="routing_key")
+            raise InvalidArgument(f"must be a str, not {type(routing_key).__name__}", field="routing_key")
         clock = self._router.metadata.clock
         with sending(exchange, records, message_id=message_id) as sent:
             request = exchanges_pb2.PublishRequest(

@@ -337,8 +337,8 @@ class QueueWorker:
         if not self._is_closing and self._leases.abandon(delivery) and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "%s was dropped without being settled, and is released after the time of its lease: settle each "
-                "message by ack, release, retry or park, or take it by `async with message`",
+                "%s was dropped without being settled, and will be released when its lease time ends: settle each "
+                "message with ack, release, retry or park, or use `async with message`",
                 delivery,
             )
 

@@ -232,7 +232,7 @@ class QueueMessage:
         """
         low = 0 if alone else LEASE_MS_MIN
         if lease_ms is not None and not low <= lease_ms <= LEASE_MS_MAX:
-            raise InvalidArgument(f"{lease_ms} is not in {low} to {LEASE_MS_MAX}", field="lease_ms")
+            raise InvalidArgument(f"must be between {low} and {LEASE_MS_MAX}, not {lease_ms}", field="lease_ms")
         check_loop("the message", self.delivery.lease.loop)
         began, before = asyncio.get_running_loop().time(), self.delivery.lease
         alone = alone or before.is_fixed

@@ -141,7 +141,7 @@ def leader_epoch(error: RaftmqError) -> int:
 def too_late(last: RaftmqError, timeout_ms: int) -> DeadlineExceeded:
     """Build the error for attempts that have used up `timeout_ms`. `last` is the last retriable error."""
     return DeadlineExceeded(
-        f"not acknowledged within {timeout_ms} ms; last: {last.reason}: {last.message}",
+        f"not acknowledged within {timeout_ms} ms; last error: {last.reason}: {last.message}",
         retry_after_ms=last.retry_after_ms,
         metadata={**last.metadata, "last_reason": last.reason},
     )

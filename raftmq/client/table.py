@@ -346,5 +346,5 @@ def _reader(function: Callable[[bytes], Any], field: str) -> Callable[[bytes], A
     if function is str:
         return bytes.decode
     if not callable(function) or is_async(function):
-        raise InvalidArgument(f"a regular function that takes bytes is expected, not {function!r}", field=field)
+        raise InvalidArgument(f"must be a regular function that takes bytes, not {function!r}", field=field)
     return function

@@ -134,7 +134,7 @@ class Transaction:
     def _take(self, message: QueueMessage) -> None:
         """Add `message` to the transaction, as `ack` describes. Any thread may call this."""
         if not isinstance(message, QueueMessage):
-            raise InvalidArgument(f"a queue message is expected, not {message!r}", field="message")
+            raise InvalidArgument(f"only a queue message can be acknowledged, not {message!r}", field="message")
         message._join_transaction()
         self._messages.setdefault(message._worker._settler(message.partition), {})[message] = None
 

@@ -117,7 +117,7 @@ class Setting:
             case Kind.CHOICE:
                 if (word := text.lower().replace("-", "_")) in self.choices:
                     return word
-                raise ValueError(f"{self.name} is {' or '.join(self.choices)}, not '{text}'")
+                raise ValueError(f"{self.name} must be {' or '.join(self.choices)}, not '{text}'")
             case Kind.BOOL if text.lower() in _TRUTHS:
                 return _TRUTHS[text.lower()]
             case Kind.BYTES:
@@ -128,11 +128,11 @@ class Setting:
                 units = {"": 1}
         number = _NUMBER.fullmatch(text)
         if self.kind is Kind.BOOL or number is None or number[2] not in units:
-            raise ValueError(f"{self.name} is {self.kind.value}, not '{text}'")
+            raise ValueError(f"{self.name} must be {self.kind.value}, not '{text}'")
         value = int(number[1]) * units[number[2]]
         most = AGE_MAX_MS if self.kind is Kind.MILLISECONDS else NUMBER_MAX
         if value > most:
-            raise ValueError(f"{self.name} is at most {self.text(most)}, not '{text}'")
+            raise ValueError(f"{self.name} must be at most {self.text(most)}, not '{text}'")
         return value
 
     def check_type(self, value: Value) -> None:
@@ -142,7 +142,7 @@ class Setting:
                 hint = f": write {self.parse(value)!r}"
             except ValueError:
                 hint = ""
-            raise ValueError(f"{self.name} is {self.kind.in_code}, not {value!r}{hint}")
+            raise ValueError(f"{self.name} must be {self.kind.in_code}, not {value!r}{hint}")
 
     def check(self, value: Value, prefix: str = "", *, low: int | None = None) -> None:
         """Raise InvalidArgument if `value` is out of range.
@@ -151,14 +151,16 @@ class Setting:
         """
         low = self.low if low is None else low
         if self.kind is Kind.CHOICE and value not in self.choices:
-            raise InvalidArgument(f"{self.name} is {value!r}, allowed are {self.limits}", field=prefix + self.path)
+            raise InvalidArgument(
+                f"{self.name} is {value!r}, but must be one of {self.limits}", field=prefix + self.path
+            )
         if isinstance(value, str) and len(value) > self.high:
             raise InvalidArgument(
                 f"{self.name} has {len(value)} characters, but the limit is {self.high}", field=prefix + self.path
             )
         if isinstance(value, int) and not low <= value <= self.high:
             allowed = f"{self.text(low)} to {self.text(self.high)}"
-            raise InvalidArgument(f"{self.name} is {self.text(value)}, allowed are {allowed}", field=prefix + self.path)
+            raise InvalidArgument(f"{self.name} is {self.text(value)}, but must be {allowed}", field=prefix + self.path)
 
 
 def setting(default: Value, kind: Kind, help: str, **options: Any) -> Any:
@@ -201,7 +203,9 @@ class Schema(Generic[SettingsT]):
             name, separator, text = word.partition("=")
             option = self[name]
             if not separator:
-                raise ValueError(f"'{word}' is not in the form SETTING=VALUE: {option.name} is {option.kind.value}")
+                raise ValueError(
+                    f"'{word}' is not in the form SETTING=VALUE: {option.name} must be {option.kind.value}"
+                )
             found[option.name] = option.parse(text)
         return found
 
@@ -281,14 +285,16 @@ class Schema(Generic[SettingsT]):
                 elif option.choices:
                     words = _words(owner.DESCRIPTOR.fields_by_name[leaf].enum_type, option)
                     if value not in words.values():
-                        raise ValueError(f"{name} is {option.limits}, not {value!r}")
+                        raise ValueError(f"{name} must be one of {option.limits}, not {value!r}")
                     setattr(owner, leaf, max(number for number, word in words.items() if word == value))
                 else:
                     setattr(owner, leaf, not value if option.negated else value)
             except ValueError as error:
                 raise InvalidArgument(str(error), field=prefix + name) from None
             except TypeError as error:
-                raise InvalidArgument(f"{name} is {option.kind.in_code}, not {value!r}", field=prefix + name) from error
+                raise InvalidArgument(
+                    f"{name} must be {option.kind.in_code}, not {value!r}", field=prefix + name
+                ) from error
 
     def complete(self, settings: SettingsT) -> dict[str, Value]:
         """Return the settings that responses and events contain: all but times of 0 that are 0 by default, and but the
@@ -331,7 +337,7 @@ class Schema(Generic[SettingsT]):
             value = getattr(owner, leaf)
             if option.choices:
                 if value > len(option.choices):
-                    raise ValueError(f"{option.name} is number {value}")
+                    raise ValueError(f"{option.name} has the enum value {value}, which this release does not know")
                 if not value:
                     continue
                 value = bool(value - 1) if option.kind is Kind.BOOL else option.choices[value - 1]

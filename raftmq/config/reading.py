@@ -135,7 +135,7 @@ class _StrictLoader(yaml.SafeLoader):
     def compose_node(self, parent: yaml.Node | None, index: Any) -> Any:  # versions of the stubs differ in it
         if self._depth >= self.DEPTH_MAX:
             mark = self.peek_event().start_mark  # type: ignore[no-untyped-call]
-            raise yaml.composer.ComposerError(None, None, "this is nested too deeply", mark)
+            raise yaml.composer.ComposerError(None, None, "the YAML is nested too deeply", mark)
         self._depth += 1
         node = super().compose_node(parent, index)
         self._depth -= 1
@@ -150,7 +150,9 @@ class _StrictLoader(yaml.SafeLoader):
             self._refuse_doubles(node)
         super().flatten_mapping(node)
         if len(node.value) > self.MERGED_MAX:
-            raise yaml.constructor.ConstructorError(None, None, "this merges too many keys", node.start_mark)
+            raise yaml.constructor.ConstructorError(
+                None, None, "this mapping merges too many keys with '<<'", node.start_mark
+            )
 
     def _refuse_doubles(self, node: yaml.MappingNode) -> None:
         seen = set()

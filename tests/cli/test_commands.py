@@ -140,7 +140,7 @@ async def test_without_a_cluster_it_ends_with_3_and_says_what_to_do(
         (("demo", "--key", "tail"), "requires --input FILE"),
         (("demo", "--input", "nothing.csv"), "nothing.csv is not a file"),
         (("request", "quotes", "apple", "--reply-to", "quotes"), "must differ from the request topic"),
-        (("topic", "create", "orders", "--retention-ms", "9" * 20), "retention_ms is at most"),
+        (("topic", "create", "orders", "--retention-ms", "9" * 20), "retention_ms must be at most"),
         (("certs", "client", "a/b"), "'a/b' is not a valid name"),
         (("topic", "delete", "orders"), "--yes skips the confirmation"),
         (("status",), "'raftmq cluster status' shows the state"),

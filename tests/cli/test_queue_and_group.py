@@ -261,7 +261,7 @@ async def test_a_group_that_has_too_much_before_it_loses_messages_and_says_how_m
     taken = await command("queue", "receive", "jobs", "other", "--max", "5", "--wait-ms", TIMEOUT_MS)
     assert taken.out.split() == ["0", "1", "2", "3", "4"]
     refused = await command("queue", "set", "jobs", "mail", "overflow=sample", "sample_one_in=1")
-    assert (refused.code, "sample_one_in is 1, allowed are 2 to" in refused.err) == (REFUSED, True)
+    assert (refused.code, "sample_one_in is 1, but must be 2 to" in refused.err) == (REFUSED, True)
 
 
 @pytest.mark.integration
@@ -418,10 +418,10 @@ async def test_a_member_commits_before_it_prints_or_lets_a_script_commit(command
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("queue", "set", "jobs", "mail", "paused=maybe"), "paused is true or false"),
-        (("queue", "set", "jobs", "mail", "lease_ms=-1"), "lease_ms is a number"),
+        (("queue", "set", "jobs", "mail", "paused=maybe"), "paused must be true or false"),
+        (("queue", "set", "jobs", "mail", "lease_ms=-1"), "lease_ms must be a number"),
         (("queue", "set", "jobs", "mail", "at_end=burn"), "at_end is park or drop"),
-        (("queue", "set", "jobs", "mail", "overflow=burst"), "overflow is reject or block or drop_oldest"),
+        (("queue", "set", "jobs", "mail", "overflow=burst"), "overflow must be reject or block or drop_oldest"),
         (("queue", "set", "jobs", "mail", "nonsense=1"), "settings are start"),
         (("queue", "redrive", "jobs", "mail", "--offset", "1"), "requires --partition"),
         (("queue", "redrive", "jobs", "mail", "--parked-after", "then"), "'then' is not a valid time"),

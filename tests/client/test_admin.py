@@ -44,12 +44,12 @@ async def test_a_program_may_create_its_topics_each_time(client: Client) -> None
 @pytest.mark.parametrize(
     ("given", "told"),
     [
-        ({"retention": 7}, "no option retention; is retention_ms meant?"),
+        ({"retention": 7}, "no option retention; did you mean retention_ms?"),
         ({"if_not_exists": True}, "no option if_not_exists"),
-        ({"retention_ms": "7d"}, "retention_ms is a number of milliseconds, not '7d': write 604800000"),
-        ({"max_batch_bytes": [1]}, "max_batch_bytes is a number of bytes, not [1]"),
+        ({"retention_ms": "7d"}, "retention_ms must be a number of milliseconds, not '7d': write 604800000"),
+        ({"max_batch_bytes": [1]}, "max_batch_bytes must be a number of bytes, not [1]"),
         ({"overflow": "wait"}, "overflow is reject, block"),
-        ({"partitions": "3"}, "partitions: '3' does not fit"),
+        ({"partitions": "3"}, "partitions: '3' has the wrong type"),
     ],
 )
 async def test_a_setting_that_there_is_not_is_named(client: Client, given: dict[str, Any], told: str) -> None:

@@ -172,7 +172,7 @@ async def test_a_record_without_a_callback_is_not_lost_without_a_word(
 
     def work(client: BlockingClient) -> None:
         with client.producer("t") as producer:
-            with pytest.raises(errors.InvalidArgument, match="bytes are expected, not str"):
+            with pytest.raises(errors.InvalidArgument, match="must be bytes, not str"):
                 producer.post("text")  # type: ignore[arg-type]
             with pytest.raises(errors.InvalidArgument, match="pairs"):
                 producer.post(b"", headers={"name": b""})  # type: ignore[arg-type]

@@ -49,9 +49,9 @@ async def test_what_is_wrong_is_raised(cluster: FakeCluster) -> None:
             transaction.send("bills", value, **schedule)  # type: ignore[arg-type]
 
     def work(client: BlockingClient) -> None:
-        with pytest.raises(errors.InvalidArgument, match="bytes are expected"):
+        with pytest.raises(errors.InvalidArgument, match="must be bytes"):
             send(client, "text")
-        with pytest.raises(errors.InvalidArgument, match="256 is not in 0 to 255"):
+        with pytest.raises(errors.InvalidArgument, match="must be between 0 and 255, not 256"):
             send(client, b"", priority=256)
         with pytest.raises(errors.UnknownTopic), client.transaction("billing") as transaction:
             transaction.send("bils", b"a")
@@ -60,7 +60,7 @@ async def test_what_is_wrong_is_raised(cluster: FakeCluster) -> None:
             send(client, b"b")
         with pytest.raises(RuntimeError, match="inside `with`"):
             client.transaction("billing").send("bills", b"a")
-        with pytest.raises(errors.InvalidArgument, match="a member of a group"):
+        with pytest.raises(errors.InvalidArgument, match="must be a GroupConsumer"):
             client.transaction("billing", client.consumer("bills", start=0))  # type: ignore[arg-type]
 
     await program(cluster, work)

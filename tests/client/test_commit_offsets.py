@@ -60,7 +60,7 @@ async def test_it_may_name_a_record() -> None:
         first, second = await anext(member), await anext(member)
         await member.commit(first)
         for wrong in (second.offset, [second]):
-            with pytest.raises(InvalidArgument, match=r"next offset to be read") as caught:
+            with pytest.raises(InvalidArgument, match=r"next offset to read") as caught:
                 await member.commit(wrong)  # type: ignore[arg-type]
             assert caught.value.field == "offsets"
     assert ledger.commits == [(1, "")]

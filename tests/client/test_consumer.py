@@ -232,7 +232,7 @@ async def test_a_hole_is_raised_after_what_comes_before_it(cluster: FakeCluster,
     del partition.batches[1]
     async with client.consumer("t", start=0) as consumer:
         assert await take(consumer, 3) == [b"0", b"1", b"2"]
-        with pytest.raises(errors.DataLoss, match="expected offset 3, the next batch begins at 6"):
+        with pytest.raises(errors.DataLoss, match="expected offset 3, but got a batch at offset 6"):
             await anext(consumer)
         assert consumer.position(0) == 3
 

@@ -75,7 +75,7 @@ async def test_a_partition_that_does_not_answer_is_tried_again_while_others_are_
     async with both as member:
         read = {(await anext(member)).partition for _ in range(5)}
         assert 0 in read
-        assert "nothing could be read of orders/1 for 120 s" in caplog.text
+        assert "nothing could be read from orders/1 for 120 s" in caplog.text
 
 
 @pytest.mark.parametrize(("error", "others_answer"), [(NoLeader("no quorum"), False), (CorruptBatch("rotten"), True)])

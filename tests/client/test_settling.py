@@ -232,7 +232,7 @@ async def test_what_is_no_verdict_holds_up_no_others() -> None:
     assert sorted(token for verdict in broker.asked for token in verdict.tokens) == [b"7", b"8", b"9"]
     [retry] = [verdict for verdict in broker.asked if isinstance(verdict, queue_pb2.RetryRequest)]
     assert retry.tokens == [b"8"]
-    assert "processed_keys: ['8'] does not fit" in retry.error
+    assert "processed_keys: ['8'] has the wrong type" in retry.error
 
 
 async def test_what_the_broker_does_not_take_holds_up_no_others() -> None:

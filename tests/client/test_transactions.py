@@ -253,7 +253,7 @@ async def test_a_wrong_topic_is_told_at_once(cluster: FakeCluster, client: Clien
     async with client.transaction("billing") as transaction:
         with pytest.raises(errors.UnknownTopic):
             await transaction.send("bils", b"a")
-        with pytest.raises(errors.InvalidArgument, match="bytes are expected"):
+        with pytest.raises(errors.InvalidArgument, match="must be bytes"):
             await transaction.send("bills", "a")  # type: ignore[arg-type]
 
 

@@ -228,7 +228,7 @@ async def starting_offsets(
     starts = {key: committed[key] for key in sorted(wanted) if key in committed}
     missing = sorted(wanted.keys() - starts.keys())
     if missing and settings.start == "error":
-        raise OffsetOutOfRange(f"nothing is committed for {missing}, and start is 'error'", field="start")
+        raise OffsetOutOfRange(f"the group has no committed offset for {missing}, and start is 'error'", field="start")
     unled: RaftmqError | None = None
     for topic, topic_id in sorted({(key[0], wanted[key]) for key in missing}):
         numbers = [number for name, number in missing if name == topic]
@@ -259,7 +259,7 @@ async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[
         if (blocked_s := loop.time() - began) > BLOCKED_S:
             _log.warning(
                 "a callback of the consumer has blocked the event loop for %.1f s, and no heartbeat was sent: make it "
-                "an `async def`, and call what blocks by asyncio.to_thread",
+                "an `async def`, and run blocking code with asyncio.to_thread",
                 blocked_s,
             )
         if inspect.isawaitable(result):
@@ -275,7 +275,7 @@ def offsets_of(given: object) -> Mapping[Partition, int]:
     if isinstance(given, ConsumedRecord):
         return {(given.topic, given.partition): given.offset + 1}
     if not isinstance(given, Mapping):
-        text = f"a record, or {{(topic, partition): next offset to be read}} is expected, not {given!r}"
+        text = f"must be a record or {{(topic, partition): next offset to read}}, not {given!r}"
         raise InvalidArgument(text, field="offsets")
     return given
 
@@ -509,7 +509,7 @@ async def _commit_as_readers(
 def expect_offsets_of(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> None:
     """Check that `metadata` names only partitions that are in `offsets`. Raises InvalidArgument otherwise."""
     if not isinstance(metadata, str) and (strange := sorted(metadata.keys() - offsets.keys())):
-        raise InvalidArgument(f"names partitions that have no offset in this commit: {strange}", field="metadata")
+        raise InvalidArgument(f"includes partitions that have no offset in this commit: {strange}", field="metadata")
 
 
 def raise_first(refused: Mapping[Partition, RaftmqError]) -> None:

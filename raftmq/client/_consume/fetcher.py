@@ -65,7 +65,9 @@ class FetchSettings:
 
     def __post_init__(self) -> None:
         if self.on_trimmed not in ("error", "earliest"):
-            raise InvalidArgument(f'on_trimmed is "error" or "earliest", not {self.on_trimmed!r}', field="on_trimmed")
+            raise InvalidArgument(
+                f'on_trimmed must be "error" or "earliest", not {self.on_trimmed!r}', field="on_trimmed"
+            )
         in_range(1, 8 * 1024 * 1024, max_bytes=self.max_bytes)
         in_range(0, 60_000, max_wait_ms=self.max_wait_ms)
         in_range(1, 2**31 - 1, prefetch_bytes=self.prefetch_bytes, unavailable_timeout_ms=self.unavailable_timeout_ms)
@@ -299,8 +301,8 @@ class PartitionFetcher:
             raise error
         missed = int(start) - self._fetch_offset
         _log.warning(
-            "%s: %d records were removed before they were read, those from offset %d on (by the topic's retention or "
-            "its limits): reading goes on at offset %s, the oldest that is left",
+            "%s: %d records were removed before they were read, starting at offset %d (by the topic's retention or "
+            "its limits): reading continues at offset %s, the oldest available",
             self._name,
             missed,
             self._fetch_offset,
@@ -351,7 +353,7 @@ class PartitionFetcher:
             raise CorruptBatch(f"{self._name}: the batch at offset {stored.base_offset} fails its checksum")
         if stored.base_offset > self._fetch_offset:
             raise DataLoss(
-                f"{self._name}: expected offset {self._fetch_offset}, the next batch begins at {stored.base_offset}",
+                f"{self._name}: expected offset {self._fetch_offset}, but got a batch at offset {stored.base_offset}",
                 outcome=Outcome.NOT_APPLIED,
             )
         columns = decode_columns(header, stored.records)

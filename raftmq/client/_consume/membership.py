@@ -397,9 +397,9 @@ class Membership:
         if self._has_overslept:
             _log.warning(
                 "group %s: the event loop was blocked for about %.1f s, longer than this member's session lasts "
-                "(session_timeout_ms=%d), so that no heartbeat was sent: others may read its partitions now, and what "
-                "is not committed may come again. Hand work that blocks to asyncio.to_thread, use raftmq.blocking, or "
-                "choose a longer session_timeout_ms",
+                "(session_timeout_ms=%d), so no heartbeat was sent: others may read its partitions now, and "
+                "uncommitted records may be redelivered. Run blocking code with asyncio.to_thread, use "
+                "raftmq.blocking, or choose a longer session_timeout_ms",
                 group,
                 blocked_s,
                 session_ms,
@@ -407,7 +407,7 @@ class Membership:
         else:
             _log.warning(
                 "group %s: this member's session has expired (session_timeout_ms=%d), or the coordinator has ended it: "
-                "others may read its partitions now, and what is not committed may come again",
+                "others may read its partitions now, and uncommitted records may be redelivered",
                 group,
                 session_ms,
             )

@@ -95,7 +95,7 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
     """Parse ``"host:port,host:port"``, with IPv6 hosts in brackets. Raises InvalidArgument."""
     addresses = tuple(_parse_address(part.strip()) for part in text.split(",") if part.strip())
     if not addresses:
-        raise InvalidArgument("no address: expected host:port, or several with commas", field="addresses")
+        raise InvalidArgument("no address was given: expected host:port, or a comma-separated list", field="addresses")
     return addresses
 
 

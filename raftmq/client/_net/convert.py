@@ -84,7 +84,9 @@ def checked(kind: Callable[Fields, Message]) -> Callable[Fields, Message]:
                 try:
                     cast(Any, kind)(**{name: value})
                 except (TypeError, ValueError) as error:
-                    raise InvalidArgument(f"{value!r} does not fit: {error}", field=name) from None
+                    raise InvalidArgument(
+                        f"{value!r} has the wrong type or is out of range: {error}", field=name
+                    ) from None
             raise
 
     return make
@@ -94,9 +96,9 @@ def in_range(low: float, high: float, **values: float) -> None:
     """Check that all values are numbers from `low` to `high`. Raises InvalidArgument, naming the first that is not."""
     for name, value in values.items():
         if not isinstance(value, int | float):
-            raise InvalidArgument(f"{name} is a number, not {value!r}", field=name)
+            raise InvalidArgument(f"{name} must be a number, not {value!r}", field=name)
         if not low <= value <= high:
-            raise InvalidArgument(f"{name} is {value}, not in {low} to {high}", field=name)
+            raise InvalidArgument(f"{name} must be between {low} and {high}, not {value}", field=name)
 
 
 def unknown_option(
@@ -108,7 +110,7 @@ def unknown_option(
     request.
     """
     hint = elsewhere.get(name) or ", ".join(get_close_matches(name, known, n=1))
-    meant = f"; is {hint} meant?" if hint else f": there are {', '.join(sorted(known))}"
+    meant = f"; did you mean {hint}?" if hint else f": the options are {', '.join(sorted(known))}"
     return InvalidArgument(f"{what} has no option {name}{meant}", field=prefix + name)
 
 
@@ -125,7 +127,7 @@ def partitions_of(topic: TopicDescription, chosen: Sequence[int] | None) -> list
 def to_timestamp(time: datetime, field: str) -> Timestamp:
     """Convert a datetime. Raises InvalidArgument, naming `field`, if it is not a datetime or has no time zone."""
     if not isinstance(time, datetime):
-        raise InvalidArgument(f"a datetime with a time zone is expected, not {time!r}", field=field)
+        raise InvalidArgument(f"must be a datetime with a time zone, not {time!r}", field=field)
     if time.tzinfo is None:
         raise InvalidArgument("the datetime must have a time zone", field=field)
     timestamp = Timestamp()
@@ -136,7 +138,7 @@ def to_timestamp(time: datetime, field: str) -> Timestamp:
 def to_duration(milliseconds: int, field: str = "timeout_ms") -> Duration:
     """Convert milliseconds to a protobuf Duration. Raises InvalidArgument, naming `field`, for a non-number."""
     if not isinstance(milliseconds, int | float):
-        raise InvalidArgument(f"{field} is a number of milliseconds, not {milliseconds!r}", field=field)
+        raise InvalidArgument(f"{field} must be a number of milliseconds, not {milliseconds!r}", field=field)
     duration = Duration()
     duration.FromMilliseconds(milliseconds)
     return duration

@@ -41,7 +41,7 @@ def check_threads() -> None:
     if not (inspect.isbuiltin(_thread.start_new_thread) and inspect.isbuiltin(select.select)):
         raise RuntimeError(
             "raftmq cannot be used where gevent or eventlet has patched Python's threads: let the server run its "
-            "workers as threads or processes, as by `gunicorn -k gthread` and `celery -P threads`"
+            "workers as threads or processes, as with `gunicorn -k gthread` or `celery -P threads`"
         )
 
 
@@ -61,7 +61,7 @@ def check_process() -> None:
 def refuse_after_fork() -> NoReturn:
     raise RuntimeError(
         "raftmq cannot be used after fork() in a child of a process that has connected: connect in the children only, "
-        'or start them by the methods "spawn" or "forkserver" of multiprocessing'
+        'or use the "spawn" or "forkserver" start method of multiprocessing'
     )
 
 
@@ -70,7 +70,7 @@ def check_loop(what: str, loop: asyncio.AbstractEventLoop) -> None:
     if asyncio.get_running_loop() is not loop:
         check_process()
         raise RuntimeError(
-            f"{what} belongs to another event loop, that of its first use: connect in each, or use raftmq.blocking, "
+            f"{what} belongs to another event loop: create one client per event loop, or use raftmq.blocking, "
             "which works in any thread"
         )
 
@@ -154,7 +154,7 @@ class SingleFlight(Generic[Result]):
         if not task.done():
             raise TimeoutError
         if task.cancelled():
-            raise Unavailable("it was closed during the call", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable("the client or producer was closed during the call", outcome=Outcome.NOT_APPLIED)
         return task.result()
 
     async def close(self) -> None:

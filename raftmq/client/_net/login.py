@@ -143,7 +143,7 @@ async def _present(secret: Secret, field: str) -> str:
     made = secret() if inspect.iscoroutinefunction(secret) else await asyncio.to_thread(secret)
     found: object = await made if inspect.isawaitable(made) else made
     if not isinstance(found, str):
-        raise InvalidArgument(f"its function returns {type(found).__name__}, not str", field=field)
+        raise InvalidArgument(f"the callback must return a str, but it returned {type(found).__name__}", field=field)
     return found
 
 

@@ -132,7 +132,7 @@ class ClusterImage:
             self.cluster_id = cluster_id
         elif cluster_id and cluster_id != self.cluster_id:
             raise PreconditionFailed(
-                f"this client talks to cluster {self.cluster_id}, but a node of cluster {cluster_id} answered",
+                f"this client is connected to cluster {self.cluster_id}, but a node of cluster {cluster_id} answered",
                 outcome=Outcome.UNKNOWN,
             )
 
@@ -197,7 +197,7 @@ class MetadataCache:
         """Return the channel to a node. Raises UnknownNode."""
         node = self.image.nodes.get(node_id)
         if node is None:
-            raise UnknownNode(f"no node {node_id} in this cluster: there are {sorted(self.image.nodes)}")
+            raise UnknownNode(f"this cluster has no node {node_id}: its nodes are {sorted(self.image.nodes)}")
         return self._pool.advertised(node.host, node.port)
 
     def described(self, node: NodeDescription) -> NodeChannel:
@@ -231,7 +231,7 @@ class MetadataCache:
             with contextlib.suppress(RaftmqError):  # A node has answered: others' failures say nothing about the topic.
                 await self._ask(channel)
         if name not in self.image.topics:
-            raise UnknownTopic(f"no topic {name!r}", field="topic")
+            raise UnknownTopic(f"topic {name!r} does not exist", field="topic")
         return self.image.topics[name]
 
     def learn(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> bool:

@@ -155,7 +155,7 @@ class ProducerBatch:
         """Join and compress the records. Raises InvalidArgument where there are too many records, or none."""
         assert self.message is None
         if not 1 <= self.count <= COUNT_MAX:
-            raise InvalidArgument(f"a batch has 1 to {COUNT_MAX} records, not {self.count}", field="records")
+            raise InvalidArgument(f"a batch must have 1 to {COUNT_MAX} records, not {self.count}", field="records")
         self._encode_plain()
         header = types_pb2.BatchHeader(
             count=self.count,
@@ -263,7 +263,9 @@ class BufferBudget:
     def try_take(self, size: int) -> bool:
         """Take `size` bytes if they are free and no caller waits. Raises MessageTooLarge above the limit."""
         if size > self.limit:
-            raise MessageTooLarge(f"{size} bytes do not fit a buffer of {self.limit}", field="buffer_bytes")
+            raise MessageTooLarge(
+                f"{size} bytes exceed the producer's buffer size of {self.limit} bytes", field="buffer_bytes"
+            )
         if self._line or self._waking or self.used + size > self.limit:
             return False
         self.used += size

@@ -41,7 +41,9 @@ def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
     try:
         stamp = record.timestamp_ms or 0
         if not 0 <= stamp <= TIMESTAMP_MAX_MS:
-            raise InvalidArgument(f"{record.timestamp_ms} is not in 0 to {TIMESTAMP_MAX_MS}", field="timestamp_ms")
+            raise InvalidArgument(
+                f"must be between 0 and {TIMESTAMP_MAX_MS}, not {record.timestamp_ms}", field="timestamp_ms"
+            )
         if record[4:] != (0, 0, 0, 0):
             data = plain_records([to_record(record, clock)]).payload
         elif record.headers:
@@ -91,29 +93,29 @@ def check_types(record: NewRecord) -> None:
     check_are_records([record])
     for name, data in (("value", record.value), ("key", record.key)):
         if not isinstance(data, bytes | bytearray | memoryview | None):
-            raise InvalidArgument(f"bytes are expected, not {_kind(data)}", field=name)
+            raise InvalidArgument(f"must be bytes, not {_kind(data)}", field=name)
     try:
         are_pairs = all(isinstance(name, str) and isinstance(content, bytes) for name, content in record.headers)
     except (TypeError, ValueError):
         are_pairs = False
     if not are_pairs:
-        raise InvalidArgument("pairs of a name (str) and a value (bytes) are expected", field="headers")
+        raise InvalidArgument("must be pairs of a name (str) and a value (bytes)", field="headers")
     for name in ("timestamp_ms", "deliver_at_ms", "expires_at_ms", "priority", "deliver_after_ms"):
         number = getattr(record, name)
         if not isinstance(number, int | None):
-            raise InvalidArgument(f"a whole number is expected, not {_kind(number)}", field=name)
+            raise InvalidArgument(f"must be an integer, not {_kind(number)}", field=name)
 
 
 def check_are_records(records: Sequence[object]) -> None:
     """Check that a sequence holds `NewRecord` objects, by looking at the first. Raises InvalidArgument otherwise."""
     if records and not isinstance(records[0], NewRecord):
-        raise InvalidArgument(f"raftmq.NewRecord is expected, not {_kind(records[0])}", field="records")
+        raise InvalidArgument(f"each item must be a raftmq.NewRecord, not {_kind(records[0])}", field="records")
 
 
 def check_acks(acks: Acks) -> None:
     """Check that `acks` is an `Acks`. Raises InvalidArgument for other clients' values, such as "all" or 1."""
     if not isinstance(acks, Acks):
-        raise InvalidArgument(f"acks is one of raftmq.Acks: ALL, QUORUM, LEADER or NONE, not {acks!r}", field="acks")
+        raise InvalidArgument(f"acks must be raftmq.Acks.ALL, QUORUM, LEADER or NONE, not {acks!r}", field="acks")
 
 
 def _kind(value: object) -> str:
@@ -128,11 +130,11 @@ def due(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock) -> int:
     if deliver_after_ms == 0:
         return deliver_at_ms
     if not isinstance(deliver_after_ms, int):
-        raise InvalidArgument(f"a whole number is expected, not {_kind(deliver_after_ms)}", field="deliver_after_ms")
+        raise InvalidArgument(f"must be an integer, not {_kind(deliver_after_ms)}", field="deliver_after_ms")
     if deliver_at_ms:
         raise InvalidArgument("cannot be combined with deliver_at_ms", field="deliver_after_ms")
     if not 0 < deliver_after_ms <= DELAY_MAX_MS:
-        raise InvalidArgument(f"{deliver_after_ms} is not in 0 to {DELAY_MAX_MS}", field="deliver_after_ms")
+        raise InvalidArgument(f"must be between 0 and {DELAY_MAX_MS}, not {deliver_after_ms}", field="deliver_after_ms")
     return clock.time_ms() + deliver_after_ms
 
 
@@ -145,5 +147,5 @@ def schedule(message: types_pb2.Record, deliver_at_ms: int, expires_at_ms: int, 
         ("priority", priority, PRIORITY_MAX),
     ):
         if not 0 <= value <= most:
-            raise InvalidArgument(f"{value} is not in 0 to {most}", field=name)
+            raise InvalidArgument(f"must be between 0 and {most}, not {value}", field=name)
         setattr(message, name, value)

@@ -201,8 +201,8 @@ class Leases:
         if (now - taken) * 1000 >= LONG_LEASES * lease.length_ms and not delivery.is_logged:
             delivery.is_logged = True
             _log.warning(
-                "%s has been worked on for %d s, and its lease is extended until it is settled: lease_ms of the worker "
-                "sets a limit",
+                "%s has been worked on for %d s, and its lease is extended until it is settled: set the worker's "
+                "lease_ms to limit this",
                 delivery,
                 now - taken,
             )
@@ -243,7 +243,7 @@ class Leases:
         if late_s > max(BLOCKED_S, lease_s / 3) and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "the event loop was blocked for %.1f s, in which no lease could be extended: call blocking code by "
+                "the event loop was blocked for %.1f s, so no lease could be extended: run blocking code with "
                 "asyncio.to_thread, or use raftmq.blocking",
                 late_s,
             )

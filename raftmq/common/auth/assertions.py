@@ -40,7 +40,7 @@ def make_assertion(pems: Pems, challenge: str) -> bytes:
     if not (algorithms := algorithms_of(chain[0].public_key())):
         kind = type(key).__name__.removesuffix("PrivateKey")
         size = f" of {bits} bits" if (bits := getattr(key, "key_size", 0)) else ""
-        raise Unauthenticated(f"the certificate has a key that cannot sign a login ({kind}{size}): it takes {USABLE}")
+        raise Unauthenticated(f"the certificate's key ({kind}{size}) cannot sign a login: it must be {USABLE}")
     return jwt.encode(content, key, algorithm=algorithms[0], headers={"x5c": ders}).encode()  # type: ignore[arg-type]
 
 
@@ -52,11 +52,11 @@ def check_assertion(
     `roots` holds the trusted certificate authorities as PEM. Raises Unauthenticated.
     """
     if len(data) > 4 * TOKEN_BYTES_MAX:
-        raise Unauthenticated("the assertion is too long")
+        raise Unauthenticated("the login assertion is too long")
     try:
         listed = jwt.get_unverified_header(data).get("x5c")
         if not isinstance(listed, list) or not 0 < len(listed) <= CHAIN_MAX:
-            raise Unauthenticated("the assertion has no certificate in its header 'x5c'")
+            raise Unauthenticated("the login assertion has no certificate in its 'x5c' header")
         chain = [x509.load_der_x509_certificate(base64.b64decode(text, validate=True)) for text in listed]
         _verify(chain, roots)
         key = chain[0].public_key()
@@ -64,9 +64,9 @@ def check_assertion(
     except verification.VerificationError:
         raise Unauthenticated(_NO_MATCH) from None
     except (jwt.PyJWTError, ValueError, TypeError, RecursionError) as error:
-        raise Unauthenticated(f"the assertion cannot be used: {error}") from None
+        raise Unauthenticated(f"the login assertion is invalid: {error}") from None
     if content["nonce"] != challenge:
-        raise Unauthenticated("the assertion is for a different challenge")
+        raise Unauthenticated("the login assertion was signed for a different challenge")
     return certified_name(*subject_names(chain[0]), user_name_from), int(chain[0].not_valid_after_utc.timestamp())
 
 
@@ -84,4 +84,4 @@ def _verify(chain: list[x509.Certificate], roots: bytes) -> None:
     except x509.ExtensionNotFound:
         return
     if ExtendedKeyUsageOID.CLIENT_AUTH not in uses:
-        raise verification.VerificationError("a certificate that is not valid for client authentication")
+        raise verification.VerificationError("the certificate is not valid for client authentication")

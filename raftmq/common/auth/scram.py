@@ -107,7 +107,9 @@ class ClientExchange:
         if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce):
             raise ScramError("the server's nonce does not match this login")
         if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
-            raise ScramError(f"the server asks for {iterations} iterations, not {ITERATIONS_MIN} to {ITERATIONS_MAX}")
+            raise ScramError(
+                f"the server's iteration count must be {ITERATIONS_MIN} to {ITERATIONS_MAX}, not {iterations}"
+            )
         last = b"c=biws,r=" + nonce
         said = b",".join((self._bare, challenge, last))
         client_key, server_key = _keys(self._mechanism, self._password, salt, iterations)
@@ -163,7 +165,7 @@ class ServerExchange:
         found = _attributes(proof, "crp")
         # librdkafka before 2.6.1 puts its own part before the nonce once more. The node's part is there all the same.
         if found["r"] not in (self._nonce, self._clients_nonce + self._nonce) or _decoded(found["c"]) != self._header:
-            raise ScramError("the proof belongs to another login")
+            raise ScramError("the client's SCRAM proof belongs to another login attempt")
         last = proof.rpartition(b",p=")[0]
         said = b",".join((self._bare, self._challenge, last))
         signature = _mac(self._mechanism, verifier.stored_key, said)

@@ -197,7 +197,7 @@ def read_keys(source: str | Path) -> tuple[_Key, ...]:
         raise ValueError(f"{source} has more than {KEYS_BYTES_MAX} bytes, which is too large for a key file")
     found = _of_pem(data) if data.lstrip().startswith(b"-----BEGIN") else _of_key_set(data)
     if not found:
-        raise ValueError(f"{source} holds no public key that can be used: {USABLE}")
+        raise ValueError(f"{source} contains no usable public key: a key must be {USABLE}")
     return tuple(found[:KEYS_MAX])
 
 

@@ -23,7 +23,7 @@ def read_tls(tls: Tls) -> Pems:
         parse_all(roots, Path(tls.ca))
     if tls.certificate is None:
         if tls.key is not None:
-            raise CertificateError("a key is given without its certificate")
+            raise CertificateError("a client key was given without its certificate")
         return Pems(roots)
     certificate_file = Path(tls.certificate)
     key_file = certificate_file if tls.key is None else Path(tls.key)

@@ -45,7 +45,7 @@ def client_hello() -> bytes:
         context.wrap_bio(incoming, outgoing, server_hostname="probe.invalid").do_handshake()
     except ssl.SSLWantReadError:
         return outgoing.read()
-    raise AssertionError("a handshake with nobody")
+    raise AssertionError("the TLS handshake completed without a peer")
 
 
 def obstacle(host: str, port: int, pems: Pems | None, name: str = "") -> str:

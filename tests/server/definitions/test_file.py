@@ -19,7 +19,7 @@ from raftmq.server.definitions.resources import load_resources
         ("topics: {a: {partitons: 1}}", "topics.a.partitons: unknown key; did you mean 'partitions'?"),
         ("topics: {a: {settings: {retension: 1d}}}", "did you mean retention_ms?"),
         ("topics: {a: {settings: {max_batch_bytes: 1GiB}}}", "max_batch_bytes is 1GiB"),
-        ("topics: {a: {queue_groups: {g: {lease: soon}}}}", "topics.a.queue_groups.g: lease_ms is a number"),
+        ("topics: {a: {queue_groups: {g: {lease: soon}}}}", "topics.a.queue_groups.g: lease_ms must be a number"),
         ("topics: {a b: }", "topics.a b: "),
         ("topics: {a: {queue_groups: {g: {dead_letter_topic: a}}}}", "cycle: a -> a"),
         ("topics: {a: }\nqueues: {a: }", "queues.a: a topic in this file has the same name"),
