@@ -60,8 +60,9 @@ def current_name(name: str) -> str | None:
 
 
 class AliasImporter:
-    """Finds and loads the old names. It must come first in ``sys.meta_path``: the usual finder would load the modules
-    of a moved package a second time, under their old names."""
+    """An import hook that resolves the old names of moved modules. It must come first in ``sys.meta_path``, because the
+    default finder would load the modules of a moved package a second time under their old names.
+    """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         current = current_name(name) if name.startswith("raftmq.") else None

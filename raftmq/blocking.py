@@ -1,4 +1,4 @@
-"""The client for programs without an event loop, by the name that programs import it by: `raftmq.client.blocking`."""
+"""Re-exports `raftmq.client.blocking`, the client for applications without an event loop, as ``raftmq.blocking``."""
 
 import sys
 

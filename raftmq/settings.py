@@ -39,8 +39,9 @@ class Overflow(IntEnum):
 
 @frozen
 class DepthLimit:
-    """Limits the unread records in each partition of a topic, or a queue group's unfinished messages in each partition.
-    0: no limit."""
+    """A per-partition limit on a topic's unread records, or on a queue group's unfinished messages. 0 means no
+    limit.
+    """
 
     max_records: int = 0
     max_bytes: int = 0
@@ -54,8 +55,9 @@ class DepthLimit:
 
     @property
     def holds_back(self) -> bool:
-        """Whether producers are refused, or have to wait, when the limit is reached. With a limit but False here,
-        records or messages are dropped instead."""
+        """Whether producers are rejected or blocked when the limit is reached. If there is a limit and this is False,
+        records or messages are dropped instead.
+        """
         return bool(self) and self.overflow in (Overflow.REJECT, Overflow.BLOCK)
 
 
@@ -172,7 +174,9 @@ class TopicSettings(_WithDepth):
 
     @property
     def compacts(self) -> bool:
-        """Whether records are removed that a newer one of their key has replaced."""
+        """Whether log compaction is enabled, which removes records that a newer record with the same key has
+        replaced.
+        """
         return self.cleanup_policy != "delete"
 
     @property
@@ -360,12 +364,14 @@ class QueueSettings(_WithDepth):
 
     @property
     def has_dead_letters(self) -> bool:
-        """Whether parked messages are sent somewhere."""
+        """Whether parked messages are forwarded to a dead-letter destination."""
         return bool(self.dead_letter_topic or self.dead_letter_exchange)
 
     @property
     def drops_exactly(self) -> bool:
-        """Whether the limit on number and size holds for every grant, and not only after a second or so."""
+        """Whether the oldest messages above the count or size limit are dropped before every delivery, instead of after
+        a second or so.
+        """
         is_limited = bool(self.max_depth_records or self.max_depth_bytes)
         return is_limited and not self.depth_counts_leased and self.overflow == "drop_oldest"
 

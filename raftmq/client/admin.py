@@ -35,7 +35,9 @@ _OPTION_SYNONYMS = {
 
 
 class NoSettings(TypedDict):
-    """An empty set of keyword arguments. Each topic setting has its own parameter, so type checkers catch typos."""
+    """An empty type for ``**kwargs``, which lets type checkers report a misspelled topic setting. Each valid setting
+    has its own parameter.
+    """
 
 
 def _refuse(settings: NoSettings, method: Callable[..., object]) -> None:
@@ -46,7 +48,9 @@ def _refuse(settings: NoSettings, method: Callable[..., object]) -> None:
 
 
 def _chosen(parameters: Mapping[str, Any]) -> dict[str, Value]:
-    """Return the settings in `parameters` that differ from the defaults. Older nodes may not know the others."""
+    """Return only the settings in `parameters` that differ from the defaults, since older nodes may not know them
+    all.
+    """
     given = {setting: parameters[setting.name] for setting in TOPIC_SETTINGS}
     return {
         setting.name: value

@@ -108,7 +108,7 @@ class BlockingProducer(Facade[Producer]):
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes of records that are not yet acknowledged or failed, including posted records."""
+        """The total size of the records that are not yet acknowledged or failed, including those queued by `post`."""
         with self._lock:
             return max(self._posted_bytes, self._inner.buffered_bytes)
 
@@ -182,7 +182,7 @@ class BlockingProducer(Facade[Producer]):
             self._pump = asyncio.create_task(self._enqueue_posted(), name="raftmq-posts")
 
     async def _enqueue_posted(self) -> None:
-        """Pass the posted records to the producer in order, waiting for buffer space when necessary."""
+        """Pass the records that `post` queued to the producer in order, waiting for buffer space when necessary."""
         while self._posts:
             posted = self._posts[0]
             try:
@@ -434,7 +434,9 @@ _CALLBACKS: tuple[Literal["on_assigned", "on_revoked", "on_lost"], ...] = ("on_a
 
 
 def _aside(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback:
-    """Wrap `callback` to run on its own thread. Coroutine functions and returned awaitables run on the client's."""
+    """Wrap `callback` so that it runs on its own thread. Coroutine functions and returned awaitables run on the
+    client's thread.
+    """
 
     async def call(partitions: Sequence[Partition]) -> None:
         result = callback(partitions) if is_async(callback) else await thread.aside(partial(callback, partitions))

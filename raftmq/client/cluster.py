@@ -35,7 +35,7 @@ SURVEY_TIMEOUT_MS = 3_000
 
 
 class _SurveyCollector:
-    """Collects the responses of nodes for a `Survey`."""
+    """Collects each node's description of the cluster, to combine them into a `Survey` of the cluster's health."""
 
     def __init__(self, metadata: MetadataCache) -> None:
         self._metadata = metadata
@@ -46,8 +46,9 @@ class _SurveyCollector:
         self.errors: list[RaftmqError] = []
 
     async def ask(self, channel: NodeChannel, node: int = 0) -> str:
-        """Ask the node at the other end of `channel`, or `node` through it. Returns the reason for a missing answer, or
-        "" if the node answered. Raises PreconditionFailed where the node belongs to another cluster."""
+        """Request the cluster description from the node behind `channel`, or from `node` through it. Return why there
+        was no response, or "" on success. Raises PreconditionFailed if the node belongs to another cluster.
+        """
         describe, list_replicas = cluster_pb2.DescribeClusterRequest, cluster_pb2.ListReplicasRequest
         described, listed = await asyncio.gather(
             channel.call(channel.cluster.DescribeCluster, describe(node_id=node), timeout_ms=SURVEY_TIMEOUT_MS),
@@ -93,7 +94,7 @@ class _SurveyCollector:
 
 @dataclass(frozen=True, slots=True)
 class GivenUpDisk:
-    """A lost disk that a recovery gives up. The cluster never accepts it again."""
+    """A lost disk that a disaster recovery abandons. The cluster never accepts it again."""
 
     node_id: int
     store_id: int
@@ -103,7 +104,7 @@ class GivenUpDisk:
 
 @dataclass(frozen=True, slots=True)
 class GroupRecovery:
-    """Describes how a partition continues after a recovery. An empty `topic` stands for the cluster metadata."""
+    """Describes how a disaster recovery restores one partition. An empty `topic` stands for the cluster metadata."""
 
     topic: str
     partition: int
@@ -122,7 +123,7 @@ class GroupRecovery:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """Describes what a recovery gives up, and how each affected Raft group continues."""
+    """Describes which disks a disaster recovery abandons, and how it restores each affected Raft group."""
 
     plan_id: str
     """The id to pass to `Cluster.recover`. It is empty if every group has a majority and there is nothing to
@@ -411,8 +412,9 @@ class Backups(ClientPart):
         return response.last_index
 
     async def read_log(self, group_id: int, first: int, last: int, max_bytes: int = 0) -> tuple[bytes, int]:
-        """Return the entries from index `first` on, and the log's start index. If that is after `first`, there are
-        none."""
+        """Return the Raft log entries from index `first` on, and the log's start index. No entries are returned if the
+        log starts after `first`.
+        """
         request = backup_pb2.ReadLogRequest(group_id=group_id, first_index=first, last_index=last, max_bytes=max_bytes)
         response: backup_pb2.ReadLogResponse = await self._router.to_any(
             lambda node: node.backup.ReadLog, request, timeout_ms=TIMEOUT_MS, judge=_another_may
@@ -420,7 +422,7 @@ class Backups(ClientPart):
         return response.part, response.start_index
 
     async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
-        """Yield the parts of one node's state, as of entry `min_index` or later.
+        """Stream a snapshot of a Raft group's state from one node, in parts, as of log index `min_index` or later.
 
         The node is asked once. Raises UnknownNode, and NotReady where the node has no replica that has reached
         `min_index`.

@@ -48,7 +48,7 @@ async def list_offsets(
     bounds = {} if found is None else found
 
     async def attempt() -> None:
-        """Ask each leader for the bounds that are still missing, as far as the metadata knows who leads."""
+        """Request the missing offset bounds from each partition leader that the cached metadata knows."""
         by_leader: dict[int, list[int]] = {}
         for partition in partitions:
             if partition not in bounds:
@@ -183,7 +183,9 @@ class Consumer:
         return self._last
 
     def _note_position(self, end: int = 0) -> None:
-        """Note in the fetcher how far the iteration has come in its batch: up to `end`, if it has all records."""
+        """Store the consumer's position within the current batch in its fetcher, or `end` if the batch is fully
+        consumed.
+        """
         if self._current is not None and self._last is not None:
             self._current.position = max(self._current.position, self._last.offset + 1, end)
             self._last = None
@@ -260,8 +262,9 @@ class Consumer:
         self._turn.append(fetcher)
 
     def _follow_topic(self) -> None:
-        """Read partitions that the topic has got since this consumer was opened, from their first record on: with start
-        "latest", too, no record that was sent since is missed."""
+        """Start reading the partitions that were added to the topic after this consumer was opened. They are read from
+        their first record, even with start "latest", so that no new record is missed.
+        """
         topic = self._router.metadata.image.topics.get(self.topic)
         if topic is not None and topic.topic_id == self._topic_id:
             for partition in range(len(self._fetchers), len(topic.partitions)):

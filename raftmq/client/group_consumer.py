@@ -294,8 +294,9 @@ class GroupConsumer:
                 return ready
 
     def _fill(self, owned: Owned) -> bool:
-        """Whether there is a record of `owned` to return. A partition whose leader does not answer does not hold up the
-        others: its error is raised only when no other partition has answered for ``unavailable_timeout_ms`` either."""
+        """Return whether the partition `owned` has a record ready. An unresponsive leader does not block other
+        partitions: its error is raised only if no other partition has responded for ``unavailable_timeout_ms`` either.
+        """
         try:
             return owned.fill()
         except RaftmqError as error:
@@ -317,7 +318,7 @@ class GroupConsumer:
             return False
 
     async def _may_begin(self, owned: Owned, after: int) -> bool:
-        """Return whether the records below `after` may be returned.
+        """Return whether the records before the offset `after` may be passed to the application now.
 
         In commit mode "before", commit that offset first.
         """
@@ -401,7 +402,7 @@ class GroupConsumer:
         self._due.set()
 
     def _lose(self) -> None:
-        """Return no more records of the assigned partitions, whose commits are refused from now on."""
+        """Stop returning records after the assigned partitions were lost. Commits for them are rejected from now on."""
         self._wanted = {}
         self._lost += sorted(key for key, owned in self._owned.items() if not owned.is_lost)
         for owned in self._owned.values():
@@ -505,7 +506,7 @@ class GroupConsumer:
         await stop(owned.fetcher for owned in removed)
 
     async def _assign(self, new: Assignment) -> None:
-        """Begin to read newly assigned partitions, each at the group's offset."""
+        """Start reading newly assigned partitions, each at the group's committed offset."""
         self._taking, member_id = new, self._membership.member_id
         try:
             await self._commits.fetch(new)
@@ -566,7 +567,7 @@ class GroupConsumer:
     # -- commits ---------------------------------------------------------------------------------------------------
 
     async def _auto_commit(self) -> None:
-        """Commit the records that are done, every ``commit_interval_ms``."""
+        """Commit the offsets of the processed records every ``commit_interval_ms``."""
 
         def done() -> dict[Partition, int]:
             return {key: owned.settled for key, owned in self._owned.items() if not owned.is_leaving}

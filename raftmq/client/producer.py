@@ -171,7 +171,9 @@ class Producer:
     def _check(
         self, value: bytes | None, key: bytes | None, partition: int | None, headers: Headers, timestamp_ms: int | None
     ) -> None:
-        """Raise what `enqueue` would raise of a record at once. Any thread may call this."""
+        """Validate a record without queuing it, raising the errors that `enqueue` raises immediately. This is
+        thread-safe.
+        """
         if key is None and self._needs_keys:
             self._keyless()
         are_bytes = type(value) is bytes and (key is None or type(key) is bytes)
@@ -283,13 +285,15 @@ class Producer:
     # -- inside
 
     def _present_context(self) -> object:
-        """Return the tracing context of the task or thread that posts a record, for `_enqueue_in`, or None."""
+        """Return the caller's tracing context, or None. `BlockingProducer.post` saves it with each record for
+        `_enqueue_in`.
+        """
         return None
 
     def _enqueue_in(
         self, _: object, /, *record: Any, **schedule: Any
     ) -> Coroutine[Any, Any, asyncio.Future[RecordReceipt]]:
-        """Call `enqueue` for a posted record. A traced producer does so in the context in which it was posted."""
+        """Enqueue a record from `BlockingProducer.post`. A traced producer uses the tracing context of that call."""
         return self.enqueue(*record, **schedule)
 
     def _append_plain(
@@ -323,7 +327,7 @@ class Producer:
     def _append(
         self, data: bytes, size: int, timestamp_ms: int, priority: int, key: bytes | None, partition: int | None
     ) -> asyncio.Future[RecordReceipt]:
-        """Append a record whose bytes are taken from the budget already; an error gives them back."""
+        """Append a record whose buffer space is already reserved. An error releases the space."""
         try:
             if not self._open or self._affinity.is_elsewhere():
                 self._check_open()

@@ -47,7 +47,9 @@ def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
 
 
 def raise_failure(published: Published) -> None:
-    """Raise the first error, if a topic failed. Its metadata names those that failed, and those that did not."""
+    """Raise the first error if publishing to any topic failed. Its metadata lists the topics that failed and
+    succeeded.
+    """
     if not published.failed:
         return
     error = published.failed[0].error
@@ -80,7 +82,7 @@ class _Attempts:
         return await self._router.policy.call(attempt, may_retry_read, timeout_ms=self._timeout_ms)
 
     async def ask(self, select: Select[Any, Reply], request: Any) -> Reply:
-        """Ask one node."""
+        """Send the request to one node, without retries."""
         self._count += 1
         spent_ms = int((self._loop.time() - self._began) * 1000)
         left_ms = min(max(1, self._timeout_ms - spent_ms), ATTEMPT_TIMEOUT_MS)
@@ -100,7 +102,7 @@ class _Attempts:
 
 
 class _Publish:
-    """One publish, and the best result of each topic so far."""
+    """Tracks one publish to an exchange across retries, and keeps the best result for each destination topic."""
 
     def __init__(self, attempts: _Attempts, request: exchanges_pb2.PublishRequest) -> None:
         self._attempts = attempts
@@ -121,7 +123,7 @@ class _Publish:
         return Published(self._request.message_id, tuple(self._topics.values()))
 
     async def _attempt(self) -> None:
-        """Publish once. Raises the first error that allows another attempt."""
+        """Make one attempt to publish. Raises the first retriable error."""
         try:
             response = await self._attempts.ask(lambda node: node.exchanges.Publish, self._request)
         except RaftmqError as error:

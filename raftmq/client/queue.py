@@ -284,7 +284,7 @@ class QueueWorker:
             self._polls[partition] = asyncio.create_task(self._poll(partition), name=name)
 
     def _follow_topic(self) -> None:
-        """Poll partitions that the topic has got since this worker was opened."""
+        """Start polling the partitions that were added to the topic after this worker was opened."""
         topic = self._router.metadata.image.topics.get(self.topic)
         if topic is not None:
             self._start_polls(range(len(self._polls), len(topic.partitions)))
@@ -343,7 +343,7 @@ class QueueWorker:
             )
 
     def _freed(self, messages: int) -> None:
-        """Add capacity for this many more messages."""
+        """Make room in the prefetch buffer for this many more messages."""
         self._capacity += messages
         self._wake()
 
@@ -402,7 +402,7 @@ class QueueWorker:
         self._changed.set()
 
     async def _wait_at(self, partition: int, count: int) -> int:
-        """Poll until there are messages, and return their number.
+        """Poll a partition until it returns messages, and return how many it returned.
 
         Returns 0 if the application no longer asks for any, so that other workers get the next messages.
         """
@@ -595,7 +595,7 @@ class ReceiveCalls:
             return response, sent + response.waited.ToMilliseconds() / 1000
 
         def judge(error: RaftmqError) -> bool:
-            """Return whether to retry, which includes the case of a node that does not know a new partition yet."""
+            """Return whether to retry after an error. A node that does not know a new partition yet is also retried."""
             return may_retry(error) or (
                 isinstance(error, UnknownPartition)
                 and self._router.metadata.image.has_partition(self._worker.topic, request.partition)

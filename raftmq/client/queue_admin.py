@@ -1,4 +1,6 @@
-"""Provides ``client.queues``, which manages queue groups and dead letters, and receives and settles by token."""
+"""Provides ``client.queues``, which manages queue groups and dead letters, and receives and acknowledges messages
+without a worker.
+"""
 
 from __future__ import annotations
 
@@ -146,7 +148,7 @@ class PeekedMessage:
 
 @dataclass(frozen=True, slots=True)
 class Redriven:
-    """The result of redriving the parked messages of a partition that match a filter."""
+    """The result of redriving (redelivering) the dead letters of one partition that match a filter."""
 
     partition: int
     matched: int
@@ -160,7 +162,7 @@ class Redriven:
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """The result of removing the parked messages of a partition that match a filter."""
+    """The result of deleting the dead letters of one partition that match a filter."""
 
     partition: int
     matched: int
@@ -214,7 +216,7 @@ class SettledTokens:
 
 @dataclass(frozen=True, slots=True)
 class MoveBackResult:
-    """The result of `Queues.move_back`."""
+    """The result of moving dead letters back to their source topics with `Queues.move_back`."""
 
     moved: int
     skipped: int

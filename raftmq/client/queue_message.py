@@ -55,7 +55,7 @@ class KeyOrder(Protocol):
 
 
 def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
-    """Decorate a settlement method so that the message remembers the call.
+    """Decorate a method such as `ack` or `retry` so that the message records that the application has called it.
 
     If the caller forgets ``await``, `method` never runs. Without this record, a message that the application meant to
     park would be acknowledged.
@@ -149,7 +149,7 @@ class QueueMessage:
         return f"<QueueMessage {self.delivery} attempt {self.attempt}>"
 
     def __del__(self) -> None:
-        """Tell the worker if the application drops the message without settling it."""
+        """Notify the worker if the message is garbage-collected without being settled."""
         if not getattr(self, "is_settled", True):
             self._worker._abandoned(self.delivery)
 
@@ -295,7 +295,7 @@ class QueueMessage:
             run.go_on()
 
     def _leave_key(self) -> None:
-        """Release the messages that wait behind this one, because it may be redelivered."""
+        """Release the later messages with the same key, because this one may be redelivered and must come first."""
         run, self._key_run = self._key_run, None
         if run is not None:
             run.end()
@@ -408,7 +408,7 @@ async def ack_and_publish(
 
 
 async def after_earlier_ones(messages: Sequence[QueueMessage]) -> None:
-    """Return when `messages` may be acknowledged: see `KeyRun.until_acknowledged`, and what it raises."""
+    """Wait until all earlier messages with the same keys are acknowledged. Raises LeaseExpired if one may not be."""
     for message in messages:
         if message._key_run is not None:
             await message._key_run.until_acknowledged()

@@ -102,14 +102,13 @@ class OutcomeTracker:
         self.is_there = self.is_there or error.outcome is not Outcome.NOT_APPLIED
 
     def of(self, error: RaftmqError) -> RaftmqError:
-        """Return `error` with the outcome of all attempts. That the last was rejected says nothing about earlier
-        ones."""
+        """Return `error` with the combined outcome of all attempts, since an earlier attempt may have been applied."""
         doubtful = self.is_there and error.outcome is Outcome.NOT_APPLIED
         return with_outcome(error, Outcome.UNKNOWN) if doubtful else error
 
 
 async def past_quotas(attempt: Callable[[], Awaitable[Result]]) -> Result:
-    """Return the result of `attempt`, waiting out quota errors for as long as necessary. Readers use this."""
+    """Run `attempt`, and retry it after quota errors for as long as necessary. Readers use this."""
     while True:
         try:
             return await attempt()
@@ -139,7 +138,9 @@ def leader_epoch(error: RaftmqError) -> int:
 
 
 def too_late(last: RaftmqError, timeout_ms: int) -> DeadlineExceeded:
-    """Build the error for attempts that have used up `timeout_ms`. `last` is the last retriable error."""
+    """Build the timeout error for a request whose retries have used up `timeout_ms`. `last` is the last retriable
+    error.
+    """
     return DeadlineExceeded(
         f"not acknowledged within {timeout_ms} ms; last error: {last.reason}: {last.message}",
         retry_after_ms=last.retry_after_ms,

@@ -195,8 +195,9 @@ class Table(Mapping[K, V]):
                 self._reader.go_on()
 
     async def _forget_tombstones(self) -> None:
-        """Forget tombstones once all partitions are read up to the ends that they had afterwards: no older value can
-        arrive then. If a partition does not answer, the next batch starts another attempt."""
+        """Drop tombstones from memory once every partition is read up to an end offset that was fetched after them,
+        because no older value can arrive then. If a partition does not respond, the next batch starts another attempt.
+        """
         with suppress(RaftmqError):
             while len(known := self._tombstones.copy()) >= TOMBSTONES_MAX:
                 await self.caught_up()
@@ -230,7 +231,9 @@ class Table(Mapping[K, V]):
             changes.note(changed)
 
     def _is_older(self, key: K, record: ConsumedRecord) -> bool:
-        """Whether another partition has a newer record of the key. Within a partition the later one is newer."""
+        """Return whether the table has a newer record for this key from another partition. Within a partition, the
+        later record is always newer.
+        """
         known = self._records.get(key)
         newest = self._tombstones.get(key) if known is None else ConsumedRecord._make(known)
         return (
@@ -240,7 +243,7 @@ class Table(Mapping[K, V]):
         )
 
     def _wake(self) -> None:
-        """Wake the iterators over changes, so that they see that there are no more."""
+        """Wake all change iterators, so that they notice that the table has stopped."""
         for changes in self._watchers:
             changes.note(())
 
@@ -300,15 +303,16 @@ class _Reader(Consumer):
         return {partition: found.high_watermark for partition, found in bounds.items()}
 
     async def has_returned(self, ends: Mapping[int, int]) -> None:
-        """Wait until everything before `ends` was returned, and worked on."""
+        """Wait until all records before the offsets `ends` have been read and applied to the table."""
         if not self._is_past(ends):
             reached: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waits.append((ends, reached))
             await reached
 
     def tell(self, error: RaftmqError | None = None) -> None:
-        """Complete the waits that the returned records satisfy, now that they are applied. An `error` fails all
-        waits."""
+        """Wake the callers whose target offsets the table has now reached. With an `error`, fail all waiting
+        callers.
+        """
         waits, self._waits = self._waits, []
         for ends, reached in waits:
             if reached.done():
@@ -339,7 +343,7 @@ class _Reader(Consumer):
 
 
 def _reader(function: Callable[[bytes], Any], field: str) -> Callable[[bytes], Any]:
-    """Validate and return a decoding function. Raises InvalidArgument.
+    """Validate and return the function that decodes keys or values. Raises InvalidArgument.
 
     `str` means UTF-8 decoding, because calling it on bytes would give ``"b'socks'"``.
     """

@@ -85,7 +85,7 @@ class _SendSpan:
             raise
 
     def followed(self, receipt: asyncio.Future[Receipt]) -> asyncio.Future[Receipt]:
-        """Return `receipt`, after arranging for its completion to end the records that `begin` counted."""
+        """Return `receipt`, with a callback that marks its records as finished in this span when it completes."""
         receipt.add_done_callback(self._acknowledged)
         return receipt
 

@@ -140,7 +140,7 @@ class Tracing:
         )
 
     def fail(self, span: Span, error: BaseException) -> None:
-        """Note in `span` that its work has raised `error`. A cancellation is no failure."""
+        """Mark `span` as failed with `error`. A cancellation does not count as a failure."""
         if isinstance(error, Exception):
             kind = error.reason if isinstance(error, RaftmqError) else type(error).__qualname__
             span.set_attribute("error.type", kind)
@@ -219,7 +219,9 @@ def joined(headers: Headers, more: Headers) -> Headers:
 
 
 def with_context(headers: Headers) -> Headers:
-    """Return `headers` plus those of the current trace context. A repeated call in that context gets the same ones."""
+    """Return `headers` plus the trace headers of the current context. Repeated calls in one context add the same
+    headers.
+    """
     tracing = find()
     return headers if tracing is None else joined(headers, tracing.headers())
 

@@ -193,7 +193,9 @@ class Transaction:
         await self._user.commit()
 
     async def _abort(self, error: BaseException) -> None:
-        """Abort because of `error`. If that only says that no more records are accepted, raise the underlying error."""
+        """Abort the transaction because of `error`. If `error` merely reports that the transaction accepts no more
+        records, raise the root cause instead.
+        """
         for messages in self._messages.values():
             for message in messages:
                 message._leave_transaction(error)
@@ -233,7 +235,7 @@ class Transaction:
 
 
 async def _together(works: list[Coroutine[Any, Any, None]]) -> None:
-    """Wait for all. The first error ends the others, and is raised."""
+    """Wait for all awaitables. The first error cancels the others and is raised."""
     if len(works) == 1:
         await works[0]
         return

@@ -1,4 +1,4 @@
-"""Defines the value objects that applications pass to the client and get from it. None is a protobuf message.
+"""Defines the value objects that applications exchange with the client. They are not protobuf messages.
 
 Per-record objects are NamedTuples, which are three times cheaper to create than frozen dataclasses. All others are
 frozen dataclasses.

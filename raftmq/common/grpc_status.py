@@ -125,10 +125,9 @@ def encode(error: RaftmqError) -> WireStatus:
 
 
 def decode(code: str, message: str, trailers: Iterable[tuple[str, str | bytes]]) -> RaftmqError:
-    """Return the error that a status describes. Never raises: details that cannot be read are left out, and an outcome
-    that cannot be read is UNKNOWN.
-    A reason that this version does not know gives the general error of its code, with the outcome of the status,
-    and the reason in ``metadata["reason"]``.
+    """Convert a gRPC status to a `RaftmqError`. This never raises: unreadable details are left out, and an unreadable
+    outcome is UNKNOWN. An unknown reason gives the general error for the status code, with the status's outcome and the
+    reason in ``metadata["reason"]``.
     """
     plain: dict[str, str] = {}
     details = b""
@@ -168,7 +167,7 @@ def _error(
 
 
 def to_message(error: RaftmqError) -> types_pb2.Error:
-    """Return `error` as a part of a response. Long texts are cut as in ``encode``."""
+    """Convert `error` to a protobuf message for use inside a response. Long texts are truncated as in ``encode``."""
     message = types_pb2.Error(
         code=code_pb2.Code.Value(error.code),
         reason=error.reason,
@@ -235,7 +234,7 @@ def _detail(error: RaftmqError) -> types_pb2.ErrorDetail:
 
 
 def _details(data: bytes) -> tuple[error_details_pb2.ErrorInfo, error_details_pb2.RetryInfo, types_pb2.ErrorDetail]:
-    """Return the three details, empty if they are absent or unreadable."""
+    """Parse the ErrorInfo, RetryInfo and ErrorDetail of a gRPC status. Each is empty if it is absent or unreadable."""
     info, retry, detail = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo(), types_pb2.ErrorDetail()
     try:
         for packed in status_pb2.Status.FromString(data).details:

@@ -13,7 +13,7 @@ SECONDS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5,
 
 @frozen
 class Spread:
-    """A snapshot of a ``Histogram``."""
+    """A snapshot of a histogram: its bucket bounds, its counts and the sum of its values."""
 
     bounds: tuple[float, ...]
     counts: tuple[int, ...]
@@ -22,7 +22,8 @@ class Spread:
 
 
 class Histogram:
-    """Counts values in buckets. One thread adds, at the cost of a bisection and two additions, and any thread may read.
+    """Counts values in buckets. Only one thread may add values, but any thread may read. Adding a value costs one
+    binary search and two additions.
 
     A value that is added while another thread takes a ``spread`` may be in its counts and not yet in its total.
     """

@@ -1,4 +1,4 @@
-"""The numbers raftmq passes around, each with a type of its own.
+"""Defines a distinct integer type for each kind of id, log position and time that raftmq uses.
 
 Two spaces are easy to mix up and must never be: a *log index* is the position of an entry in a group's Raft
 log (from 1; a leader's no-op takes one), an *offset* is the position of a record in a partition (from 0; only
@@ -55,7 +55,7 @@ CONTROLLER_TOPIC = "(controller)"
 
 
 class ReplicaId(NamedTuple):
-    """A voter or learner: a node *with* the disk it had when it was admitted.
+    """Identifies a Raft voter or learner by its node and by the disk that the node had when it joined the group.
 
     Memberships hold these pairs, so that a node that comes back with another disk is another replica and its votes
     count for nothing until it is admitted again.

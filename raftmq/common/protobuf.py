@@ -23,7 +23,7 @@ _Read = Callable[[Any], Any]
 
 
 def to_fields(value: Any) -> Any:
-    """Return `value` as the constructor of its message takes it: ``Message(**to_fields(value))``."""
+    """Convert `value` to keyword arguments for its protobuf message, as in ``Message(**to_fields(value))``."""
     readers = _readers(type(value))  # type: ignore[arg-type]  # classes are hashable
     if readers is not None:
         return {name: to_fields(getattr(value, name)) for name in readers}
@@ -31,7 +31,7 @@ def to_fields(value: Any) -> Any:
 
 
 def from_message(cls: type[T], message: Any, **others: Any) -> T:
-    """Build a `cls` from its message.
+    """Build an instance of `cls` from the protobuf message with the same field names.
 
     `others` supplies the fields that the message does not have. Raises ValueError for an unknown enum number.
     """

@@ -1,4 +1,4 @@
-"""Declarations of settings, and the code that parses, checks and converts settings by them.
+"""Declares typed settings, and parses, validates and converts their values according to these declarations.
 
 A dataclass of settings has one field per setting, declared by `setting` (see ``raftmq.settings``). The `Schema` of the
 dataclass offers:
@@ -136,7 +136,7 @@ class Setting:
         return value
 
     def check_type(self, value: Value) -> None:
-        """Raise ValueError for a text in place of a number or a bool."""
+        """Raise ValueError if `value` is a string, but the setting is a number or a bool."""
         if isinstance(value, str) and self.kind not in (Kind.CHOICE, Kind.TEXT):
             try:
                 hint = f": write {self.parse(value)!r}"
@@ -297,8 +297,8 @@ class Schema(Generic[SettingsT]):
                 ) from error
 
     def complete(self, settings: SettingsT) -> dict[str, Value]:
-        """Return the settings that responses and events contain: all but times of 0 that are 0 by default, and but the
-        fields of a nested message (such as `depth`) in which every setting has its default.
+        """Return the settings to include in responses and log events. It omits durations whose value and default are
+        both 0, and any nested message (such as `depth`) in which every setting has its default.
         """
         values = {option.name: getattr(settings, option.name) for option in self}
         written = {"", *(_parent(option.log) for option in self if values[option.name] != option.default)}
@@ -312,8 +312,9 @@ class Schema(Generic[SettingsT]):
     # -- events of the controller's log ------------------------------------------------------------------------------
 
     def to_log(self, settings: SettingsT, message: Any) -> None:
-        """Write `settings` into `message`, an event. Where a setting has its default, a field with presence stays
-        unset: nodes of a version before `since` do not know the field and must not receive it."""
+        """Write `settings` into `message`, an event of the controller's log. An optional field stays unset if its
+        setting has the default, because nodes older than `since` do not know the field and must not receive it.
+        """
         for name, value in self.complete(settings).items():
             option = self._settings[name]
             owner, leaf = _owner(message, option.log or name)

@@ -54,8 +54,7 @@ def ip_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether the host stands for all addresses of a machine. A node can listen on such a host, but nothing can connect
-    to it."""
+    """Whether the host is a wildcard address such as 0.0.0.0, which a node can listen on but nothing can connect to."""
     address = ip_of(host)
     return host == "*" if address is None else address.is_unspecified
 

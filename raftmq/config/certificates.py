@@ -1,4 +1,4 @@
-"""Issues the certificates of a cluster, and puts each file where the configuration has it.
+"""Issues a cluster's certificates, and writes each file to the path that the configuration specifies.
 
 ca.pem        authorities that are trusted: goes to all nodes and clients
 ca.key        signs certificates: stays where it was made, and goes to no node
@@ -91,7 +91,7 @@ def make(folder: CertificateDirectory, days: int = CERTIFICATE_DAYS) -> list[Pat
 
 
 def closed(config: ClusterConfig, directory: Path) -> ClusterConfig:
-    """Return `config` with TLS and with ACLs whose administrator is ``admin``.
+    """Return a copy of `config` with TLS and ACLs enabled, and with ``admin`` as the administrator.
 
     The certificates are created below `directory`. Raises CertificateError or OSError.
     """
@@ -103,7 +103,7 @@ def closed(config: ClusterConfig, directory: Path) -> ClusterConfig:
 
 
 def write(file: Path, text: bytes, *, secret: bool = False) -> None:
-    """Write a file as a whole or not at all. Other users can never read a `secret` file.
+    """Write a file atomically. If `secret` is set, other users can never read it.
 
     One that is replaced keeps its owner, group and mode: its node may run as another user. Raises PermissionError if
     only root can give it back to its owner.

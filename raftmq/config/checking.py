@@ -51,8 +51,9 @@ def check(file: Path) -> tuple[ClusterConfig | None, list[Finding]]:
 
 
 def _of_problem(problem: str, text: str) -> Finding:
-    """Convert a problem of a ConfigError. It begins with the key's path or, if the text is not valid YAML, with a line
-    number."""
+    """Convert one problem text of a ConfigError to a result with a line number. The text begins with the key's path or,
+    for invalid YAML, with a line number.
+    """
     if at := re.match(r"line (\d+), column \d+: ", problem):
         return Finding(Severity.ERROR, int(at[1]), "", problem[at.end() :])
     try:

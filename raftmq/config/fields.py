@@ -20,7 +20,7 @@ class Model(BaseModel):
 
 
 def beside_the_file(value: Path, info: ValidationInfo) -> Path:
-    """Resolve a relative path against the directory of the file."""
+    """Resolve a relative path against the directory of the configuration file."""
     base: Path = (info.context or {}).get("base", Path.cwd())
     return base / value.expanduser()
 

@@ -47,7 +47,7 @@ def section_at(root: type[BaseModel], location: Sequence[int | str]) -> Any:
 
 
 def suggestion(word: str, known: Iterable[str]) -> str:
-    """Return the end of an error message, which names the most similar known word or else all of them."""
+    """Return a hint for an error message: the most similar known word, or a list of all of them if none is similar."""
     words = list(known)
     close = get_close_matches(word, words, n=1)
     return f"did you mean '{close[0]}'?" if close else f"there are: {', '.join(words)}"

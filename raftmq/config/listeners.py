@@ -1,4 +1,4 @@
-"""Named listeners: further client ports of a node, each set with its own advertised address and security."""
+"""Defines named listeners, which are additional sets of client ports with their own advertised address and security."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class ListenerEntry(Model):
         return self._ports()
 
     def problems(self, *, has_tls: bool, has_permissions: bool, is_closed: bool) -> Iterator[tuple[str, str]]:
-        """Yield the key and the text of each contradiction with the cluster's security settings."""
+        """Yield a (key, message) pair for each listener setting that conflicts with the cluster's security settings."""
         if not self.ports:
             yield "", "a listener needs at least one port, such as 'kafka_port'"
         for key in ADVERTISED_PORTS:

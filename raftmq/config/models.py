@@ -109,7 +109,7 @@ class NodeEntry(Model):
 
     @property
     def own_ports(self) -> dict[str, int]:
-        """The ports on which the node listens by key, without those of named listeners."""
+        """The ports on which the node listens, by configuration key, excluding the ports of named listeners."""
         return self._ports()
 
     @property
@@ -367,12 +367,12 @@ class ClusterConfig(Model):
 
     @property
     def replication_factor(self) -> int:
-        """The default for topics that are created without a replication factor."""
+        """The replication factor for topics that are created without one."""
         return self.defaults.replication_factor or min(3, len(self.nodes))
 
     @property
     def min_in_sync_replicas(self) -> int:
-        """The default for topics that are created without this setting and without a replication factor."""
+        """The minimum number of in-sync replicas for topics that specify neither this nor a replication factor."""
         return self.defaults.min_in_sync_replicas or majority(self.replication_factor)
 
     @property
@@ -427,7 +427,7 @@ class NodeConfig:
 
     @property
     def tls_files(self) -> NodeFiles | None:
-        """This node's certificates. None: connections are not encrypted."""
+        """The paths of this node's certificates, or None if connections are not encrypted."""
         return None if self.cluster.tls is None else self.cluster.tls.files(self.node_id)
 
     @property

@@ -168,8 +168,9 @@ class _StrictLoader(yaml.SafeLoader):
 
 
 def _as_people_read_it(loader: _StrictLoader, node: yaml.ScalarNode) -> int | float:
-    """Build a number. Raises an error if YAML 1.1 reads another number than users expect: 8 for ``010`` (octal), and
-    25481 for ``7:04:41`` (base 60)."""
+    """Parse a YAML number, and reject the forms that YAML 1.1 reads differently than users expect, such as ``010``
+    (octal 8) and ``7:04:41`` (25481 in base 60).
+    """
     text = str(node.value)
     build = yaml.SafeLoader.construct_yaml_float if node.tag.endswith("float") else yaml.SafeLoader.construct_yaml_int
     value: int | float = build(loader, node)
@@ -213,7 +214,9 @@ def explain(detail: ErrorDetails, root: type[BaseModel]) -> list[str]:
 
 
 def _shown(value: object) -> str:
-    """Format `value`, shortened: with aliases, a few lines of YAML can describe a value that exceeds the memory."""
+    """Format a shortened `value` for an error message. With aliases, a few lines of YAML can expand to more than fits
+    in memory.
+    """
     short = reprlib.Repr()
     short.maxstring = short.maxlong = short.maxother = 100
     return short.repr(value)

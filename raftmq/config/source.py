@@ -20,7 +20,9 @@ def environment_without_overrides() -> dict[str, str]:
 
 
 class ConfigError(Exception):
-    """The file cannot be used. ``problems`` has a line for each cause, which begins with the key's path in the file."""
+    """The configuration is invalid or unreadable. ``problems`` has one line per cause, which begins with the key's
+    path.
+    """
 
     def __init__(self, source: str, problems: Sequence[str]) -> None:
         self.source = source

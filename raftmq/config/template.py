@@ -43,7 +43,9 @@ class Layout:
 
     @property
     def has_all_ports(self) -> bool:
-        """Whether the Kafka, AMQP and SQS ports are on. They are off where anyone on the network could use them."""
+        """Whether the Kafka, AMQP and SQS ports are enabled. They are disabled if anyone on the network could use
+        them.
+        """
         return self.is_local or self.tls
 
 

@@ -1,4 +1,4 @@
-"""Blocking wrappers for ``client.sync.admin`` and its siblings, and for queue messages.
+"""Provides blocking wrappers for the administration APIs, such as ``client.sync.admin``, and for queue messages.
 
 Each method is listed explicitly, so that type checkers and editors know its parameters and its return type.
 """
@@ -33,7 +33,7 @@ Block = TypeVar("Block", bound=AbstractAsyncContextManager[Any])
 
 
 class Outer(Protocol):
-    """An object of the blocking client that wraps an object of the asynchronous client."""
+    """The base class of blocking objects that wrap an object of the asynchronous client."""
 
     @property
     def _inner(self) -> Any: ...
@@ -66,7 +66,7 @@ class Facade(Generic[Block]):
 
     @property
     def _thread(self) -> LoopThread:
-        """The client's thread, for methods that need this object open. Raises RuntimeError if it never was."""
+        """The client's event loop thread. Raises RuntimeError if this object was never opened."""
         if not self._was_opened:
             raise RuntimeError(f"the {self._what} is not open: use it inside `with`")
         return self._client_thread
@@ -100,7 +100,7 @@ class Facade(Generic[Block]):
 
 
 def named(inner: Inner, name: str) -> Inner:
-    """Wrap `inner` so that the name of each of its coroutines tells the user which call to make instead.
+    """Wrap `inner` so that Python's "never awaited" warning for its coroutines names the blocking call to use.
 
     If a coroutine is never awaited, Python's warning shows only its name.
     """
@@ -108,7 +108,7 @@ def named(inner: Inner, name: str) -> Inner:
 
 
 class _NamedProxy:
-    """The proxy that `named` returns."""
+    """A proxy that renames the coroutines of an object, so that a "never awaited" warning names the blocking call."""
 
     def __init__(self, inner: object, name: str) -> None:
         self._inner = inner

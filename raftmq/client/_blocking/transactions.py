@@ -105,7 +105,7 @@ class BlockingTransaction(Facade[Transaction]):
             self._pump = asyncio.create_task(self._enqueue_posted(), name="raftmq-transaction")
 
     async def _enqueue_posted(self) -> None:
-        """Pass the posted records to their producers in order, waiting for buffer space when necessary."""
+        """Pass the records that `send` queued to their producers in order, waiting for buffer space when necessary."""
         while self._posts:
             posted = self._posts[0]
             try:

@@ -93,7 +93,7 @@ class Owned:
         return self.done if self.held is None else self.held
 
     def stays(self, wanted: int | None) -> bool:
-        """Return whether this member keeps reading the partition.
+        """Return whether this member keeps reading the partition, as opposed to giving it up.
 
         `wanted` is the topic id if the partition is currently assigned. Once a revocation has started, it is completed,
         and the partition is then started again.
@@ -105,7 +105,9 @@ class Owned:
         return self.pending[0].offset + 1 if len(self.pending) > 1 else self.pending_end
 
     def fill(self) -> bool:
-        """Return whether a record is ready for the application. Raises the error that stopped the fetcher."""
+        """Load the next fetched batch if necessary, and return whether a record is ready. Raises the error that stopped
+        the fetcher.
+        """
         if self.pending:
             return True
         try:
@@ -163,7 +165,7 @@ class Pauses:
 def expect_read(
     partitions: Iterable[Partition], owned: Mapping[Partition, Owned], hand: Owned | None, topic_ids: Assignment
 ) -> None:
-    """Raise StaleMember, as the coordinator would, for a partition that this member does not read.
+    """Raise StaleMember, as the coordinator would, for a partition that is not assigned to this member.
 
     This includes the partition of the current record (`hand`) if the member has lost and regained it since reading the
     record, because it may now belong to another topic of the same name. `topic_ids` has the topics that the offsets
@@ -217,7 +219,7 @@ async def starting_offsets(
     wanted: Assignment,
     ends: Ends | None = None,
 ) -> dict[Partition, int]:
-    """Return the offsets to start reading at: those in `committed`, and otherwise as ``settings.start`` says.
+    """Return each partition's starting offset: the committed offset, or else the one that ``settings.start`` selects.
 
     Leaderless partitions are omitted, so that they do not delay the others. Raises OffsetOutOfRange if an offset is
     missing and ``settings.start`` is "error", and the last error if no partition has an offset.
@@ -334,8 +336,8 @@ class Commits:
     async def commit(
         self, offsets: Mapping[Partition, int], metadata: CommitMetadata = "", *, only_advances: bool = True
     ) -> dict[Partition, RaftmqError]:
-        """Commit the offsets that are higher than the committed ones, or equal with metadata. Return per-partition
-        errors.
+        """Commit the offsets that are higher than the committed ones, or that are equal and carry metadata. Return the
+        errors by partition.
 
         Raises an error that rejected all offsets: UnknownMember, StaleMember, or the last error after the timeout. An
         error's outcome covers all attempts.
@@ -392,7 +394,7 @@ class Commits:
                 raise_first(await _send_commit(self._calls, request, self._timeout_ms))
 
     async def commit_afterwards(self, left: Collection[Owned]) -> None:
-        """Commit the processed offsets after the membership has ended, for partitions that nobody has committed since.
+        """Commit the processed offsets after the membership has ended, except where another commit has happened since.
 
         Raises GroupNotEmpty if the group has members, which may then process the records again.
         """
@@ -410,7 +412,7 @@ class Commits:
             await _send_commit(self._calls, commit, AFTERWARDS_MS)
 
     async def keep(self, done: Callable[[], Mapping[Partition, int]], interval_ms: int) -> None:
-        """Commit the offsets that `done` returns every `interval_ms`.
+        """Run the auto-commit loop, which commits the offsets that `done` returns every `interval_ms`.
 
         After a retriable error, the next commit tries again. Other errors are raised.
         """
@@ -458,7 +460,7 @@ async def commit_outside(
 async def commit_for_readers(
     calls: CoordinatorCalls, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
 ) -> dict[Partition, RaftmqError]:
-    """Commit like `commit_outside`, even if the group has members.
+    """Commit offsets from outside the group, as `commit_outside` does, even if the group has active members.
 
     Each offset is then committed on behalf of the member that reads the partition, because only that member may commit
     it. The member continues reading at its own offset.
@@ -532,7 +534,7 @@ def _of_each(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> dict
 
 
 def _goes_back(error: RaftmqError) -> bool:
-    """Whether an offset was refused because a higher offset is committed."""
+    """Return whether a commit was rejected because the group has already committed a higher offset."""
     return "committed_offset" in error.metadata
 
 

@@ -20,7 +20,9 @@ class TransactionReads:
         self._read: list[Owned] = []
 
     def add(self, owned: Owned, after: int) -> None:
-        """Record that the application receives the records of `owned` below the offset `after`."""
+        """Record that the application has received the records of the partition `owned` up to, but excluding,
+        `after`.
+        """
         if owned.held is None:
             owned.held = owned.done
             self._read.append(owned)

@@ -147,11 +147,11 @@ class PartitionFetcher:
 
     @property
     def finished(self) -> bool:
-        """All records up to the end have been fetched and taken."""
+        """Whether all records up to the end offset have been fetched and passed to the consumer."""
         return self._end is not None and self._fetch_offset >= self._end and not self._ready
 
     def has_returned(self, end: int) -> bool:
-        """Whether all records before `end` have been fetched and taken."""
+        """Return whether all records before the offset `end` have been fetched and passed to the consumer."""
         return self.position >= end or (self._fetch_offset >= end and not self._ready)
 
     def has_answered(self, since: float) -> bool:
@@ -187,7 +187,7 @@ class PartitionFetcher:
         self._task = asyncio.create_task(self._run(), name=f"raftmq-consumer-{self.topic}-{self.partition}")
 
     def stop(self) -> asyncio.Task[None] | None:
-        """Stop fetching. Returns the task that is about to end; see ``stop``."""
+        """Stop fetching, and return the cancelled task so that the caller can wait for it to end."""
         if self._task is not None:
             self._task.cancel()
         return self._task
@@ -248,7 +248,7 @@ class PartitionFetcher:
 
     @contextmanager
     def _wait_ms(self) -> Iterator[int]:
-        """Yield how long the fetch in this block waits for records.
+        """Yield the long-poll time, in milliseconds, for the fetch request that is sent inside this ``with`` block.
 
         New records end the wait immediately. An empty response is only a sign of life, yet it costs the node as much as
         a full one. So among a client's idle fetches for one topic at one node, one returns every few seconds and the
@@ -273,8 +273,9 @@ class PartitionFetcher:
             sentries.remove(post)
 
     def _adapt(self, size: int) -> None:
-        """Adapt the size of the next fetch to an answer of `size` bytes. All partitions share the connection: if it is
-        slow, each requests little at a time, so that all of them progress."""
+        """Adjust the size of the next fetch after a response of `size` bytes. All partitions share the connection, so
+        on a slow one each requests only a little at a time, and all of them make progress.
+        """
         if size >= self._fetch_bytes // 2:
             factor = 2.0 if self._took_s < SOON_S / 2 else SOON_S / max(self._took_s, SOON_S)
             self._fetch_bytes = min(max(int(self._fetch_bytes * factor), LEAST_BYTES), self._settings.max_bytes)
@@ -288,14 +289,18 @@ class PartitionFetcher:
         return may_retry_read(error)
 
     def _is_replaced(self) -> bool:
-        """Whether another topic has this name now, whose offsets mean other records. Topic ids only grow."""
+        """Return whether the topic was deleted and recreated, which invalidates the offsets. Topic ids only
+        increase.
+        """
         present = self._router.metadata.image.topic_id(self.topic) or 0
         if self._may_be_newer:
             self._topic_id = max(self._topic_id, present)
         return 0 < self._topic_id < present
 
     def _after_trim(self, error: OffsetOutOfRange) -> broker_pb2.FetchResponse:
-        """Continue at the log's start, if the consumer chose this and the offset lies before it; else raise `error`."""
+        """Handle an out-of-range offset: skip to the log start offset if the records were removed and `on_trimmed`
+        allows it, and raise `error` otherwise.
+        """
         start = error.metadata.get("log_start_offset", "")
         if not (self._settings.skip_trimmed and start.isdecimal() and self._fetch_offset < int(start)):
             raise error
@@ -344,7 +349,7 @@ class PartitionFetcher:
             self.position = self.passed_to = offset
 
     def _decode(self, stored: types_pb2.StoredBatch, high_watermark: int) -> FetchedBatch | None:
-        """Decode a batch from the wanted offset on, or return None if none of its records is wanted.
+        """Decode the records of a batch from the fetch offset onward, or return None if none of them is needed.
 
         This verifies the checksum, and that no record before the batch is missing.
         """

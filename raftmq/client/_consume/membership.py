@@ -58,7 +58,8 @@ class CoordinatorCalls:
         judge: RetryCheck = lambda error: error.retriable,
         doubt: OutcomeTracker | None = None,
     ) -> Reply:
-        """Retry a request while `judge` allows it, with `attempt_ms` per attempt and `timeout_ms` in total.
+        """Send a request to the coordinator, and retry it while the predicate `judge` accepts the error. Each attempt
+        may take `attempt_ms`, and all of them `timeout_ms`.
 
         An error's outcome covers all attempts. `doubt` records whether any failed attempt may have been applied.
         """
@@ -182,14 +183,14 @@ class Membership:
         return self.epoch > 0 and asyncio.get_running_loop().time() < self._valid_until
 
     async def valid(self) -> None:
-        """Return when the session is valid, or when the membership has ended."""
+        """Wait until the group session is valid or the membership has ended."""
         while not self.is_valid and not self._has_ended:
             self._renewed.clear()
             await self._renewed.wait()
 
     @property
     def has_overslept(self) -> bool:
-        """Work that blocked the event loop has cost this member its session, or may have done so just now."""
+        """Whether this member's session has expired, or may just have expired, because the event loop was blocked."""
         return self._has_overslept or self._late_s(None) * 1000 > self._settings.session_timeout_ms
 
     async def catch_up(self) -> None:
@@ -209,7 +210,7 @@ class Membership:
                 await asyncio.sleep(SENDING_S)
 
     def confirm(self) -> None:
-        """Send a heartbeat at once, because this member reads other partitions than before."""
+        """Send a heartbeat immediately, to report that the set of partitions that this member reads has changed."""
         self._changed.set()
 
     def refused(self, member_id: str) -> None:
@@ -228,7 +229,9 @@ class Membership:
         self._task = asyncio.create_task(self._run(), name=f"raftmq-member-{self._calls.group}")
 
     async def stop(self) -> None:
-        """Send no more heartbeats; the membership lapses unless ``leave`` is called."""
+        """Stop sending heartbeats. Unless ``leave`` is called, the member stays in the group until its session
+        expires.
+        """
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -236,7 +239,9 @@ class Membership:
         self._end()
 
     async def leave(self) -> None:
-        """Leave the group, after reading has stopped: others get the partitions at once, or when the session lapses."""
+        """Leave the group after reading has stopped. Other members get the partitions immediately, or else when the
+        session expires.
+        """
         if not self.epoch and not self._may_have_joined:
             return
         request = groups_pb2.HeartbeatRequest(

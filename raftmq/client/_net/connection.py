@@ -122,7 +122,9 @@ class Load(NamedTuple):
 
 
 class NodeChannel:
-    """The connections to one address, with stubs for all services. Another is opened for every `CALLS_MAX` calls."""
+    """The gRPC connections to one address, with stubs for all services. It opens one connection for every `CALLS_MAX`
+    concurrent calls.
+    """
 
     def __init__(
         self, address: Address, session: Session | None = None, credentials: Credentials | None = None
@@ -155,7 +157,7 @@ class NodeChannel:
 
     @property
     def avoided(self) -> bool:
-        """The node failed within the last `AVOID_MS`."""
+        """Whether the node failed within the last `AVOID_MS`, so that other nodes should be tried first."""
         return asyncio.get_running_loop().time() < self._avoid_until
 
     def _failed(self) -> None:
@@ -206,8 +208,8 @@ class NodeChannel:
         return max(estimator.load_ms if estimator.is_known else 0 for estimator in (self._sent, self._received)) / 1000
 
     async def _ready(self, link: Link, timeout_ms: int) -> int:
-        """Return the remaining milliseconds of `timeout_ms` once the connection is established. Raises Unavailable,
-        NOT_APPLIED, when connecting fails, or takes longer than `timeout_ms` or `CONNECT_TIMEOUT_MS`.
+        """Wait until the connection is established, and return the milliseconds that remain of `timeout_ms`. Raises
+        Unavailable (NOT_APPLIED) if connecting fails, or takes longer than `timeout_ms` or `CONNECT_TIMEOUT_MS`.
 
         Without this step a call to a dead node would end in a bare UNAVAILABLE, whose outcome is unknown.
         """
@@ -318,7 +320,7 @@ class NodeChannel:
     async def _response(
         self, link: Link, start: Callable[[int, int], Awaitable[Response]], timeout_ms: int, load: Load | None
     ) -> Response:
-        """Await the call that `start` makes.
+        """Start a gRPC call with `start`, and wait for its response.
 
         `start` receives the node's timeout and the extra time for the transfer.
         """
@@ -354,7 +356,9 @@ class NodeChannel:
         raise error
 
     def _begin(self, load: Load, timeout_ms: int) -> int:
-        """Register the transfer of `load`, and return the milliseconds that it may add to `timeout_ms`."""
+        """Count the bytes of `load` as in flight, and return the milliseconds that their transfer may add to the
+        timeout.
+        """
         more_ms = self._sent.begin(load.sent) + self._received.begin(load.received)
         return more_ms if load.limit_ms is None else max(min(more_ms, load.limit_ms - timeout_ms), 0)
 

@@ -46,7 +46,7 @@ def check_threads() -> None:
 
 
 def note_channel() -> None:
-    """Note that a gRPC channel is about to be opened. Raises RuntimeError in a process where no channel works."""
+    """Record that this process is about to open a gRPC channel. Raises RuntimeError if gRPC cannot work in it."""
     check_threads()
     check_process()
     _Process.with_channels = os.getpid()
@@ -87,7 +87,7 @@ class LoopAffinity:
         """The thread in which the loop ran when the object was opened."""
 
     def here(self) -> None:
-        """Note that the object is opened, in the running event loop."""
+        """Record the running event loop as the one that the object belongs to."""
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
 
@@ -105,7 +105,7 @@ class LoopAffinity:
             raise
 
     def is_elsewhere(self) -> bool:
-        """Return whether `check` would certainly raise.
+        """Return whether the caller certainly runs outside the object's event loop, so that `check` would raise.
 
         This is cheap enough to call per record, whereas ``get_running_loop`` makes a system call before Python 3.12. It
         misses another loop in the same thread.
@@ -124,7 +124,9 @@ Result = TypeVar("Result")
 
 
 def is_cancelled() -> bool:
-    """Whether the current task is cancelled. If not, a CancelledError is gRPC's, for calls of a closed channel."""
+    """Return whether the current task is being cancelled. If it is not, a CancelledError comes from a call on a closed
+    gRPC channel.
+    """
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
 
@@ -138,7 +140,7 @@ class SingleFlight(Generic[Result]):
         self._task: asyncio.Task[Result] | None = None
 
     def start(self) -> asyncio.Task[Result]:
-        """Start the work, unless it runs."""
+        """Start the shared task unless it is already running, and return it."""
         if self._task is None:
             self._task = asyncio.create_task(self._work(), name=self._name)
             self._task.add_done_callback(self._done)
@@ -202,7 +204,9 @@ class LoopThread:
 
     @property
     def is_here(self) -> bool:
-        """Whether the thread runs in this process. After fork() the child has this object, but not the thread."""
+        """Whether the event loop thread runs in this process. After fork(), the child has this object but not the
+        thread.
+        """
         return self._process == os.getpid()
 
     @property
@@ -235,7 +239,7 @@ class LoopThread:
         return result
 
     def leave(self, error: BaseException) -> None:
-        """Raise `error`, with which a callback wants to exit the process, in the threads that wait for the client.
+        """Raise `error`, such as a callback's SystemExit, in the application threads that are waiting for the client.
 
         This happens only once. Later waits are not interrupted, so that the application can close everything.
         """
@@ -247,7 +251,7 @@ class LoopThread:
             self._is_exit_due = True not in ended
 
     def raise_exit(self) -> None:
-        """Raise the error that was passed to `leave`, unless it has already interrupted a wait."""
+        """Raise a callback's pending exit error (see `leave`), unless it has already interrupted a waiting thread."""
         if self._is_exit_due and self._exit is not None:
             self._is_exit_due = False
             raise self._exit
@@ -307,7 +311,7 @@ class Waited(Generic[T]):
 
     @property
     def has_unseen(self) -> bool:
-        """Whether `take` has returned an object that no call has returned yet."""
+        """Whether an item has been fetched but not yet returned to the application."""
         return bool(self._taken)
 
     def forget_unseen(self) -> None:

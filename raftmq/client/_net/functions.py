@@ -22,8 +22,9 @@ _WITHOUT_LOOP = ("no running event loop", "There is no current event loop")
 
 
 def is_async(function: Callable[..., object]) -> bool:
-    """Whether `function` is asynchronous: an ``async def``, a method or a ``partial`` of one, or an object that is
-    called like one."""
+    """Return whether `function` is an ``async def``, a method or ``partial`` of one, or an object with an asynchronous
+    ``__call__``.
+    """
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
@@ -44,8 +45,9 @@ class ThreadPerCallExecutor(Executor):
 
 
 async def in_thread(work: Callable[[], R], pool: Executor) -> R:
-    """Run `work` on a thread of `pool`, and await its end. It always runs to its end: a cancellation of the task takes
-    effect at the task's next step. Raises whatever `work` raises, SystemExit included."""
+    """Run `work` on a thread of `pool`, and wait for it to finish. Cancelling the task does not interrupt it, and takes
+    effect at the task's next step. Raises whatever `work` raises, including SystemExit.
+    """
 
     def run() -> tuple[R | None, BaseException | None]:
         try:
@@ -71,7 +73,9 @@ async def in_thread(work: Callable[[], R], pool: Executor) -> R:
 
 
 async def call(function: Callable[..., object], *args: object) -> None:
-    """Call a `function` of either kind in the event loop. A plain one has to be quick; it may return an awaitable."""
+    """Call a plain or coroutine function in the event loop. A plain function must not block, and may return an
+    awaitable.
+    """
     result = function(*args)
     if inspect.isawaitable(result):
         await result

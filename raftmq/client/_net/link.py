@@ -65,7 +65,9 @@ class ThroughputEstimator:
             self.is_known = True
 
     def doubt(self) -> None:
-        """Reset the estimate after a connection was abandoned, since it must be very slow if the node was running."""
+        """Reset the speed estimate after a connection was abandoned. If the node was running, the link must be very
+        slow.
+        """
         if self.in_flight >= SMALL_BYTES:
             self.bytes_per_s, self.is_known = float(FIRST_BYTES_PER_S), True
 
@@ -102,7 +104,7 @@ class Method:
 
 
 class Methods:
-    """Stands in for a channel when generated stubs are created, and gives them `Method` objects."""
+    """A placeholder gRPC channel from which generated stubs get `Method` objects that are not bound to a connection."""
 
     def __init__(self, choose: Callable[[], Link]) -> None:
         self._choose = choose

@@ -86,14 +86,14 @@ class Session:
         self.is_signed_in = True
 
     async def sign_in(self, channel: LoginChannel) -> None:
-        """Sign in at the node of `channel`, if that was not done yet. Raises RaftmqError."""
+        """Log in through `channel`, unless the client is already logged in. Raises RaftmqError."""
         if not self.is_signed_in:
             self._channel = channel
             await self._signing_in.result()
 
     async def refused(self, shown: Metadata | None, channel: LoginChannel | None) -> bool:
-        """Handle a request with the metadata `shown` that a node rejected, and return whether there are new
-        credentials.
+        """Re-authenticate after a node rejected the credentials `shown`, and return whether there are new ones to retry
+        with.
 
         Raises the error that prevents the login.
         """
@@ -279,7 +279,8 @@ def _environment() -> tuple[str | None, Secret | None, Secret | None]:
 
 
 class SecretFile:
-    """Returns the current first line of a file when it is called.
+    """A callable that reads a secret from the first line of a file, so that the secret can change while the client
+    runs.
 
     A pipe is read only once. While the file is being replaced, the last value is returned.
     """

@@ -37,7 +37,7 @@ from raftmq.v1 import broker_pb2, types_pb2
 
 
 class ClusterClock:
-    """Tracks the cluster's time.
+    """Estimates the current time on the cluster's clock from the timestamps that nodes report.
 
     Nodes report the time with their metadata. Between reports, the clock advances by ``elapsed_ms``, which neither
     users nor time servers can set.
@@ -96,7 +96,9 @@ class ClusterImage:
         self._leaders: dict[tuple[str, int], Leader] = {}
 
     def merge(self, response: broker_pb2.GetMetadataResponse) -> None:
-        """Merge what is newer in `response`. Raises PreconditionFailed where the answer comes from another cluster."""
+        """Merge the newer metadata from `response` into this view. Raises PreconditionFailed if the response comes from
+        another cluster.
+        """
         self.check_cluster(response.header.cluster_id)
         if response.metadata_version >= self.version:
             self.version = response.metadata_version
@@ -137,7 +139,7 @@ class ClusterImage:
             )
 
     def note_leader(self, topic: str, partition: int, node_id: int | None, epoch: int) -> None:
-        """Note a partition's leader. Older epochs are ignored; within an epoch a known leader is not replaced."""
+        """Record a partition's leader. Older epochs are ignored, and a known leader is not replaced within an epoch."""
         known = self._leaders.get((topic, partition))
         if known is None or epoch > known.epoch or (epoch == known.epoch and known.node_id is None):
             self._leaders[topic, partition] = Leader(node_id, epoch)
@@ -146,7 +148,7 @@ class ClusterImage:
         return self._leaders.get((topic, partition), _NO_LEADER)
 
     def has_grown(self, topic: str, partitions: int) -> bool:
-        """Whether `topic` has fewer partitions in this image than the number that a node reported."""
+        """Return whether a node has reported more partitions for `topic` than the cached metadata has."""
         known = self.topics.get(topic)
         return known is not None and len(known.partitions) < partitions
 
@@ -160,8 +162,9 @@ class ClusterImage:
         return known is not None and partition < len(known.partitions)
 
     def _forget_recreated(self, topics: dict[str, TopicDescription]) -> None:
-        """Forget the leaders of topics that were deleted. A topic created again under the same name counts its leader
-        epochs from the start, so that the old epochs must not be compared with them."""
+        """Forget the cached leaders of deleted topics. A recreated topic restarts its leader epochs, so they must not
+        be compared with the old ones.
+        """
         for name, old in self.topics.items():
             new = topics.get(name)
             if new is None or new.topic_id != old.topic_id:
@@ -211,7 +214,9 @@ class MetadataCache:
         await self._refreshed.result(timeout_ms)
 
     def refresh_soon(self) -> None:
-        """Refresh the image in the background, again after `REFRESH_EVERY_S`: the node that answered may be behind."""
+        """Refresh the metadata in the background, at most once per `REFRESH_EVERY_S`. A refresh may have to be
+        repeated, because the responding node may lag behind.
+        """
         now = asyncio.get_running_loop().time()
         if now >= self._refreshed_at + REFRESH_EVERY_S:
             self._refreshed_at = now
@@ -235,7 +240,7 @@ class MetadataCache:
         return self.image.topics[name]
 
     def learn(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> bool:
-        """Apply the result of this client's own change to a topic, instead of fetching possibly thousands of topics.
+        """Update the cached metadata with a topic change that this client made, which avoids fetching all topics again.
 
         Returns False if the image still needs a refresh.
         """
@@ -371,7 +376,8 @@ class Router:
     async def to_any(
         self, select: Select[Request, Reply], request: Request, *, timeout_ms: int, judge: RetryCheck
     ) -> Reply:
-        """Try one node after another while `judge` allows it, for `timeout_ms` in total.
+        """Send a request to one node after another until it succeeds, `judge` rejects the error, or `timeout_ms`
+        passes.
 
         If `judge` allows a retry after a timeout, no node gets more than a third of the time. Raises the last error,
         unless that only says that a node is unreachable and another node gave a better reason.
@@ -401,8 +407,9 @@ class Router:
             raise said from None
 
     async def refresh_quietly(self, timeout_ms: int | None = None) -> None:
-        """Refresh the metadata if any node answers in time. Errors are dropped: no node has to answer, and the error
-        that caused the refresh must not be hidden by another."""
+        """Refresh the metadata, and ignore any failure, so that it does not hide the error that prompted the
+        refresh.
+        """
         with contextlib.suppress(RaftmqError, TimeoutError):
             await self.metadata.refresh(None if timeout_ms is None else max(0, timeout_ms))
 
@@ -449,5 +456,5 @@ class ClientPart:
         return await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_read)
 
     async def _write(self, select: Select[Request, Reply], request: Request, timeout_ms: int) -> Reply:
-        """Send a change, and retry it only if it certainly was not applied."""
+        """Send a request that changes the cluster, and retry it only if it certainly was not applied."""
         return await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_write)

@@ -152,7 +152,9 @@ class ProducerBatch:
             self._keys, self._values = [], []
 
     def seal(self) -> None:
-        """Join and compress the records. Raises InvalidArgument where there are too many records, or none."""
+        """Close the batch by concatenating and compressing its records. Raises InvalidArgument if it has no records or
+        too many.
+        """
         assert self.message is None
         if not 1 <= self.count <= COUNT_MAX:
             raise InvalidArgument(f"a batch must have 1 to {COUNT_MAX} records, not {self.count}", field="records")
@@ -176,7 +178,9 @@ class ProducerBatch:
         header.first_sequence = sequence
 
     def unnumber(self) -> None:
-        """Remove the batch's sequence number. A batch that may have been applied could be stored twice then."""
+        """Remove the batch's sequence number. If the batch was already applied, sending it again then stores a
+        duplicate.
+        """
         assert self.outcome is Outcome.NOT_APPLIED
         self.sequence = None
 
@@ -215,7 +219,7 @@ class ProducerBatch:
         return part
 
     def note(self, outcome: Outcome) -> None:
-        """Record a failed attempt's outcome. The strongest wins, since NOT_APPLIED does not undo an earlier attempt."""
+        """Record the outcome of a failed attempt. A later NOT_APPLIED never replaces an earlier UNKNOWN or APPLIED."""
         if _CERTAINTY[outcome] > _CERTAINTY[self.outcome]:
             self.outcome = outcome
 
@@ -261,7 +265,9 @@ class BufferBudget:
         # Invariant: used <= limit; the first in line does not fit, or a caller is waking, which calls `_admit` again.
 
     def try_take(self, size: int) -> bool:
-        """Take `size` bytes if they are free and no caller waits. Raises MessageTooLarge above the limit."""
+        """Reserve `size` bytes if they are free and no caller is waiting. Raises MessageTooLarge if `size` exceeds the
+        limit.
+        """
         if size > self.limit:
             raise MessageTooLarge(
                 f"{size} bytes exceed the producer's buffer size of {self.limit} bytes", field="buffer_bytes"
@@ -299,7 +305,7 @@ class BufferBudget:
         self._admit()
 
     def close(self) -> None:
-        """End the wait of all callers with Unavailable."""
+        """Fail all callers that are waiting for buffer space with Unavailable."""
         line, self._line = self._line, deque()
         for _, turn in line:
             if not turn.done():

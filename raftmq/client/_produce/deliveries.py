@@ -1,4 +1,6 @@
-"""Reports the results of posted records to their delivery callbacks, and logs failures that have no callback."""
+"""Runs the delivery callbacks for records sent with `BlockingProducer.post`, and logs failures that have no
+callback.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ class Deliveries:
     def tell(
         self, callback: DeliveryCallback | None, end: RecordReceipt | RaftmqError, is_told: Callable[[], None]
     ) -> None:
-        """Report `end`, the receipt or error of a record, and then call `is_told`."""
+        """Pass `end`, a record's receipt or error, to its delivery callback, and call `is_told` when that has
+        finished.
+        """
         result: object = None
         try:
             if callback is not None:
@@ -85,7 +89,7 @@ class Deliveries:
         )
 
     async def end(self) -> None:
-        """Return when all asynchronous callbacks have ended, and all errors are logged."""
+        """Wait until all asynchronous delivery callbacks have finished and all errors are logged."""
         if self._callback_tasks:
             await asyncio.wait(self._callback_tasks)
         if self._logging is not None:

@@ -51,7 +51,7 @@ class ProduceStream:
 
     @property
     def in_flight(self) -> int:
-        """Requests that wait for their result."""
+        """The number of requests that are waiting for their result."""
         return 0 if self._session is None else len(self._session.waiting)
 
     async def produce(
@@ -110,7 +110,7 @@ class _Window:
         self._parts: dict[Partition, tuple[int, int]] = {}
 
     def fits(self, waiting: _PendingRequest) -> bool:
-        """Return whether the request may be sent now.
+        """Return whether the request can be sent now without exceeding the in-flight limits.
 
         Any request may if nothing is in flight. While the window has capacity, each partition may have one in flight.
         """
@@ -135,7 +135,7 @@ class _Window:
 
 
 class _Session:
-    """One stream, from its opening to its end."""
+    """The state of a single ProduceStream gRPC call, from when it is opened until it ends."""
 
     def __init__(self, open_call: Callable[[], Call], translate: Callable[[grpc.aio.AioRpcError], RaftmqError]) -> None:
         self.is_over = False

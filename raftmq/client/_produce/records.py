@@ -88,8 +88,9 @@ def encode_batch(records: Sequence[NewRecord]) -> EncodedRecords | None:
 
 
 def check_types(record: NewRecord) -> None:
-    """Find out why a record could not be encoded: raises InvalidArgument, naming the first part of a wrong type. Called
-    only after a failure, because checking every record first would cost as much as encoding it."""
+    """Raise InvalidArgument for the first field of a record that has the wrong type. This is called only after encoding
+    has failed, because checking every record first would cost as much as encoding it.
+    """
     check_are_records([record])
     for name, data in (("value", record.value), ("key", record.key)):
         if not isinstance(data, bytes | bytearray | memoryview | None):
@@ -139,7 +140,7 @@ def due(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock) -> int:
 
 
 def schedule(message: types_pb2.Record, deliver_at_ms: int, expires_at_ms: int, priority: int) -> None:
-    """Set the fields that only queues use. Raises InvalidArgument."""
+    """Set a record's delivery time, expiry time and priority, which only queues use. Raises InvalidArgument."""
     check_schedule(deliver_at_ms, expires_at_ms)
     for name, value, most in (
         ("deliver_at_ms", deliver_at_ms, TIMESTAMP_MAX_MS),

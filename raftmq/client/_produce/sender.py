@@ -59,7 +59,7 @@ class Identities(Protocol):
     """Supplies a producer's senders with the producer id and epoch under which they number batches."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """Return an identity other than `stale`, which is the one that this sender has used so far."""
+        """Return a producer id and epoch to replace `stale`, which this sender has used so far."""
 
     def transaction(self) -> types_pb2.Transaction | None:
         """Return the transaction that a batch sent now belongs to, if any."""
@@ -68,7 +68,7 @@ class Identities(Protocol):
 
 
 class ProducerIdManager:
-    """Requests the producer's identity when it is first needed, and a higher epoch when a partition must start over.
+    """Requests a producer id on first use, and a higher epoch when a partition must restart its sequence numbers.
 
     One producer id serves all partitions of a producer. Epochs fence each partition separately, so that a partition may
     move to a higher epoch while the others keep theirs.
@@ -83,7 +83,7 @@ class ProducerIdManager:
         """The error of the last attempt to get an identity, or None if it succeeded."""
 
     async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """Return an identity other than `stale`: the newest one, or one with a new epoch if `stale` is the newest.
+        """Return the newest producer id and epoch, after requesting a new epoch if the newest is `stale`.
 
         All partitions wait for the same request, each for its own `timeout_ms`; after that the error of the last
         attempt is raised. An attempt whose answer was lost wastes a number, and does no other harm.
@@ -223,7 +223,7 @@ class PartitionSender:
         self._queue(batch)
 
     def seal(self) -> None:
-        """Close the open batch, if there is one: it lingers no longer."""
+        """Close the open batch, if there is one, so that it is sent without waiting for more records."""
         batch, self._open = self._open, None
         if batch is not None:
             self._stop_lingering()
@@ -256,7 +256,7 @@ class PartitionSender:
         self._die(Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED))
 
     def fail(self, error: RaftmqError) -> None:
-        """Fail all batches, and every later `append`, with `error`. `stop` is still to be called."""
+        """Fail all batches, and every later `append`, with `error`. The caller must still call `stop`."""
         self._cancel()
         self._die(error)
 
@@ -269,7 +269,7 @@ class PartitionSender:
         return tasks
 
     def start_over(self) -> None:
-        """Restart the sequence at 0 under a new identity. No batch may be unfinished."""
+        """Restart the sequence numbers at 0 under a new producer id or epoch. All batches must have finished."""
         assert not self.unfinished()
         self._outgrown, self._identity = self._identity, None
         self._refused = True  # the first batch travels alone
@@ -335,7 +335,7 @@ class PartitionSender:
         self._number(batch)
 
     def _may_retry(self, batch: ProducerBatch, error: RaftmqError) -> bool:
-        """Whether another attempt may help, if there is time for it."""
+        """Return whether retrying the batch may succeed, without regard to the delivery timeout."""
         if batch.outcome is not Outcome.NOT_APPLIED and not self._settings.idempotent:
             return False
         if isinstance(error, (OutOfOrderSequence, UnknownProducer)):
@@ -347,7 +347,9 @@ class PartitionSender:
         return error.retriable
 
     def _is_of_another_topic(self, error: RaftmqError) -> bool:
-        """Whether the error comes from another topic, which got this topic's name after this topic was deleted."""
+        """Return whether the error comes from a new topic that was created under this topic's name after its
+        deletion.
+        """
         present = self._router.metadata.image.topic_id(self._topic)
         is_another = None not in (present, self._topic_id) and present != self._topic_id
         return is_another and isinstance(error, UnknownProducer)
@@ -396,7 +398,9 @@ class PartitionSender:
     # -- stream
 
     async def _stream(self) -> None:
-        """Keep the window full until an attempt fails; then go back to the first batch not acknowledged."""
+        """Pipeline batches up to the in-flight limit until an attempt fails, then rewind to the first unacknowledged
+        batch.
+        """
         self._is_streaming, self._refused = True, False
         self._advance()
         while not self._refused or self._flights:
@@ -405,7 +409,7 @@ class PartitionSender:
         self._take_back()
 
     def _take_back(self) -> None:
-        """Queue the batches of the window again, except those that must not be sent twice."""
+        """Requeue the in-flight batches for a retry, except those that must not be sent twice."""
         window, self._window = self._window, []
         for batch in reversed(window):
             if batch.outcome is Outcome.NOT_APPLIED or self._settings.idempotent:
@@ -415,7 +419,7 @@ class PartitionSender:
                 batch.fail(with_outcome(batch.last_error, batch.outcome))
 
     def _advance(self) -> None:
-        """Launch the batches that may leave now. Outside the stream phase, wake the sender's task instead."""
+        """Send the batches that fit the in-flight window. If the sender is not pipelining, wake its task instead."""
         if self._refused or not self._is_streaming:
             self._wake.set()
             return
@@ -429,7 +433,7 @@ class PartitionSender:
                 self._launch(self._seal_and_fly())
 
     def _take(self) -> ProducerBatch:
-        """Move the first sealed batch into the window."""
+        """Move the first queued batch into the in-flight window."""
         batch = self._sealed.popleft()
         self._number(batch)
         self._window.append(batch)
@@ -458,8 +462,9 @@ class PartitionSender:
         task.add_done_callback(self._landed)
 
     async def _seal_and_fly(self) -> None:
-        """Send the first batch, which was still open at the launch. Sealing it only now lets it take all records
-        that were appended in that pass of the event loop."""
+        """Close and send the first batch, which was still open when it was scheduled. Closing it this late lets it
+        include all records that were appended in that event loop iteration.
+        """
         if not self._sealed and not self._refused:
             self.seal()
         self._is_sealing = False
@@ -537,7 +542,7 @@ class PartitionSender:
             batch.succeed(convert.receipt(response.receipt, latency_us=latency_us, attempts=batch.attempts))
 
     def _keep_short(self, seconds: float) -> None:
-        """Adapt the in-flight limit to an attempt that took `seconds`.
+        """Adjust the limit on in-flight batches to the latency of the last attempt, which took `seconds`.
 
         Batches beyond what the connection can carry in `SLOW_S` would only wait on the wire, and would have to be
         resent if the connection broke.

@@ -29,14 +29,14 @@ class TransactionProducer(Producer):
         self._user = user
 
     def seal(self) -> None:
-        """Send everything at once, and take no more records: those of a task that still runs come too late."""
+        """Send all batches immediately, and reject further records, such as those from a task that is still running."""
         self._open = False
         self._budget.close()
         for _, sender in sorted(self._senders.items()):
             sender.seal()
 
     def start_over(self) -> None:
-        """Take the records of the next transaction."""
+        """Start accepting records again, for the next transaction."""
         for sender in self._senders.values():
             sender.start_over()
         self._open = True

@@ -54,7 +54,7 @@ class TransactionSettings:
 
     @property
     def within_ms(self) -> int:
-        """How long calls are repeated."""
+        """The time for which failed requests are retried, in milliseconds."""
         return max(self.timeout_ms, WITHIN_MS_MIN)
 
     def of_producers(self) -> ProducerSettings:
@@ -102,7 +102,7 @@ class TransactionUser:
     # -- for who sends -----------------------------------------------------------------------------------------------
 
     async def after(self, _stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """Return the current transaction's identity. See `sender.Identities`."""
+        """Return the producer id and epoch of the current transaction. See `sender.Identities`."""
         assert self._transaction is not None
         return Identity(self._transaction.producer_id, self._transaction.producer_epoch)
 
@@ -222,7 +222,9 @@ class TransactionUser:
     # -- calls to the coordinator ------------------------------------------------------------------------------------
 
     async def _take_over(self, settings: TransactionSettings) -> None:
-        """Get an identity, and abort what a former user of the id has left open."""
+        """Get a producer id and epoch, and abort any transaction that a previous owner of the transactional id left
+        open.
+        """
         request = transactions_pb2.BeginTransactionRequest(id=self.name)
         request.timeout.FromMilliseconds(settings.timeout_ms)
         if self._transaction is not None:
@@ -256,7 +258,7 @@ class TransactionUser:
             raise with_outcome(self._loss, error.outcome) from None
 
     def _become(self, response: Answer) -> None:
-        """Adopt the identity for the next transaction."""
+        """Adopt the producer id and epoch for the next transaction."""
         self._used_at = asyncio.get_running_loop().time()
         self._transaction = types_pb2.Transaction(
             id=self.name, producer_id=response.producer_id, producer_epoch=response.producer_epoch

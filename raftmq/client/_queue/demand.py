@@ -40,7 +40,7 @@ class Demand:
         self._given = 0.0
 
     def widen(self, tasks: int) -> int:
-        """Raise the limit for `tasks` concurrent handlers, and return by how many messages it grew."""
+        """Raise the prefetch limit to suit `tasks` concurrent handlers, and return by how many messages it grew."""
         before = self.most
         if self._adapts:
             self.most = max(before, tasks + PREFETCH_MAX)
@@ -56,8 +56,9 @@ class Demand:
         return self.asking + self._may_ask + self._ahead - unstarted
 
     def is_due(self, wanted: int, unstarted: int) -> bool:
-        """Whether to fetch `wanted` messages now: a task waits, or half of the prefetched messages are gone. An answer
-        with a single message costs as much as an answer with many."""
+        """Return whether to fetch `wanted` messages now, because a task is waiting or half of the prefetched messages
+        are used. A response with one message costs as much as a response with many.
+        """
         is_awaited = unstarted < self.asking + self._may_ask
         return wanted > 0 and (is_awaited or 2 * wanted >= min(self._ahead, self.most // 2))
 
@@ -88,7 +89,7 @@ class Demand:
         return self._seen + (IDLE_S if self._adapts and not self._may_ask else max(IDLE_S, lease_s))
 
     def be_idle(self) -> None:
-        """Fetch nothing until the application asks for a message."""
+        """Stop prefetching until the application asks for a message."""
         self._is_idle, self._may_ask = True, False
         if self._adapts:
             self._ahead = 0

@@ -107,8 +107,9 @@ class MessageHandler:
         """The exception, such as SystemExit, with which the handler exited the application."""
 
     async def run(self, stop: asyncio.Event | None) -> None:
-        """Return when `stop` is set or the source is over, and all that was begun has ended. Raises SystemExit where
-        the function does."""
+        """Process messages until `stop` is set or the worker closes, then wait for the running handlers. A SystemExit
+        from the handler is re-raised.
+        """
         stopping = asyncio.create_task((stop or asyncio.Event()).wait())
         stopping.add_done_callback(self._stop)
         start = asyncio.get_running_loop().create_task
@@ -171,7 +172,9 @@ class MessageHandler:
             del self._tasks[message]
 
     async def _hand_back(self, message: QueueMessage, error: BaseException) -> None:
-        """Handle an `error` from the handler. It is logged with its traceback, which may lead deep into a library."""
+        """Return a message to the queue after its handler raised `error`, and log the error. The log includes the
+        traceback, because the cause may lie deep in a library.
+        """
         if isinstance(error, SystemExit | KeyboardInterrupt):
             self._exit = error
             await message._hand_back(error)

@@ -43,7 +43,9 @@ class KeyRunOwner(Protocol):
 
 
 def first_of_keys(worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
-    """Return the messages of one response that wait for no other, and queue the rest in runs behind them."""
+    """Return the first message of each key and all messages without a key. Later messages of a key wait in a
+    `KeyRun`.
+    """
     first: list[QueueMessage] = []
     by_key: dict[bytes, list[QueueMessage]] = {}
     for message in messages:
@@ -58,7 +60,7 @@ def first_of_keys(worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> list
 
 
 class KeyRun:
-    """A run of two or more leased messages with the same key.
+    """A sequence of two or more leased messages with the same key, which the application receives one at a time.
 
     It holds no reference to the message that the application has, so that a dropped message can be garbage collected.
     """
@@ -96,8 +98,9 @@ class KeyRun:
             self._worker._release(back)
 
     def _check_slow(self) -> None:
-        """End the run if its current message is slow. Waiting messages take prefetch capacity from other keys, and keep
-        the shared lease from expiring."""
+        """Release the waiting messages of this key if the current one is slow to process. They take prefetch capacity
+        from other keys, and keep the shared lease from expiring.
+        """
         loop, taken = asyncio.get_running_loop(), self._current.taken
         due = IDLE_S + (loop.time() if taken is None else taken)
         if due <= loop.time():

@@ -50,7 +50,7 @@ class Lease:
 
     @property
     def due(self) -> float:
-        """When the lease is to be extended: after a third of its length."""
+        """The time at which the lease should be extended, which is after a third of its length."""
         return self.since + self.length_ms / 3_000
 
 
@@ -103,7 +103,7 @@ class Leases:
         self._is_closed = False
 
     def hold(self, deliveries: Iterable[Delivery], lease: Lease) -> None:
-        """Extend `lease`, which these messages share, from now on."""
+        """Start extending `lease`, which these messages share, automatically."""
         self._held.update(dict.fromkeys(deliveries))
         self._schedule(lease.due)
 
@@ -187,7 +187,9 @@ class Leases:
                 self._schedule(first)
 
     def _is_kept(self, delivery: Delivery, now: float) -> bool:
-        """Whether to extend the lease of a message. One whose lease has run out is no longer held by the worker."""
+        """Return whether to keep extending a message's lease. The worker no longer holds a message whose lease has
+        expired.
+        """
         lease, taken = delivery.lease, delivery.taken
         if taken is None or delivery.abandoned is not None:
             return lease.length_ms > 0 and not lease.is_fixed

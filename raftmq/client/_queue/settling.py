@@ -1,4 +1,4 @@
-"""Settles queue messages, batching those of one partition into a single request.
+"""Settles (acknowledges, releases, retries or parks) queue messages, with one request per batch and partition.
 
 Settling a token again in the same way returns the same response. So every failed request is retried for as long as its
 error is retriable.
@@ -149,8 +149,9 @@ class Settler:
     async def extend(
         self, tokens: Sequence[bytes], lease_ms: int | None, *, alone: bool = False
     ) -> tuple[int, dict[int, RaftmqError]]:
-        """Extend leases. Returns for how many milliseconds the shortest of them lasts from the time of the answer; and,
-        by position, the errors of leases that were not extended. Raises the last error if no node answered."""
+        """Extend leases. Return the milliseconds that the shortest of them lasts from the time of the response, and the
+        errors of the leases that were not extended, by position. Raises the last error if no node responded.
+        """
         request = checked(queue_pb2.ExtendRequest)(
             topic=self._topic,
             group=self._group,
@@ -165,8 +166,9 @@ class Settler:
     async def ack_and_publish(
         self, tokens: Sequence[bytes], processed_keys: Sequence[bytes], records: Sequence[NewRecord], acks: Acks
     ) -> AckReceipt:
-        """Acknowledge messages and publish records: both happen, or neither. Raises LeaseExpired, an error that refuses
-        the records, or the last error, which is UNKNOWN if an attempt may have been applied."""
+        """Atomically acknowledge messages and publish records. Raises LeaseExpired, the error that rejected the
+        records, or the last attempt's error, whose outcome is UNKNOWN if any attempt may have been applied.
+        """
         check_acks(acks)
         request = checked(queue_pb2.AckAndPublishRequest)(
             topic=self._topic,
@@ -240,7 +242,7 @@ class Settler:
             self._wake()
 
     async def drained(self) -> None:
-        """Return when all messages are settled, or have failed."""
+        """Wait until every pending settlement has succeeded or failed."""
         while self._pending or self._calls:
             if self._calls:
                 await asyncio.wait(set(self._calls))

@@ -91,7 +91,7 @@ class AuditLog:
         self._write(event)
 
     def refused(self, event: AuditEvent) -> None:
-        """Log a denial, unless this caller has exceeded its limit for this second."""
+        """Log a denied request, unless this caller has exceeded its per-second limit of logged denials."""
         second = int(self._now().timestamp())
         if second != self._second:
             self._second = second
@@ -104,14 +104,14 @@ class AuditLog:
             self._write(event)
 
     def login_failed(self, name: str, address: str) -> None:
-        """Log a wrong password for the user `name`, who need not exist; or a wrong signature, without a name if its
-        access key is unknown.
+        """Log a failed login: a wrong password for the user `name`, who need not exist, or a wrong request signature.
+        The name is empty if the access key is unknown.
         """
         resources = (f"user {name}",) if name else ()
         self.refused(AuditEvent(ANONYMOUS, "Access.Login", resources, "UNAUTHENTICATED", address))
 
     def close(self) -> None:
-        """Write the queued lines. This blocks."""
+        """Write the queued lines, and close the log. This call blocks."""
         self._listener.stop()
         self._file.close()
 
@@ -137,7 +137,7 @@ class AuditLog:
 
 
 class _File(RotatingFileHandler):
-    """A file that fails quietly: a full disk must not fill the node's own log, too."""
+    """The audit log file. It ignores write errors, so that a full disk does not also flood the node's own log."""
 
     def handleError(self, record: logging.LogRecord) -> None:
         pass

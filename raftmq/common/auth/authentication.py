@@ -35,7 +35,7 @@ WRONG = "the name or the password is wrong"
 
 
 class UserDirectory(Protocol):
-    """The users at one version of the cluster's metadata. Any change makes another object."""
+    """An immutable view of the cluster's users at one metadata version."""
 
     @property
     def secret(self) -> bytes: ...
@@ -292,8 +292,9 @@ class Authenticator:
 
 
 def ended(session: Session, users: UserDirectory) -> bool:
-    """Whether the session's user has logged out of it, was deleted or got another password. A node that has not heard
-    yet of the version with which the user signed in believes the signature."""
+    """Return whether a session was revoked by a logout, the user's deletion or a password change. A node whose metadata
+    is older than the login trusts the token's signature.
+    """
     if users.has_ended(session.name, session.expires_s):
         return True
     is_bound = session.kind is SessionKind.PASSWORD and session.version <= users.newest_version

@@ -36,7 +36,7 @@ _log = structlog.get_logger(__name__)
 
 
 class UnknownKey(Unauthenticated):
-    """There is no access key of this id, or it was withdrawn."""
+    """The access key id does not exist, or the key was revoked."""
 
 
 class AccessKey(Protocol):
@@ -58,7 +58,7 @@ def is_key_id(text: str) -> bool:
 
 
 def new_seed() -> bytes:
-    """Generate a random seed, as one line of the seed file."""
+    """Generate a random seed from which access key secrets are derived, formatted as one line of the seed file."""
     return f"{secrets.token_hex(32)}\n".encode()
 
 
@@ -74,7 +74,9 @@ def seeds_in(text: bytes) -> dict[str, bytes]:
 
 
 class Seeds:
-    """A node's cached copy of the seed file. `file` is None if the cluster has no certificates, and so no such file."""
+    """A node's cached copy of the file with the seeds from which access key secrets are derived. `file` is None if the
+    cluster has no certificates, and therefore no such file.
+    """
 
     def __init__(self, file: Path | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self._file = file

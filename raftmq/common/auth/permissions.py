@@ -17,7 +17,9 @@ Sees = Callable[[Resource, str], bool]
 
 
 def everything(_resource: Resource, _name: str) -> bool:
-    """Allow every resource to be described. This applies to the cluster itself, and to everyone if ACLs are off."""
+    """Return True for every resource. This is the visibility filter for the cluster itself, and for all callers if ACLs
+    are off.
+    """
     return True
 
 
@@ -60,7 +62,9 @@ class Permissions:
         return known
 
     def has_seen(self, caller: Caller, resource: Resource, name: str) -> bool:
-        """Return whether `caller` could recently describe the resource, so that reporting the loss leaks nothing."""
+        """Return whether `caller` was recently allowed to describe the resource. If so, reporting that it has lost
+        access reveals nothing new.
+        """
         return (caller.name, resource, name[:NAME_CHARACTERS]) in self._seen
 
     def may_with_any(self, caller: Caller, resource: Resource, operation: Operation) -> bool:

@@ -1,4 +1,4 @@
-"""Producer ids that belong to a user, so that nobody can continue or fence the producers of others.
+"""Binds producer ids to users, so that one user cannot write as, or fence, another user's producers.
 
     id = mark of the user (17 bits), number (36 bits)
 
@@ -37,8 +37,9 @@ class ProducerOwners:
         self._mark = lru_cache(MARKS_MAX)(self._make_mark)
 
     async def own(self, caller: Caller, first: int) -> int:
-        """Return `first`, the start of a range of ids, with the mark of `caller`. In a cluster that is too old for a
-        secret they get no mark. Raises as ``Controller.ensure_secret``.
+        """Return `first`, the start of a range of producer ids, with the owner mark of `caller` in its high bits. If
+        the cluster version is too old to have a secret, no mark is added. Raises the errors of
+        ``Controller.ensure_secret``.
         """
         if not self._secret():
             try:
@@ -48,7 +49,9 @@ class ProducerOwners:
         return self._mark(caller.name) << NUMBER_BITS | first
 
     def check(self, caller: Caller, producer_id: int, field: str) -> None:
-        """Raise PermissionDenied if the id belongs to another user, and NotReady where this node cannot tell yet."""
+        """Raise PermissionDenied if the producer id belongs to another user, or NotReady if this node cannot check it
+        yet.
+        """
         if mark := producer_id >> NUMBER_BITS:
             if not self._secret():
                 raise NotReady("this node has not yet received the owners of producer ids from the controller")

@@ -39,12 +39,12 @@ offers."""
 
 
 class ScramError(Exception):
-    """A message is not what the mechanism expects here, or its proof or signature is wrong."""
+    """A SCRAM message is malformed or unexpected, or its proof or signature is wrong."""
 
 
 @frozen
 class Verifier:
-    """What a server stores of a password, for one mechanism.
+    """The salted keys that a server stores instead of a password, for one SCRAM mechanism.
 
     Anyone who steals it can guess passwords offline and impersonate the server, so its ``repr`` shows no secret.
     """
@@ -69,7 +69,7 @@ def make_verifiers(password: str) -> tuple[Verifier, ...]:
 
 
 def matches(verifier: Verifier, password: str) -> bool:
-    """Whether the verifier is that of `password`. Takes some milliseconds, by design."""
+    """Return whether `password` matches the verifier. This takes some milliseconds by design."""
     client_key, _ = _keys(verifier.mechanism, password, verifier.salt, verifier.iterations)
     return hmac.compare_digest(_hash(verifier.mechanism, client_key), verifier.stored_key)
 
@@ -118,7 +118,9 @@ class ClientExchange:
         return last + b",p=" + base64.b64encode(_xor(client_key, signature))
 
     def finish(self, signature: bytes) -> None:
-        """Raise ScramError if the server does not know the verifier: then it is not the server of this user."""
+        """Verify the server's signature. Raises ScramError if the server cannot prove that it has this user's
+        verifier.
+        """
         given = _decoded(_attributes(signature, "v")["v"])
         if not self._signature or not hmac.compare_digest(given, self._signature):
             raise ScramError(

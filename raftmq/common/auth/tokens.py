@@ -87,7 +87,9 @@ class _Keys:
 
 
 class TokenVerifier:
-    """Checks tokens of all configured issuers. Lives on one event loop; files and addresses are read in threads."""
+    """Verifies JSON Web Tokens from all configured issuers. It runs on one event loop, and reads key files and URLs in
+    threads.
+    """
 
     def __init__(self, issuers: Iterable[Issuer], clock: Callable[[], float] = time.monotonic) -> None:
         self._issuers = {issuer.issuer: issuer for issuer in issuers}

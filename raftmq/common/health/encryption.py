@@ -72,7 +72,9 @@ def _prepared(views: Mapping[int, NodeView]) -> Progress:
 
 
 def before_permissions(views: Mapping[int, NodeView]) -> Iterator[str]:
-    """Yield what clients still need so that they are not rejected. `commands` may take care of the last item."""
+    """Yield what clients still need before ACLs can be enforced: certificates, logins and rules. `commands` generates
+    the commands that add the rules.
+    """
     plain = {host for view in views.values() for host in view.plain_text_clients}
     if plain:
         yield f"certificates for the clients that used plain text within the last hour, from {_named(plain)}"

@@ -24,7 +24,7 @@ from raftmq.common.health.types import (
 
 
 class Level(Enum):
-    """How much of the cluster works.
+    """The overall health level of a cluster.
 
     HEALTHY: no problem is known. DEGRADED: the cluster is available with reduced redundancy, such as a replica out of
     sync. UNAVAILABLE: the controller has no leader, or a partition cannot be read or written.
@@ -182,7 +182,7 @@ def _fatal(snapshot: Snapshot) -> Iterator[str]:
 
 
 def _leaderless_controller(snapshot: Snapshot) -> str:
-    """Say whether the controller can elect a leader: an election takes a second or two, and needs a quorum."""
+    """Report a controller without a leader, as either a lost quorum or an election, which takes a second or two."""
     voters = [node.info.node_id for node in snapshot.cluster.nodes if node.controller_voter]
     down = [node for node in voters if node in snapshot.away]
     if voters and 2 * (len(voters) - len(down)) <= len(voters):
@@ -251,7 +251,9 @@ def _links(snapshot: Snapshot) -> Iterator[str]:
 
 
 def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report certificates that end within `EXPIRES_SOON`: after its end, no client or node can connect to the node."""
+    """Report certificates that expire within `EXPIRES_SOON`. Nothing can connect to a node with an expired
+    certificate.
+    """
     for node, view in sorted(snapshot.views.items()):
         if view.certificate_expires is None or view.certificate_expires - snapshot.taken >= EXPIRES_SOON:
             continue

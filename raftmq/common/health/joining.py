@@ -33,7 +33,7 @@ class Survey:
 
     @property
     def heard(self) -> frozenset[int]:
-        """Nodes that did not answer, but run: another node is connected to them and receives their messages."""
+        """The nodes that did not respond but are running, because another node still receives their messages."""
         links = [link for view in self.views.values() if view.view is not None for link in view.view.links]
         return frozenset(link.node_id for link in links if link.heard and link.connected) & self.silent.keys()
 
@@ -55,7 +55,7 @@ class Survey:
 
 @frozen
 class _Claim:
-    """The statement of `node` that `leader` leads in the term `epoch`."""
+    """A report from `node` that `leader` is the Raft leader in the term `epoch`."""
 
     node: int
     leader: int
@@ -93,7 +93,7 @@ def newest(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
 
 
 def _leading(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) -> _Claim | None:
-    """Return the highest-term claim that the leader itself makes.
+    """Return the leadership report with the highest term among those in which a node names itself as the leader.
 
     If the leader did not respond, the claim of a node that receives its messages counts as well.
     """
@@ -104,8 +104,9 @@ def _leading(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) 
 
 
 def _hears(said: ClusterDescription, node: int) -> bool:
-    """Whether the node that gave `said` receives messages of `node`. Assumed where that node is too old to describe its
-    links."""
+    """Return whether the node that sent the description `said` receives messages from `node`. This is assumed if its
+    release is too old to report its connections.
+    """
     return said.view is None or any(link.node_id == node and link.heard for link in said.view.links)
 
 

@@ -74,8 +74,9 @@ class ClusterNodeDescription:
 
 @frozen
 class VersionHold:
-    """Why the cluster version is not raised yet, though all nodes support a newer one: until then the nodes can be
-    downgraded."""
+    """The reason why the cluster version has not been raised, although all nodes support a newer one. Until it is
+    raised, the nodes can be downgraded.
+    """
 
     version: int
     """The newer version."""
@@ -207,7 +208,7 @@ class MissingRule:
 
 @frozen
 class NodeView:
-    """The state that only the node itself can report."""
+    """A node's report on its own local state, which other nodes cannot provide."""
 
     node_id: int
     software_version: str
@@ -262,7 +263,9 @@ class ClusterDescription:
 
 @frozen
 class ReplicaDescription:
-    """What a node knows of a replica that it holds. The topic name of the controller's group is empty."""
+    """The state of a replica, as reported by the node that holds it. The topic name is empty for the controller's
+    group.
+    """
 
     topic: str
     partition: int

@@ -45,8 +45,9 @@ def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
 
 @frozen
 class _BetweenNodes:
-    """Contexts for the two ends of a connection between nodes. Each end asks for a certificate of an authority in
-    ``roots``; its names are compared by ``caller_problem`` and ``answerer_problem``."""
+    """The TLS contexts for both ends of a connection between nodes. Each end requires a certificate from an authority
+    in ``roots``. ``caller_problem`` and ``answerer_problem`` check the names in it.
+    """
 
     answering: ssl.SSLContext
     dialling: ssl.SSLContext
@@ -153,12 +154,12 @@ class NodeTls(ServerTls):
         return await asyncio.open_connection(host, port, ssl=context, server_hostname=self.name)
 
     def answering(self) -> ssl.SSLContext | None:
-        """Return the context for the next connection to the peer listener."""
+        """Return the TLS context for the next inbound connection to the peer listener."""
         return self._between_nodes.answering
 
     def caller_problem(self, names: Names, node: int | None = None) -> str:
-        """Return why a caller of the peer listener is not the `node` it claims, or no node at all. "" means that it
-        is.
+        """Return an error text if an inbound peer's certificate is not for `node` (for any node, if that is None), or
+        else "".
         """
         if (names is None and self.accepts_both) or self._is_node(names, node):
             return ""
@@ -178,8 +179,8 @@ class NodeTls(ServerTls):
     # -- dialling ----------------------------------------------------------------------------------------------------
 
     async def toward(self, address: str) -> Security:
-        """Return the security for dialling ``host:port``: these certificates or, while the cluster moves to TLS, plain
-        text if that node accepts nothing else.
+        """Return the TLS settings for connecting to ``host:port``. While the cluster migrates to TLS, this is plain
+        text for a node that accepts nothing else.
         """
         return PLAIN_TEXT if self.accepts_both and await needs_plain_text(address) else self
 
@@ -190,7 +191,9 @@ class NodeTls(ServerTls):
         return {"ssl": self._between_nodes.dialling, "server_hostname": name if is_for_dns else ""}
 
     def answerer_problem(self, names: Names, node: int | None) -> str:
-        """Return why the server of an outbound connection is not `node`, or no node at all. "" means that it is."""
+        """Return an error text if the certificate of a dialled server is not for `node` (for any node, if that is
+        None), or else "".
+        """
         if self._is_node(names, node):
             return ""
         return f"expected {self._name_of(node)}, but the certificate at that address is issued for {_listed(names)}"

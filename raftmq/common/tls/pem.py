@@ -17,7 +17,7 @@ _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----.+?-----END \1-----\n?", re.D
 
 
 class CertificateError(Exception):
-    """A certificate, a key or the file of one cannot be used. The text names the file and what to do."""
+    """A certificate, a key or their file cannot be used. The message names the file and says how to fix the problem."""
 
 
 @frozen
