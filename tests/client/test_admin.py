@@ -48,7 +48,7 @@ async def test_a_program_may_create_its_topics_each_time(client: Client) -> None
         ({"if_not_exists": True}, "no option if_not_exists"),
         ({"retention_ms": "7d"}, "retention_ms must be a number of milliseconds, not '7d': write 604800000"),
         ({"max_batch_bytes": [1]}, "max_batch_bytes must be a number of bytes, not [1]"),
-        ({"overflow": "wait"}, "overflow is reject, block"),
+        ({"overflow": "wait"}, "overflow must be one of reject, block"),
         ({"partitions": "3"}, "partitions: '3' has the wrong type"),
     ],
 )

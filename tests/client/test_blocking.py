@@ -295,7 +295,7 @@ async def test_a_consumer_with_a_group_is_a_member_of_it(cluster: FakeCluster) -
         member = client.consumer(["t", "u"], group="g", commit="manual")
         assert isinstance(member, blocking.BlockingGroupConsumer)
         assert (member.topics, member.group) == (("t", "u"), "g")
-        with pytest.raises(errors.InvalidArgument, match="is commit meant"):
+        with pytest.raises(errors.InvalidArgument, match="did you mean commit"):
             client.consumer("t", group="g", comit="manual")  # type: ignore[call-overload]
 
     await program(cluster, work)

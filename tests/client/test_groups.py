@@ -52,8 +52,8 @@ async def test_what_is_gone_since_the_first_attempt_is_deleted(calls: Any) -> No
     ("name", "value", "hint"),
     [
         ("enable_auto_commit", False, 'commit="manual"'),
-        ("comit", "manual", "is commit meant"),
-        ("strange", 1, "there are assignor, "),
+        ("comit", "manual", "did you mean commit"),
+        ("strange", 1, "the options are assignor, "),
         ("partitions", [0], "without a group"),
         ("until", "high_watermark", "without a group"),
         ("on_trimmed", "latest", "earliest"),

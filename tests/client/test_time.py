@@ -57,7 +57,7 @@ async def test_an_attempt_that_runs_out_of_time_does_not_hide_why_the_others_wer
     async with client.producer(
         "t", idempotent=idempotent, delivery_timeout_ms=20_000, request_timeout_ms=30_000
     ) as producer:
-        with pytest.raises(errors.DeadlineExceeded, match="last: QUEUE_FULL: full") as late:
+        with pytest.raises(errors.DeadlineExceeded, match="last error: QUEUE_FULL: full") as late:
             await producer.send(b"a")
     assert (late.value.metadata["last_reason"], late.value.outcome) == ("QUEUE_FULL", errors.Outcome.UNKNOWN)
 
