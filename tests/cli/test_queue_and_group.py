@@ -420,7 +420,7 @@ async def test_a_member_commits_before_it_prints_or_lets_a_script_commit(command
     [
         (("queue", "set", "jobs", "mail", "paused=maybe"), "paused must be true or false"),
         (("queue", "set", "jobs", "mail", "lease_ms=-1"), "lease_ms must be a number"),
-        (("queue", "set", "jobs", "mail", "at_end=burn"), "at_end is park or drop"),
+        (("queue", "set", "jobs", "mail", "at_end=burn"), "at_end must be park or drop"),
         (("queue", "set", "jobs", "mail", "overflow=burst"), "overflow must be reject or block or drop_oldest"),
         (("queue", "set", "jobs", "mail", "nonsense=1"), "settings are start"),
         (("queue", "redrive", "jobs", "mail", "--offset", "1"), "requires --partition"),

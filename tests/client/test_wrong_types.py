@@ -39,7 +39,7 @@ async def test_what_is_of_a_wrong_type_is_named(
             client.send_once("t", [record], message_id="m"),
             client.publish_batch("events", [record], routing_key="k"),
         ):
-            with pytest.raises(errors.InvalidArgument, match="must be|milliseconds are expected") as caught:
+            with pytest.raises(errors.InvalidArgument, match=r"must be|milliseconds are expected") as caught:
                 await send
             assert caught.value.field == field
         assert producer.buffered_bytes == 0
