@@ -294,8 +294,9 @@ class GroupConsumer:
                 return ready
 
     def _fill(self, owned: Owned) -> bool:
-        """Whether there is a record of `owned` to return. A partition whose leader does not answer does not hold up the
-        others: its error is raised only when no other partition has answered for ``unavailable_timeout_ms`` either."""
+        """Return whether the partition `owned` has a record ready. An unresponsive leader does not block other
+        partitions: its error is raised only if no other partition has responded for ``unavailable_timeout_ms`` either.
+        """
         try:
             return owned.fill()
         except RaftmqError as error:
@@ -305,7 +306,7 @@ class GroupConsumer:
             if not error.retriable or not any(other.pending or other.fetcher.has_answered(since) for other in others):
                 raise
             _log.warning(
-                "group %s: nothing could be read of %s/%d for %.0f s, while other partitions answer; it is tried again "
+                "group %s: nothing could be read from %s/%d for %.0f s, while other partitions respond; retrying "
                 "(%s: %s)",
                 self.group,
                 *owned.key,
@@ -317,7 +318,7 @@ class GroupConsumer:
             return False
 
     async def _may_begin(self, owned: Owned, after: int) -> bool:
-        """Return whether the records below `after` may be returned.
+        """Return whether the records before the offset `after` may be passed to the application now.
 
         In commit mode "before", commit that offset first.
         """
@@ -401,7 +402,7 @@ class GroupConsumer:
         self._due.set()
 
     def _lose(self) -> None:
-        """Return no more records of the assigned partitions, whose commits are refused from now on."""
+        """Stop returning records after the assigned partitions were lost. Commits for them are rejected from now on."""
         self._wanted = {}
         self._lost += sorted(key for key, owned in self._owned.items() if not owned.is_lost)
         for owned in self._owned.values():
@@ -479,8 +480,8 @@ class GroupConsumer:
                     await self._hand_free.wait()
             except TimeoutError:
                 _log.warning(
-                    "group %s: work on a record of %s/%d took longer than %.0f s after the partition was to be given "
-                    "up, half of rebalance_timeout_ms: the record comes again, to whoever gets the partition",
+                    "group %s: work on a record of %s/%d took longer than %.0f s after the partition was revoked "
+                    "(half of rebalance_timeout_ms): the record will be redelivered to the partition's next owner",
                     self.group,
                     *worked_on[0].key,
                     self._settings.revoke_wait_ms / 1000,
@@ -505,7 +506,7 @@ class GroupConsumer:
         await stop(owned.fetcher for owned in removed)
 
     async def _assign(self, new: Assignment) -> None:
-        """Begin to read newly assigned partitions, each at the group's offset."""
+        """Start reading newly assigned partitions, each at the group's committed offset."""
         self._taking, member_id = new, self._membership.member_id
         try:
             await self._commits.fetch(new)
@@ -566,7 +567,7 @@ class GroupConsumer:
     # -- commits ---------------------------------------------------------------------------------------------------
 
     async def _auto_commit(self) -> None:
-        """Commit the records that are done, every ``commit_interval_ms``."""
+        """Commit the offsets of the processed records every ``commit_interval_ms``."""
 
         def done() -> dict[Partition, int]:
             return {key: owned.settled for key, owned in self._owned.items() if not owned.is_leaving}

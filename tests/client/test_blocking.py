@@ -172,7 +172,7 @@ async def test_a_record_without_a_callback_is_not_lost_without_a_word(
 
     def work(client: BlockingClient) -> None:
         with client.producer("t") as producer:
-            with pytest.raises(errors.InvalidArgument, match="bytes are expected, not str"):
+            with pytest.raises(errors.InvalidArgument, match="must be bytes, not str"):
                 producer.post("text")  # type: ignore[arg-type]
             with pytest.raises(errors.InvalidArgument, match="pairs"):
                 producer.post(b"", headers={"name": b""})  # type: ignore[arg-type]
@@ -295,7 +295,7 @@ async def test_a_consumer_with_a_group_is_a_member_of_it(cluster: FakeCluster) -
         member = client.consumer(["t", "u"], group="g", commit="manual")
         assert isinstance(member, blocking.BlockingGroupConsumer)
         assert (member.topics, member.group) == (("t", "u"), "g")
-        with pytest.raises(errors.InvalidArgument, match="is commit meant"):
+        with pytest.raises(errors.InvalidArgument, match="did you mean commit"):
             client.consumer("t", group="g", comit="manual")  # type: ignore[call-overload]
 
     await program(cluster, work)

@@ -87,7 +87,9 @@ class _Keys:
 
 
 class TokenVerifier:
-    """Checks tokens of all configured issuers. Lives on one event loop; files and addresses are read in threads."""
+    """Verifies JSON Web Tokens from all configured issuers. It runs on one event loop, and reads key files and URLs in
+    threads.
+    """
 
     def __init__(self, issuers: Iterable[Issuer], clock: Callable[[], float] = time.monotonic) -> None:
         self._issuers = {issuer.issuer: issuer for issuer in issuers}
@@ -197,7 +199,7 @@ def read_keys(source: str | Path) -> tuple[_Key, ...]:
         raise ValueError(f"{source} has more than {KEYS_BYTES_MAX} bytes, which is too large for a key file")
     found = _of_pem(data) if data.lstrip().startswith(b"-----BEGIN") else _of_key_set(data)
     if not found:
-        raise ValueError(f"{source} holds no public key that can be used: {USABLE}")
+        raise ValueError(f"{source} contains no usable public key: a key must be {USABLE}")
     return tuple(found[:KEYS_MAX])
 
 
