@@ -20,7 +20,7 @@ _NUMBERS = ("delivery_mode", "priority", "timestamp")
 
 
 def topic_of(name: str, group: str) -> str:
-    """Return the topic behind `name`. An AMQP queue can also be given by the name that it was declared with."""
+    """Return the topic that a queue name refers to. An AMQP queue can also be given by its declared name."""
     return own_name(name) if group == GROUP else name
 
 

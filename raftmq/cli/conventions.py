@@ -60,7 +60,7 @@ class RootGroup(TyperGroup):
 
 
 class OldOption(TyperOption):
-    """A hidden option with a former name. It passes its value to `option`, before that is processed."""
+    """A hidden alias for a renamed option. It forwards its value before the current option is processed."""
 
     def __init__(self, option: Any, old_name: str, *, negates: bool = False) -> None:
         vars(self).update(vars(option))

@@ -14,7 +14,7 @@ _LISTEN = "0A"  # the kernel's number of the TCP state, as /proc/net/tcp prints 
 
 
 def obstacle(address: Address) -> str:
-    """Return why an address cannot be listened on now, as words that follow the address, or "" if it can."""
+    """Return why an address cannot be bound, as a phrase to append to the address, or "" if it is available."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         # Connections of a node that has just ended do not count; a listener that shares its port (SO_REUSEPORT) does.
@@ -30,7 +30,7 @@ def obstacle(address: Address) -> str:
             if error.errno != errno.EADDRINUSE:
                 return f"cannot be listened on: {error.strerror}"
             by = holder(address.port) or "a process of another user"
-            return f"is taken by {by}. End that process or give the node other ports in the configuration"
+            return f"is taken by {by}. Stop that process or give the node other ports in the configuration"
     return ""
 
 

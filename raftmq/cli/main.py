@@ -90,12 +90,12 @@ COMPLETING = "_RAFTMQ_COMPLETE"
 
 
 def module_of(verb: str) -> str:
-    """Return the module of a verb, which has either a command group named ``app`` or a function named as the verb."""
+    """Return a subcommand's module, which defines either a Typer ``app`` or a function named after the subcommand."""
     return f"raftmq.cli.commands.{_MODULES.get(verb, verb)}"
 
 
 def build(verbs: Iterable[str] = tuple(VERBS)) -> typer.Typer:
-    """Make the command line with these verbs."""
+    """Build the command-line application with the given subcommands."""
     from raftmq.cli import root
 
     app = root.app()
@@ -135,8 +135,10 @@ def _serve_if_plainly_asked() -> None:
 
 
 def _open_what_is_closed() -> None:
-    """Open /dev/null in place of each standard stream that is closed (``2>&-``). The next file that is opened would get
-    its number, and the event loop would end the process for that."""
+    """Open /dev/null in place of each closed standard stream, as after ``2>&-``.
+
+    Otherwise, the next file to be opened would reuse the descriptor, and the event loop would abort the process.
+    """
     for number in range(3):
         try:
             os.fstat(number)

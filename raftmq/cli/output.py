@@ -22,8 +22,10 @@ UNLIMITED = 1_000_000
 
 class _Console(Console):
     def on_broken_pipe(self) -> None:
-        """Go on without output, and to the same exit code: a reader that has ended (`| head`) must not stop a node, or
-        make a sound disk count as damaged."""
+        """Discard further output after a broken pipe, and let the command finish with its normal exit code.
+
+        A reader that exits early (`| head`) must not stop a node, or make an intact disk appear damaged.
+        """
         let_go(self.file)
 
 
@@ -33,7 +35,7 @@ notices = _Console(stderr=True, highlight=False, emoji=False)
 
 
 def let_go(stream: IO[Any]) -> None:
-    """Send further output, and what is still buffered, to /dev/null: the output must not fail once more at exit."""
+    """Redirect buffered and future output to /dev/null, so that the flush at exit does not fail again."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
@@ -50,12 +52,12 @@ def notice(message: str) -> None:
 
 
 def plural(count: int, noun: str) -> str:
-    """Write a count with its noun: 1 record, 1,200 records."""
+    """Format a count with its noun, as in "1 record" or "1,200 records"."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def size(count: int) -> str:
-    """Write a number of bytes in GB (10^9 bytes), MB or kB, whichever suits it."""
+    """Format a number of bytes in GB (10^9 bytes), MB or kB, depending on its size."""
     unit, name = next(((unit, name) for unit, name in ((1e9, "GB"), (1e6, "MB")) if count >= unit), (1e3, "kB"))
     return f"{count / unit:,.1f} {name}"
 
@@ -67,7 +69,7 @@ def nodes(numbers: Iterable[int]) -> str:
 
 
 def span(first: int, after: int) -> str:
-    """Write the numbers from `first` on that come before `after`."""
+    """Format the half-open range [first, after) as "3 .. 7", or as "none" if it is empty."""
     return "none" if first == after else f"{first} .. {after - 1}"
 
 
@@ -80,7 +82,7 @@ def stack(*renderables: RenderableType) -> RenderableType:
 
 
 def say(text: str) -> None:
-    """Print a result in words, whatever brackets it has."""
+    """Print plain text to standard output, without interpreting brackets as Rich markup."""
     console.print(text, markup=False)
 
 

@@ -12,7 +12,7 @@ _DURATIONS = ((172_800, 86_400, "days"), (7_200, 3_600, "hours"), (120, 60, "min
 
 
 def summary(plan: OperationPlan) -> str:
-    """Write in a few words how much a plan moves."""
+    """Summarize how many replicas and how much data a plan moves."""
     size = sum(move.bytes for move in plan.moves)
     if plan.moves:
         return f"{output.plural(len(plan.moves), 'replica')} to move, {output.size(size)}, {_about(plan.duration_ms)}"
@@ -63,7 +63,7 @@ def _change(before: str, after: str) -> str:
 
 
 def _about(milliseconds: int) -> str:
-    """Write an estimate in a unit that suits it."""
+    """Format an estimated duration in a suitable unit."""
     seconds = milliseconds / 1000
     for least, size, unit in _DURATIONS:
         if seconds >= least:

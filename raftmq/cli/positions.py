@@ -38,7 +38,7 @@ def start_of(text: str, now: datetime, option: str = "--from") -> Position:
 
 
 def now_of(client: Client) -> datetime:
-    """Return the cluster's time, from which spans such as 15m are counted: this machine's clock may be wrong."""
+    """Return the cluster's time, on which relative times such as 15m are based, since the local clock may be wrong."""
     return datetime.fromtimestamp(client.time_ms() / 1000, UTC)
 
 
@@ -59,7 +59,7 @@ async def check_reached(
 
 
 def explain_out_of_range(error: OffsetOutOfRange, begin: Position, topics: Sequence[str], group: str) -> CommandError:
-    """Say why a consumer that began at `begin` finds no record at its offset, and how to go on."""
+    """Explain why a consumer that started at `begin` got an out-of-range error, and how to continue."""
     explained = explain(error)
     start, end = (error.metadata.get(name, "") for name in ("log_start_offset", "high_watermark"))
     if not start or not end:
@@ -79,7 +79,7 @@ def _beyond(offset: int, end: int, topic: str, option: str) -> CommandError:
     time = meant_by(str(offset))
     return CommandError(
         f"{option}: there is no offset {offset} in topic {topic}, which ends at {end}",
-        hint=f"{f'the time is written {time}; ' if time else ''}'latest' is the end",
+        hint=f"{f'if you meant a time, write {time}; ' if time else ''}use 'latest' for the end of the topic",
         code=ExitCode.REFUSED,
     )
 
@@ -105,11 +105,11 @@ class OffsetRanges:
         runs.append((first, first + count - 1))
 
     def partitions(self, topic: str) -> list[int]:
-        """Return the partitions of a topic that have offsets here."""
+        """Return the partitions of a topic for which offsets were collected."""
         return sorted(partition for found, partition in self._runs if found == topic)
 
     def describe(self, topic: str, partition: int) -> str:
-        """Write offsets for a message: `` at offset 3``, or `` at offsets 3 to 5, 9``; empty where there are none."""
+        """Format offsets as `` at offset 3`` or `` at offsets 3 to 5, 9``, or as "" if there are none."""
         runs = self._merged(topic, partition)
         if not runs:
             return ""
@@ -119,7 +119,7 @@ class OffsetRanges:
         return f" at offset{'' if is_one else 's'} {shown}{f' and {left:,} more, which --json lists' if left else ''}"
 
     def document(self) -> list[dict[str, object]]:
-        """List every run, for ``--json``."""
+        """Return all offset ranges, for ``--json``."""
         return [
             {"topic": topic, "partition": partition, "first_offset": first, "last_offset": last}
             for topic, partition in sorted(self._runs)

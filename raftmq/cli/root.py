@@ -13,7 +13,7 @@ from raftmq.version import __version__
 
 
 def app() -> typer.Typer:
-    """Make the command line without verbs."""
+    """Create the top-level application, without subcommands."""
     made = typer.Typer(
         name="raftmq",
         cls=RootGroup,

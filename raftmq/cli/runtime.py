@@ -90,7 +90,7 @@ def confirm(question: str) -> None:
 
 
 class RetryNotifier:
-    """Prints why `name` is unavailable while the client retries: first after 1 s, then at most every 30 s."""
+    """Prints why a topic or other resource is unavailable during retries: after 1 s, then at most every 30 s."""
 
     def __init__(self, name: str, *, reads: bool = False, clock: Callable[[], float] = time.monotonic) -> None:
         self._name = name
@@ -151,12 +151,14 @@ class Target:
         except ConfigError as error:
             if not isinstance(error.__cause__, FileNotFoundError):
                 raise
-            hint = "--bootstrap HOST:PORT names a node instead; 'raftmq init' writes a cluster.yml for a new cluster"
+            hint = "connect with --bootstrap HOST:PORT instead, or create a new cluster.yml with 'raftmq init'"
             raise CommandError(str(error), hint=hint, code=ExitCode.USAGE) from error
 
     def client(self, waits: Callable[[RaftmqError, int], None] | None = None) -> Client:
-        """Return a client that soon gives up if no node answers: a person waits for the command. Before each retry it
-        calls `waits`, with the error and the milliseconds waited so far."""
+        """Return a client for interactive use, which fails quickly if no node responds.
+
+        Before each retry, it calls `waits` with the error and the milliseconds waited so far.
+        """
         retry = raftmq.RetryPolicy(on_wait=waits)
         client_id = os.environ.get(CLIENT_ID_VARIABLE, "")
         return raftmq.connect(
@@ -185,8 +187,10 @@ class Target:
 
 @asynccontextmanager
 async def while_read() -> AsyncIterator[None]:
-    """Raise BrokenPipeError within this context once the reader of the output has ended: a command that waits for the
-    next record would notice that only when it writes it."""
+    """Raise BrokenPipeError in this context as soon as the process that reads standard output exits.
+
+    Otherwise, a command that waits for the next record would notice only on its next write.
+    """
     output_end = select.poll()
     output_end.register(sys.stdout.fileno(), 0)  # poll always reports errors: no event has to be requested
 
@@ -207,8 +211,10 @@ async def while_read() -> AsyncIterator[None]:
 
 
 async def _until_sigterm(command: Callable[[], Work]) -> None:
-    """Run a command, which SIGTERM ends as Ctrl-C does: a consumer leaves its group, a worker releases its messages.
-    The second SIGTERM ends the process at once."""
+    """Run a command, and treat SIGTERM like Ctrl-C. A second SIGTERM exits immediately.
+
+    This lets a consumer leave its group, and a worker release its messages.
+    """
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
 
@@ -221,7 +227,7 @@ async def _until_sigterm(command: Callable[[], Work]) -> None:
 
 
 def client_command(function: Callable[..., Work]) -> Callable[..., None]:
-    """Make a command that connects to a cluster: --bootstrap and --config reach `function` as its first parameter.
+    """Turn `function` into a command with --bootstrap and --config, which it receives as a `Target`.
 
     Other parameters may be dataclasses, too, for options that commands share: each field is one, with a default.
 
@@ -252,7 +258,7 @@ def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
 
 
 def run(command: Callable[[], Work]) -> None:
-    """Run a command to its end, and end the process as its errors ask for (typer.Exit)."""
+    """Run an async command to completion, and convert its errors to an exit code (typer.Exit)."""
     with edge(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_until_sigterm(command))
 
@@ -275,7 +281,7 @@ def edge() -> Iterator[None]:
 
 
 def _of_output() -> CommandError | None:
-    """Return an error if the output cannot be written, for example to a full disk; else None."""
+    """Return an error if standard output cannot be written, for example to a full disk, or None otherwise."""
     try:
         sys.stdout.flush()
     except OSError as error:

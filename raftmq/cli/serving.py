@@ -47,7 +47,7 @@ def parse_simple_arguments(arguments: Sequence[str]) -> tuple[int | None, Path] 
 
 
 def load_node() -> None:
-    """Import what every node needs."""
+    """Import the server modules, keeping out optional libraries that a node does not need."""
     # Unless the environment says otherwise, gRPC's native code does not write to stderr: the errors that matter are
     # raised by the calls that fail. It reads the variable when it is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
@@ -124,7 +124,7 @@ def _development_summary(node: NodeConfig) -> str:
 
 
 def _name_holders(node: NodeEntry) -> None:
-    """Say which processes have the node's ports, if that is why it could not start."""
+    """Report which processes hold the node's ports, if a port conflict prevented it from starting."""
     from raftmq.cli import listeners, output
 
     for port in node.ports.values():

@@ -99,7 +99,7 @@ def _option(setting: Setting, option: str) -> Any:
 
 
 def show_settings(schema: Schema[SettingsT], present: SettingsT | None, *, as_json: bool) -> None:
-    """Print all settings of `schema`, with the values that `present` has."""
+    """Print all settings in `schema`, with their current values from `present`."""
     rows = [
         {
             "setting": setting.name,

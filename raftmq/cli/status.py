@@ -90,7 +90,7 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
         return ""
     known = {node.info.node_id: node.max_cluster_version for node in nodes}
     waits = [
-        *(f"node {number} (understands {known[number]})" for number in version.behind if number in known),
+        *(f"node {number} (supports {known[number]})" for number in version.behind if number in known),
         *(f"node {number} (not registered yet)" for number in version.unheard),
     ]
     line = f"cluster version {version.version}"
@@ -163,7 +163,7 @@ def _state(snapshot: Snapshot, node: int) -> str:
     """Return the state of a node that does not respond, or that does not belong to the cluster."""
     if node in snapshot.away:
         return "[red]no answer[/]"
-    return "[yellow]no answer, runs[/]" if node in snapshot.silent else "[yellow]outside[/]"
+    return "[yellow]running, no answer[/]" if node in snapshot.silent else "[yellow]not a member[/]"
 
 
 def _disk(level: str) -> str:

@@ -15,9 +15,9 @@ _COMMANDS = {
 }
 _OPTIONS = {
     "--from-beginning": "'--from earliest' reads from the first record on",
-    "--bootstrap-server": "'--bootstrap HOST:PORT' names a node",
-    "--bootstrap-servers": "'--bootstrap HOST:PORT[,...]' names nodes",
-    "--broker-list": "'--bootstrap HOST:PORT[,...]' names nodes",
+    "--bootstrap-server": "'--bootstrap HOST:PORT' sets the node to connect to",
+    "--bootstrap-servers": "'--bootstrap HOST:PORT[,...]' sets the nodes to connect to",
+    "--broker-list": "'--bootstrap HOST:PORT[,...]' sets the nodes to connect to",
     "--topic": "the topic is a positional argument: raftmq {verb} TOPIC",
     "-t": "the topic is a positional argument: raftmq {verb} TOPIC",
     "--max-messages": "'--max N' stops after N records",
@@ -28,7 +28,7 @@ _WITH_TOPIC_OPTION = ("acl", "exchange", "group")
 
 
 def suggestion_for(arguments: Sequence[str]) -> str:
-    """Return raftmq's spelling of a rejected command line that uses a word of other tools, or "" if there is none."""
+    """Return a hint with raftmq's equivalent of another tool's command or option, or "" if there is none."""
     if not arguments:
         return ""
     verb, *others = arguments

@@ -62,7 +62,7 @@ _WHO = grpc.StatusCode.UNAUTHENTICATED
 
 @frozen
 class _View:
-    """The cluster as a node knows it."""
+    """The state of the cluster as one node reports it."""
 
     controller: int
     """The node id of the controller's leader, or 0 if none is known."""
@@ -103,7 +103,7 @@ class LocalCluster:
 
     @property
     def running(self) -> tuple[NodeId, ...]:
-        """Nodes whose process lives, by id, whichever supervisor started it. A paused process lives, too."""
+        """The ids of the nodes whose process is running or paused, whichever supervisor started it."""
         return tuple(node for node in self.nodes if self.pid(node) is not None)
 
     @property
@@ -120,7 +120,7 @@ class LocalCluster:
         return pid if config_file == str(self.config_file) else None
 
     def elsewhere(self, node: NodeId) -> str | None:
-        """Return the configuration file of the process on this node's data directory, if it is not `config_file`."""
+        """Return the configuration file of the running node if it differs from `config_file`, or None otherwise."""
         _, config_file = self._found(node)
         return None if config_file == str(self.config_file) else config_file
 
@@ -173,7 +173,7 @@ class LocalCluster:
             await asyncio.sleep(_POLL_SECONDS / 100)
 
     async def start_all(self) -> tuple[NodeId, ...]:
-        """Start every node that does not run, and return these. Where one fails, those started here are killed."""
+        """Start all stopped nodes, and return their ids. If one fails to start, the newly started nodes are killed."""
         running = self.running
         stopped = tuple(node for node in self.nodes if node not in running)
         try:
@@ -186,8 +186,10 @@ class LocalCluster:
         return stopped
 
     async def stop(self, node: NodeId) -> bool:
-        """Send SIGTERM to a node and wait for its end: the node hands its leaderships over first. Returns False if it
-        had to be killed."""
+        """Send SIGTERM to a node, and wait until it has transferred its leaderships and exited.
+
+        Returns False if it had to be killed.
+        """
         pid = self.pid(node)
         if pid is None:
             self._forget(node)
@@ -202,8 +204,10 @@ class LocalCluster:
         return False
 
     async def stop_all(self) -> tuple[NodeId, ...]:
-        """Stop every running node, one after the other. Returns those that had to be killed. Raises SupervisorError at
-        the end if one did not end even then."""
+        """Stop all running nodes one at a time, and return the ids of the nodes that had to be killed.
+
+        Raises SupervisorError at the end if a node survived SIGKILL.
+        """
         killed: list[NodeId] = []
         stuck: list[SupervisorError] = []
         for node in self.running:
@@ -217,7 +221,7 @@ class LocalCluster:
         return tuple(killed)
 
     async def kill(self, node: NodeId) -> None:
-        """Send SIGKILL to a node and wait for its end. Nothing happens if it does not run."""
+        """Send SIGKILL to a node, and wait for it to exit. This does nothing if the node is not running."""
         pid = self.pid(node)
         if pid is not None:
             _signal(pid, signal.SIGKILL)
@@ -226,11 +230,11 @@ class LocalCluster:
         self._forget(node)
 
     def pause(self, node: NodeId) -> None:
-        """Send SIGSTOP to a node: the process keeps its connections and answers nothing."""
+        """Pause a node with SIGSTOP. Its connections stay open, but it does not respond."""
         self._signal_running(node, signal.SIGSTOP)
 
     def resume(self, node: NodeId) -> None:
-        """Send SIGCONT to a node: a paused process goes on."""
+        """Resume a paused node with SIGCONT."""
         self._signal_running(node, signal.SIGCONT)
 
     async def wait_answering(self, node: NodeId, timeout: float = 30.0) -> None:
@@ -238,7 +242,7 @@ class LocalCluster:
         await self._wait([node], timeout, settled=lambda view: "")
 
     async def wait_ready(self, nodes: Iterable[NodeId] | None = None, timeout: float = 60.0) -> None:
-        """Wait until nodes (default: all that run) know a controller that has a session with each of them.
+        """Wait until the nodes (by default, all running ones) know the controller and have a session with it.
 
         Raises SupervisorError when `timeout` seconds are over, or as soon as one of the processes has ended or waits
         for an operator.
@@ -253,7 +257,7 @@ class LocalCluster:
         await self._wait(awaited, timeout, settled)
 
     async def has_controller(self) -> bool:
-        """Whether a running node knows a controller: then the cluster works, even if some of its nodes do not."""
+        """Return whether any running node knows the controller. If so, the cluster works even with nodes down."""
         responses = await asyncio.gather(*(self._ask(node) for node in self.running))
         return any(not isinstance(response, str) and response.controller for response in responses)
 
@@ -359,7 +363,7 @@ class LocalCluster:
             return ""
 
     async def _security(self, node: NodeId) -> Security:
-        """Return the security for requests to a node: they use its own certificate. Raises CertificateError."""
+        """Return the TLS settings for requests to a node, which use its own certificate. Raises CertificateError."""
         view = self.config.node(node)
         if view.tls_files is None:
             return PLAIN_TEXT
@@ -370,7 +374,7 @@ class LocalCluster:
         return ["-m", "raftmq", "serve", "--node", str(node), "--config", str(self.config_file)]
 
     def _found(self, node: NodeId) -> tuple[int, str | None]:
-        """Return the pid in the pid file and that process's configuration file, which is None if it is not this node.
+        """Return the pid from a node's pid file and its configuration file, or None as the file if the pid is stale.
 
         Pid files outlive crashes and pids are reused, so only the command line identifies a process.
         """
@@ -393,7 +397,7 @@ class LocalCluster:
         self._pid_file(node).unlink(missing_ok=True)
 
     async def _ended(self, node: NodeId, pid: int, timeout: float) -> bool:
-        """Wait for the end of a process. Returns False if that takes longer than `timeout` seconds."""
+        """Wait for a process to exit. Returns False if that takes longer than `timeout` seconds."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         child = self._children.get(node)
@@ -413,7 +417,7 @@ class LocalCluster:
         child = self._children.get(node)
         status = f" with status {child.returncode}" if child is not None else ""
         last_lines = self.log_tail(node)
-        return f"node {node} ended{status}; its log is {self.log_file(node)}" + (
+        return f"node {node} exited{status}; its log is {self.log_file(node)}" + (
             f" and ends with:\n{last_lines}" if last_lines else ""
         )
 

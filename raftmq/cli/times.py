@@ -29,7 +29,7 @@ class When(NamedTuple):
     from_now: bool
 
     def at(self, now_ms: int) -> int:
-        """Return milliseconds since the Unix epoch. `now_ms` is the cluster's: this machine's clock may be wrong."""
+        """Return this time in Unix milliseconds. `now_ms` is the cluster's time, as the local clock may be wrong."""
         return now_ms + self.milliseconds if self.from_now else self.milliseconds
 
 
@@ -101,7 +101,7 @@ def meant_by(digits: str) -> str:
 
 
 def span(milliseconds: int) -> str:
-    """Write a duration in the largest unit that gives it exactly, as options take it: 7d, 90s; or else 1500 ms."""
+    """Format a duration in the largest unit that represents it exactly, as in 7d, 90s or 1500 ms."""
     seconds, rest = divmod(milliseconds, 1000)
     if rest or not seconds:
         return f"{milliseconds} ms"
@@ -109,5 +109,5 @@ def span(milliseconds: int) -> str:
 
 
 def moment(milliseconds: int) -> str:
-    """Write a time for users, in UTC and to the second; `milliseconds` since 1970."""
+    """Format a Unix timestamp in milliseconds as UTC, to the second."""
     return datetime.fromtimestamp(milliseconds / 1000, UTC).isoformat(timespec="seconds")

@@ -39,7 +39,7 @@ async def test_the_floor_is_six_measurements(raftmq_command: Command) -> None:
         (("consume", "--consumers", "4"), "each consumer needs at least one partition"),
         (("failover",), "this benchmark kills nodes"),
         (("restart", "--volume", "1"), "this benchmark kills nodes"),
-        (("all", "--readme", "there.md"), "the document needs one line"),
+        (("all", "--readme", "there.md"), "the document must contain"),
         (("all", "--partitions", "0"), "--partitions"),
     ],
 )

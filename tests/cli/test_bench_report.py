@@ -129,7 +129,7 @@ def test_the_table_replaces_what_is_between_the_markers() -> None:
     "text", ["", readme.BEGIN, readme.END, f"{readme.END}{readme.BEGIN}", f"{readme.BEGIN * 2}{readme.END}"]
 )
 def test_a_document_without_its_markers_is_refused(text: str) -> None:
-    with pytest.raises(CommandError, match="needs one line"):
+    with pytest.raises(CommandError, match="the document must contain"):
         readme.insert(text, "new")
 
 

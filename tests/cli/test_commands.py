@@ -236,7 +236,7 @@ async def test_a_list_from_excel_is_sent_as_it_is_meant(
     [
         (("--encoding", "rot13"), "unknown encoding 'rot13'"),
         (("--delimiter", ";"), "requires --format csv"),
-        (("--format", "csv", "--delimiter", "ab"), "it must be one character"),
+        (("--format", "csv", "--delimiter", "ab"), "must be one character"),
     ],
 )
 async def test_what_is_wrong_about_files_is_told(
@@ -270,7 +270,7 @@ async def test_a_row_that_is_none_is_named_and_those_before_it_are_sent(
     (partition,) = cluster.create("orders")
     ended = await client_command("produce", "orders", "--format", "json", stdin=b'{"a":1}\n{"a":2}\nnonsense\n')
     assert ended.code == USAGE
-    assert "2 records were acknowledged before:\nerror: -, line 3: no JSON" in ended.err
+    assert "2 records were acknowledged before:\nerror: -, line 3: invalid JSON" in ended.err
     assert partition.values() == [b'{"a":1}', b'{"a":2}']
     later = ("produce", "orders", "--format", "json", "--deliver-at", "2h")
     scheduled = await client_command(*later, stdin=b'{"a":3}\n{"a":4}\nnonsense\n')

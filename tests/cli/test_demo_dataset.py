@@ -67,9 +67,9 @@ def test_packed_files_read_like_plain_ones(tmp_path: Path) -> None:
     ("name", "text", "problem"),
     [
         ("a.csv", "x,y\n1,2\n", r"line 1: there is no column 'tail' among x, y"),
-        ("a.csv", "tail,y\n1,2,3\n", r"line 2: 3 fields, the header has 2"),
-        ("a.csv", "tail,y\n1\n", r"line 2: 1 field, the header has 2"),
-        ("a.jsonl", '{"tail": 1}\nnope\n', r"line 2: no JSON"),
+        ("a.csv", "tail,y\n1,2,3\n", r"line 2: the row has 3 fields, but the header has 2"),
+        ("a.csv", "tail,y\n1\n", r"line 2: the row has 1 field, but the header has 2"),
+        ("a.jsonl", '{"tail": 1}\nnope\n', r"line 2: invalid JSON"),
         ("a.jsonl", "[1]\n", r"line 1: found an array, but each line must be a JSON object"),
         ("a.csv.zip", "no zip", r"cannot be read: File is not a zip file"),
         ("a.csv.gz", "no gzip", r"line 1: there is no column 'tail' among no gzip"),

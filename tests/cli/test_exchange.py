@@ -118,7 +118,7 @@ async def test_what_reaches_nobody(client_command: Command) -> None:
 
 async def test_wrong_usage(client_command: Command) -> None:
     header = await client_command("exchange", "bind", "x", "-t", "t", "-H", "novalue")
-    assert (header.code, "is not NAME=VALUE" in header.err) == (USAGE, True)
+    assert (header.code, "is not in the form NAME=VALUE" in header.err) == (USAGE, True)
     assert (await client_command("exchange", "declare", "x")).code == USAGE
     both = await client_command("exchange", "bind", "x", "-t", "t", "--to-exchange", "y")
     assert "either a topic or an exchange" in both.err

@@ -34,7 +34,7 @@ async def test_a_file_is_written_once(raftmq_command: Command, tmp_path: Path) -
     assert [node.data for node in written.nodes] == [tmp_path / "here/n1", tmp_path / "here/n2"]
 
     again = await raftmq_command("init")
-    assert (again.code, "exists already" in again.err, "--force" in again.err) == (2, True, True)
+    assert (again.code, "already exists" in again.err, "--force" in again.err) == (2, True, True)
     assert config.load(tmp_path / "cluster.yml") == written
     assert (await raftmq_command("init", "--force")).code == 0
     assert len(config.load(tmp_path / "cluster.yml").nodes) == 3
@@ -58,7 +58,7 @@ async def test_a_port_that_is_taken_is_told(raftmq_command: Command, distance: i
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         made = await raftmq_command("init", "--nodes", "1", "--first-port", str(port - distance))
-    assert (made.code, f"something listens at 127.0.0.1:{port} already" in made.err) == (0, True), made.err
+    assert (made.code, f"127.0.0.1:{port} is already in use" in made.err) == (0, True), made.err
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ async def test_a_port_that_is_taken_is_told(raftmq_command: Command, distance: i
     [
         (("--hosts", "a b"), "nodes[0].host: 'a b' is not a host name"),
         (("--hosts", "a,"), "nodes[1].host: '' is not a host name"),
-        (("--hosts", "a,b", "--nodes", "3"), "there is a node for each of --hosts"),
+        (("--hosts", "a,b", "--nodes", "3"), "conflicts with --hosts"),
         (("--cluster", "my cluster"), "cluster: 'my cluster' is not a valid name"),
         (("--first-port", "65400"), "--first-port"),
     ],

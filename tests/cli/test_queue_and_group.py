@@ -107,7 +107,7 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     redriven = await command("queue", "redrive", "jobs", "mail", "-p", "0", "--offset", "1", "--json")
     assert redriven.document == [{"partition": 0, "matched": 1, "redriven": 1, "looping": 0, "remaining": 0}]
     late = await command("queue", "cancel", "jobs", "0", "2")
-    assert (late.code, "too late to cancel for mail" in late.err) == (FAILED, True)
+    assert (late.code, "too late to cancel the delivery for these queue groups: mail" in late.err) == (FAILED, True)
     resumed = await command("queue", "resume", "jobs", "mail")
     assert (resumed.code, "breaker is closed" in resumed.out) == (OK, True)
     piped = await command("queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", TIMEOUT_MS, "--", "tr", "1", "x")
@@ -132,7 +132,7 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     consumed = await command("consume", "jobs", "--from", "earliest", "--max", "10")
     assert sorted(consumed.out.split()) == sorted("01234" + "0x234")
     unknown = await command("queue", "processed", "jobs", "shout", "job-1")
-    assert (unknown.code, "not known to be processed: job-1" in unknown.err) == (FAILED, True)
+    assert (unknown.code, "not recorded as processed: job-1" in unknown.err) == (FAILED, True)
     sought = await command("queue", "seek", "jobs", "mail", "4", "--yes")
     assert (sought.code, cells(sought)[1]) == (OK, ["0", "4"])
     recreated = await command("queue", "seek", "jobs", "mail", "earliest", "--yes")
@@ -171,7 +171,11 @@ async def test_messages_are_held_and_settled_by_their_tokens(command: Command) -
         "ready": 2, "leased": 0, "delayed": 1, "parked": 1, "done": 1
     }  # fmt: skip
     late = await command("queue", "retry", "jobs", "mail", tokens[0], tokens[1])
-    assert (late.code, late.err.count("LEASE_EXPIRED"), "2 of 2 were rejected" in late.err) == (FAILED, 2, True)
+    assert (late.code, late.err.count("LEASE_EXPIRED"), "2 of 2 messages were rejected" in late.err) == (
+        FAILED,
+        2,
+        True,
+    )
     letters = await command("queue", "peek", "jobs", "mail")
     assert "bad" in letters.out
     assert "[/tmp/x] is not there" in letters.out
@@ -429,7 +433,7 @@ async def test_a_member_commits_before_it_prints_or_lets_a_script_commit(command
         (("queue", "ack", "jobs", "mail", "café"), "receive --then hold"),
         (("produce", "jobs", "--deliver-at", "soon"), "'soon' is not a valid time"),
         (("produce", "jobs", "--priority", "256"), "--priority"),
-        (("queue", "pipe", "jobs", "mail", "--", "/no/such/command"), "there is no command"),
+        (("queue", "pipe", "jobs", "mail", "--", "/no/such/command"), "was not found"),
         (("queue", "pipe", "jobs", "mail", "--processed-key", "order", "--", "cat"), "must be 'key' or 'header:NAME'"),
         (("queue", "seek", "jobs", "mail", "sometime", "--yes"), "'sometime' is not an offset"),
         (("group", "reset", "readers", "--topic", "jobs"), "give either --to or --shift"),

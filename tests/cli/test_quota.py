@@ -42,7 +42,7 @@ async def test_wrong_usage(client_command: Command, cluster: FakeCluster) -> Non
     nothing = await client_command("quota", "set", "app")
     assert (nothing.code, "--requests" in nothing.err, cluster.quotas) == (USAGE, True, {}), "it would change nothing"
     unset = await client_command("quota", "set", "", "--requests", "1")
-    assert (unset.code, "is empty" in unset.err, cluster.quotas) == (USAGE, True, {}), "as an unset variable of a shell"
+    assert (unset.code, "must not be empty" in unset.err, cluster.quotas) == (USAGE, True, {}), "an unset variable"
     told = await client_command("quota", "set", "--help")
     assert (
         told.code,

@@ -36,7 +36,7 @@ def test_json_lines_are_sent_as_they_stand_with_a_field_for_key() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"), [(b"{", "no JSON"), (b"[1]", "must be a JSON object"), (b'{"a":1}', "no field 'k' among a")]
+    ("line", "said"), [(b"{", "invalid JSON"), (b"[1]", "must be a JSON object"), (b'{"a":1}', "no field 'k' among a")]
 )
 def test_json_that_is_no_row_is_told(line: bytes, said: str) -> None:
     with pytest.raises(RowError, match=said):
@@ -77,8 +77,8 @@ def test_what_a_csv_writer_writes_is_read_back(table: list[list[str]]) -> None:
 @pytest.mark.parametrize(
     ("text", "key", "said"),
     [
-        (b"a,b\n1,2,3", "a", "3 fields, the header has 2"),
-        (b"a,b\n1", None, "1 field, the header has 2"),
+        (b"a,b\n1,2,3", "a", "3 fields, but the header has 2"),
+        (b"a,b\n1", None, "1 field, but the header has 2"),
         (b"a,b", "k", "no column 'k' among a, b"),
         (b"k\n\xff", "k", "not valid UTF-8"),
         (b'k\n"x"y,z', "k", "expected after '\"'; if quotes"),

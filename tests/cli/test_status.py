@@ -260,7 +260,7 @@ BACK = "until it is enabled, nodes can be rolled back to their previous release"
     ("version", "line"),
     [
         (ClusterVersion(3, 3), "cluster version 3"),
-        (ClusterVersion(2, 3, (3,)), f"cluster version 2; version 3 waits for node 3 (understands 2); {BACK}"),
+        (ClusterVersion(2, 3, (3,)), f"cluster version 2; version 3 waits for node 3 (supports 2); {BACK}"),
         (ClusterVersion(1, 2, (), (9,)),
          f"cluster version 1; version 2 waits for node 9 (not registered yet); {BACK}"),
         (ClusterVersion(2, 3), f"cluster version 2; version 3 waits for the controller; {BACK}"),

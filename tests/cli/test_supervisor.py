@@ -215,7 +215,7 @@ async def test_a_paused_node_lives_and_can_be_stopped(cluster: LocalCluster) -> 
 async def test_a_node_that_ends_is_told_with_its_last_words(cluster: LocalCluster) -> None:
     cluster.config_file.with_name("n2.broken").touch()
     await cluster.start(N2)
-    with pytest.raises(SupervisorError, match=r"node 2 ended with status 1.*\n.*the disk is upside down"):
+    with pytest.raises(SupervisorError, match=r"node 2 exited with status 1.*\n.*the disk is upside down"):
         await cluster.wait_ready([N2])
 
 
@@ -223,7 +223,7 @@ async def test_a_node_that_has_ended_is_told_although_others_wait_for_it(cluster
     cluster.config_file.with_name("n1.shut").touch()
     cluster.config_file.with_name("n2.broken").touch()
     await cluster.start_all()
-    with pytest.raises(SupervisorError, match="node 2 ended with status 1"):
+    with pytest.raises(SupervisorError, match="node 2 exited with status 1"):
         await cluster.wait_ready(cluster.nodes)
 
 

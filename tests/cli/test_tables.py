@@ -152,7 +152,7 @@ def test_an_exact_table_is_taken_as_it_stands() -> None:
         ),
         ("id;name\n1;2\n", "k", 1, "no column 'k' among id, name"),
         ("Id,iD\n1,2\n", "id", 1, "no column 'id' among Id, iD"),
-        ("id,name,,\n1,x,,\n2,x,y,\n", "id", 3, "4 fields, the header has 2"),
+        ("id,name,,\n1,x,,\n2,x,y,\n", "id", 3, "4 fields, but the header has 2"),
         ("id,,,name\n1,2,3,4\n", "id", 1, "more than one column without a name"),
         ('sep=;\nid;name\n\n"1"x;2\n', "id", 4, "expected after"),
         ("id,name\n1,x\ry\n", "id", 2, "found a CR outside quotes"),

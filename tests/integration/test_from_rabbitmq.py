@@ -92,7 +92,7 @@ async def test_an_import_makes_what_the_port_would(cluster: LocalCluster, comman
 
 async def test_policies_act_and_programs_declare_as_before(cluster: LocalCluster, command: Command) -> None:
     said = await command("rabbitmq", "import", "-", stdin=json.dumps(SHOP).encode("utf-16"))
-    assert "  queues: rückruf\n    temporary" in said.out
+    assert "  queues: rückruf\n    they are temporary" in said.out
     before = await everything(cluster)
     async with connected(cluster, 2) as client:
         await declare_shop(client)
@@ -185,7 +185,7 @@ async def test_what_cannot_be_stored_stays_at_the_source(cluster: LocalCluster, 
     async with connected(cluster) as client, raftmq.connect(cluster.bootstrap) as admin:
         await client.declare("old")
         await client.publish("old", b"first", large := b"x" * 200_000, b"last")
-        assert "there is no queue new@here here" in (await command(*old_to_new(cluster))).err
+        assert "queue new@here does not exist in raftmq" in (await command(*old_to_new(cluster))).err
         await admin.admin.create_topic("new_x40_here", partitions=1, max_batch_bytes=100_000)
         ended = await command(*old_to_new(cluster))
         assert (ended.code, ended.out, "MESSAGE_TOO_LARGE" in ended.err) == (REFUSED, "moved 1 message\n", True)
@@ -203,7 +203,7 @@ async def test_a_source_that_gives_nothing_is_explained(
         (f"{url}/shop", REFUSED, "NOT_ALLOWED"),
         (f"amqp://ann:hidden@{closed_address}", UNAVAILABLE, "cannot be reached"),
         (f"amqp://127.0.0.1:{cluster.config.nodes[0].client_port}", UNAVAILABLE, "does not speak AMQP"),
-        ("ann:hidden@old", USAGE, "has the form"),
+        ("ann:hidden@old", USAGE, "must have the form"),
     ):
         ended = await command(*verb, address)
         assert (ended.code, cause in ended.err, "hidden" in ended.err) == (code, True, False), ended.err

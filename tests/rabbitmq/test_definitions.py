@@ -29,17 +29,17 @@ SAVED = {
     "empty tables as lists": TEXT.replace("{}", "[]").encode(),
 }
 REFUSED = {
-    "it is empty": b" \n",
+    "the file is empty": b" \n",
     "begins with 'Error: unable to perform": b"Error: unable to perform an operation on node\n",
-    "cut short": TEXT[:200].encode(),
+    "truncated": TEXT[:200].encode(),
     "line 2, column 13": b'said\n{"queues": [,]}',
-    "Erlang's own format": b"\x83P\0\0",
+    "Erlang's term format": b"\x83P\0\0",
     "no definitions": b'[{"name": "orders", "messages": 3}]',
     "--encoding cp1252": TEXT.encode("cp1252"),
     "seems to be 'ü'": TEXT.encode().decode("cp850").encode("utf-16"),
     "more than one": f"{TEXT}\n{TEXT}".encode(),
     "queues[1].name: Field required": b'{"queues": [{"name": "a"}, {}]}',
-    "half of a character": b'{"queues": [{"name": "\\ud800"}]}',
+    "unpaired surrogate": b'{"queues": [{"name": "\\ud800"}]}',
 }
 
 

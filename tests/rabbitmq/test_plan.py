@@ -126,6 +126,6 @@ def test_addresses() -> None:
 
 @pytest.mark.parametrize("url", ["old:5672", "http://old", "amqp://ann:hid/den@old", "amqp://a:12/den@old", "amqp://"])
 def test_a_wrong_address_is_not_repeated(url: str) -> None:
-    with pytest.raises(ValueError, match="has the form") as refused:
+    with pytest.raises(ValueError, match="must have the form") as refused:
         Address.parse(url)
     assert "den" not in str(refused.value)

@@ -61,8 +61,8 @@ class Resources(Names):
         bool,
         typer.Option(
             "--cluster",
-            help="The cluster as a resource: describe and alter cover nodes and quotas; write covers users, ACLs and "
-            "backups.",
+            help="Select the cluster itself as the resource. The describe and alter operations cover nodes and "
+            "quotas, and write covers users, ACLs and backups.",
         ),
     ] = False
 

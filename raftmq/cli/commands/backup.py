@@ -108,7 +108,7 @@ def transaction_lines(outcomes: Outcomes) -> list[str]:
 
 
 def transactions_document(outcomes: Outcomes) -> dict[str, object]:
-    """Describe the same for ``--json``."""
+    """Return the partial and unverified transactions of a backup, for ``--json``."""
     return {"partial_transactions": list(outcomes.partial), "unverified_transactions": list(outcomes.unverified)}
 
 

@@ -28,7 +28,7 @@ DaysOption = Annotated[
 
 @contextmanager
 def signing() -> Iterator[None]:
-    """Say where certificates are signed if there is no key for it here."""
+    """If the CA's key is missing, add a hint to run the command on the machine that has it."""
     try:
         yield
     except CertificateError as error:
@@ -165,7 +165,7 @@ def list_certificates(as_json: JsonOption = False, config: ConfigOption = DEFAUL
 
 
 def _found(directory: Path) -> Iterator[tuple[Path, Certificate]]:
-    """Yield the first certificate of each file. The certificates after it are those of authorities."""
+    """Yield the first certificate of each file, skipping the CA certificates that follow it."""
     for file in sorted(directory.glob("*.pem")):
         with suppress(CertificateError):
             yield file, parse(read(file), file)

@@ -36,7 +36,7 @@ RUNS = Path("data/chaos")
 
 
 class ChaosExit(IntEnum):
-    """These exit codes of chaos runs come in addition to those of all commands."""
+    """The exit codes that are specific to chaos runs."""
 
     PASS = 0
     FAIL = 1
@@ -46,11 +46,11 @@ class ChaosExit(IntEnum):
 
 EXITS_HELP = """\b
 Exit codes:
-  0  PASS: every property was examined and holds, every fault fired
+  0  PASS: every property was checked and holds, and every fault took effect
   1  FAIL: a property does not hold
-  2  wrong usage, or an experiment that cannot be read
-  5  INVALID: the run shows nothing (a fault did not fire, too few operations)
-  6  UNAVAILABLE: this machine cannot inject what the experiment asks for
+  2  invalid usage, or the experiment file is invalid
+  5  INVALID: the run is inconclusive (a fault had no effect, or too few operations ran)
+  6  UNAVAILABLE: this machine cannot inject the experiment's faults
 """
 _EXIT = {level: ChaosExit[level.name] for level in Level}
 
@@ -156,7 +156,7 @@ def run_experiment(
         chosen = seed if seed is not None else random.randrange(1_000_000)
         folder = directory or RUNS / f"{plan.name}-{datetime.now():%Y%m%d-%H%M%S}"
         if folder.exists():
-            raise CommandError(f"{folder} exists already", hint="name another one", code=ExitCode.USAGE)
+            raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
         view = View(output.notices, f"{plan.name}: {plan.shows}")
         settings = Settings(folder, chosen, sys.executable, LocalCluster)
         try:
@@ -188,7 +188,7 @@ def check_folder(
         seed = json.loads((folder / verdict.RUN_FILE).read_text())["seed"]
         found, events = verdict.judge_folder(folder)
     except (OSError, ValueError, KeyError) as error:
-        raise CommandError(f"{folder} is no run that can be judged: {error}", code=ExitCode.USAGE) from error
+        raise CommandError(f"{folder} does not contain a readable chaos run: {error}", code=ExitCode.USAGE) from error
     (folder / VERDICT_FILE).write_text(json.dumps(found.as_json(), indent=1) + "\n")
     page.write(folder / REPORT_FILE, plan, found, events, seed=seed)
     _show(found, folder, junit_file, as_json=as_json)
@@ -212,7 +212,7 @@ def _plan(name: str, config: Path | None, duration: float | None, *, tls: bool) 
 
 
 def _drop_data(folder: Path, plan: Experiment) -> None:
-    """Delete the nodes' data, which is of no use after a PASS; the history and the logs stay."""
+    """Delete the nodes' data directories after a PASS, and keep the history and the logs."""
     for node in range(1, plan.cluster.nodes + 1):
         shutil.rmtree(folder / f"n{node}", ignore_errors=True)
 

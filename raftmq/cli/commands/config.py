@@ -53,7 +53,7 @@ def check_file(file: FileArgument = DEFAULT_CONFIG, as_json: JsonOption = False)
 
 
 def _line(file: Path, finding: Finding) -> str:
-    """Write a finding as compilers write errors, so that editors find its line."""
+    """Format a configuration error or warning like a compiler message, so that editors can jump to its line."""
     location = str(file) if finding.line is None else f"{file}:{finding.line}"
     text = f"{finding.key}: {finding.text}" if finding.key else finding.text
     return f"{escape(location)}: [{_COLOURS[finding.severity]}]{finding.severity.value}:[/] {escape(text)}"

@@ -22,7 +22,10 @@ _COLUMNS = ("id", "protocol", "address", "user", "client", "consumes", "#unacked
 async def list_connections(
     target: Target,
     text: Annotated[
-        str, typer.Argument(metavar="[TEXT]", help="Text to find in the address, user, client name or queues.")
+        str,
+        typer.Argument(
+            metavar="[TEXT]", help="List only connections whose address, user, client name or queues contain this text."
+        ),
     ] = "",
     protocol: Annotated[ConnectionProtocol | None, typer.Option(help="List only this protocol's connections.")] = None,
     topic: Annotated[str, typer.Option(metavar="NAME", help="List only the consumers of this topic.")] = "",
@@ -48,7 +51,9 @@ async def list_connections(
 def close(
     target: Target,
     id: Annotated[str, typer.Argument(metavar="ID", help="The connection's id, from 'raftmq connection list'.")],
-    reason: Annotated[str, typer.Option(metavar="TEXT", help="An explanation that the client receives.")] = "",
+    reason: Annotated[
+        str, typer.Option(metavar="TEXT", help="The reason for closing, which is sent to the client.")
+    ] = "",
     yes: YesOption = False,
 ) -> Work:
     """Close a connection. Most clients reconnect automatically.

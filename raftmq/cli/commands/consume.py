@@ -69,7 +69,7 @@ class Membership:
     ] = "after"
 
     def check(self, names: Sequence[str], *, is_placed: bool) -> None:
-        """Raise typer.BadParameter for options that do not go with a group, or that need one."""
+        """Raise typer.BadParameter if an option conflicts with --group, or requires it."""
         if self.group and is_placed:
             raise typer.BadParameter("with --group, --from must be earliest or latest, and --partition cannot be used")
         if not self.group and (self.instance or self.assignor or self.commit != "after"):
@@ -112,7 +112,7 @@ async def consume(
     partition: PartitionsOption = None,
     form: Annotated[
         Literal["text", "json"],
-        typer.Option("--format", hidden=True, help="The old spelling of --json."),
+        typer.Option("--format", hidden=True, help="An alias for --json."),
     ] = "text",
     key_separator: Annotated[
         str,
@@ -161,7 +161,7 @@ async def consume(
 
 
 def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
-    """Return the same consumer. If it has no partitions after 5 s, a message says that no records can come."""
+    """Return the consumer, and print a notice if it has not been assigned any partitions after 5 s."""
 
     def notify() -> None:
         if not consumer.assignment:
@@ -201,7 +201,7 @@ async def _write(lines: bytes) -> None:
 
 @dataclass
 class _Printer:
-    """Prints records, at most `maximum`."""
+    """Prints consumed records to standard output, up to a maximum number."""
 
     line: Callable[[ConsumedRecord], bytes]
     maximum: int | None
@@ -218,7 +218,7 @@ class _Printer:
             await self._print(batch.records async for batch in consumer.batches())
 
     async def _print(self, portions: AsyncIterator[Sequence[ConsumedRecord]]) -> None:
-        """Print the records of `portions`, each of which comes from one partition."""
+        """Print batches of records, each of which comes from one partition."""
         async for found in portions:
             records = found if self.maximum is None else found[: self.maximum - self.printed]
             await self.write(b"".join(self.line(record) for record in records))
@@ -248,7 +248,7 @@ def _json_line(record: ConsumedRecord) -> bytes:
 
 
 def json_line(record: ConsumedRecord | QueueMessage, **more: object) -> bytes:
-    """Write a record as a line of JSON: first the fields that every record has, then those of `more`."""
+    """Format a record as one line of JSON, with the standard fields followed by the extra fields in `more`."""
     document = {
         "topic": record.topic,
         "partition": record.partition,
@@ -262,7 +262,7 @@ def json_line(record: ConsumedRecord | QueueMessage, **more: object) -> bytes:
 
 
 def bytes_field(name: str, value: bytes | None) -> dict[str, str | None]:
-    """Return UTF-8 as text under ``NAME``, and other bytes in base64 under ``NAME_base64``: no byte is lost."""
+    """Return a JSON field for bytes: ``NAME`` with text if they are valid UTF-8, or else ``NAME_base64``."""
     if value is None:
         return {name: None}
     try:

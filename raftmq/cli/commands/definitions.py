@@ -25,7 +25,7 @@ app = typer.Typer(help="Create the topics, queues, exchanges, users and ACLs tha
 
 @app.callback()
 def _group() -> None:
-    """Keep 'apply' a subcommand while it is the only one."""
+    """Make Typer treat 'apply' as a subcommand, even though it is the only one."""
 
 
 class _Calls(ClientPart):

@@ -228,7 +228,7 @@ def _story(route: RouteDescription) -> str:
 
 
 def _plain(value: Any) -> Any:
-    """Prepare a value for JSON: bytes become text, which most of them are."""
+    """Convert the bytes in a value to text, so that it can be written as JSON."""
     if isinstance(value, bytes):
         return value.decode(errors="replace")
     if isinstance(value, dict):

@@ -23,7 +23,7 @@ _COLOURS = {"healthy": "green", "degraded": "yellow", "unavailable": "red"}
 
 
 async def _explain(target: Target, as_json: bool, ask: Callable[[Monitoring], Awaitable[Explanation]]) -> None:
-    """Show an explanation. Exit code 1 unless all is well."""
+    """Print a diagnosis, and exit with code 1 if it reports a problem."""
     async with target.look_up() as client:
         found = await ask(client.monitoring)
     if as_json:

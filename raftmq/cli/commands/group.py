@@ -118,7 +118,10 @@ async def commit(
         for (topic, partition), offset in offsets.items():
             (bounds,) = await client.list_offsets(topic, [partition])
             if offset > bounds.high_watermark:
-                raise InvalidArgument(f"{topic}/{partition} ends at {bounds.high_watermark}, before {offset}")
+                raise InvalidArgument(
+                    f"{topic}/{partition} ends at offset {bounds.high_watermark}, so offset {offset} cannot be "
+                    "committed"
+                )
         await client.groups.commit_offsets(group, offsets, metadata=metadata, beside_members=True)
     output.notice(f"group {group} resumes at {', '.join(positions)}")
 

@@ -75,7 +75,7 @@ def init(
     raftmq init --hosts 10.0.1.11,10.0.2.12,10.0.3.13 --cluster production --tls
     """
     if hosts is not None and nodes is not None:
-        raise typer.BadParameter("there is a node for each of --hosts", param_hint="--nodes")
+        raise typer.BadParameter("conflicts with --hosts, which creates one node per host", param_hint="--nodes")
     if hosts is None:
         layout = Layout(cluster or CLUSTER, [LOOPBACK] * (nodes or NODES), first_port, data or DATA, tls)
     else:
@@ -97,7 +97,7 @@ def write(file: Path, layout: Layout, *, replace: bool = False) -> ClusterConfig
         made = parse(text, source=str(file), base=file.resolve().parent)
     except ConfigError as error:
         raise CommandError(
-            "\n  ".join(["such a file could not be used:", *error.problems]), code=ExitCode.USAGE
+            "\n  ".join(["these options would produce an invalid configuration:", *error.problems]), code=ExitCode.USAGE
         ) from error
     file.parent.mkdir(parents=True, exist_ok=True)
     try:
@@ -105,18 +105,19 @@ def write(file: Path, layout: Layout, *, replace: bool = False) -> ClusterConfig
             opened.write(text)
     except FileExistsError:
         raise CommandError(
-            f"{file} exists already, and is left as it is", hint="--force replaces it", code=ExitCode.USAGE
+            f"{file} already exists and was not changed", hint="use --force to overwrite it", code=ExitCode.USAGE
         ) from None
     return made
 
 
 def offer(file: Path) -> None:
-    """Write a cluster.yml of nodes on this machine, if the user at the terminal agrees. Else raises CommandError: a
-    script in the wrong directory must not start an empty cluster there, and send its records to that."""
+    """Offer to write a cluster.yml for local nodes. Raises CommandError unless a user at a terminal agrees.
+
+    A script that runs in the wrong directory must not start an empty cluster there and send records to it.
+    """
     nowhere = CommandError(
         f"there is no {file} in {Path.cwd()}",
-        hint="'raftmq init && raftmq up' writes one, for three nodes on this machine, and starts them; --config FILE "
-        "names another",
+        hint="run 'raftmq init && raftmq up' to create one and start three local nodes, or use --config FILE",
         code=ExitCode.USAGE,
     )
     if not (sys.stdin.isatty() and output.notices.is_terminal):
@@ -141,7 +142,10 @@ def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
         output.notice(f"wrote {file}: {count} on this machine. Next: raftmq up{option}")
         addresses = [address for node in made.nodes for address in made.node(node.id).binds]
         if taken := [address for address in addresses if listeners.obstacle(address)]:
-            output.notice(f"something listens at {taken[0]} already: end it, or choose other ports with --first-port")
+            output.notice(
+                f"{taken[0]} is already in use: stop the process that listens there, or choose other ports with "
+                "--first-port"
+            )
         if layout.tls:
             output.notice(PROGRAMS)
         return
@@ -150,9 +154,9 @@ def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
         output.notice(f"  {node.host}: raftmq serve --node {node.id}{option}")
     if layout.tls:
         output.notice(
-            "Each host also gets certs/ca.pem, certs/access.seed and the two files of its node. certs/ca.key stays "
-            "here: whoever has it can make certificates. certs/admin.pem is for raftmq's commands, and may do "
-            "everything"
+            "Also copy certs/ca.pem, certs/access.seed and each node's certificate and key to its host. Keep "
+            "certs/ca.key here: anyone who has it can issue certificates. raftmq commands use certs/admin.pem, which "
+            "has full access"
         )
         output.notice(PROGRAMS)
         output.notice(
@@ -161,7 +165,7 @@ def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
         )
     else:
         output.notice(
-            "Nothing is encrypted, and whoever reaches the nodes' ports may read and change everything: restrict "
+            "Nothing is encrypted, and anyone who can reach the nodes' ports can read and change everything: restrict "
             "access with a firewall, or use --tls. The console and the Kafka, AMQP and SQS ports are off until you "
             "uncomment their lines"
         )

@@ -120,7 +120,7 @@ async def _down(config: Path, only: int | None) -> None:
 
 
 async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
-    """Stop nodes one after the other, so that each can hand its leaderships over to the nodes that are left."""
+    """Stop nodes one at a time, so that each can transfer its leaderships to the remaining nodes."""
     killed = []
     for node in nodes:
         with output.notices.status(f"stopping node {node}"):
@@ -153,7 +153,7 @@ async def _announce(cluster: LocalCluster, problem: CommandError | None) -> None
 
 
 async def _watch(cluster: LocalCluster) -> None:
-    """Show the state until Ctrl-C or SIGTERM (which cancel this task), or until no node runs any more."""
+    """Show the cluster's status until Ctrl-C or SIGTERM cancels this task, or all nodes have exited."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -167,8 +167,10 @@ async def _watch(cluster: LocalCluster) -> None:
 
 @contextmanager
 def _display() -> Iterator[Callable[[RenderableType, str], None]]:
-    """Give a function that shows the cluster's state: on a terminal as tables, redrawn in place; elsewhere as a line,
-    each time that it changes."""
+    """Yield a function that displays the cluster's status.
+
+    On a terminal, it redraws tables in place. Otherwise, it prints a line whenever the status changes.
+    """
     if output.console.is_terminal:
         with Live(console=output.console, auto_refresh=False) as live:
             yield lambda tables, _line: live.update(tables, refresh=True)
@@ -194,6 +196,6 @@ async def _current_status(cluster: LocalCluster, client: Client) -> tuple[Render
         return Text(line, style="bold red"), line
     line = str(status.health(snapshot))
     if ended:
-        line += f"; {output.nodes(ended)} ended, see {cluster.log_file(ended[0])}"
+        line += f"; {output.nodes(ended)} exited, see {cluster.log_file(ended[0])}"
     footer = Text(f"\nCtrl-C stops the nodes. Logs: {cluster.log_file(cluster.nodes[0]).parent}/*.log", style="dim")
     return output.stack(status.render(snapshot), footer), line

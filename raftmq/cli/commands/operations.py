@@ -161,7 +161,7 @@ async def operations(
 
 
 async def _cancel(client: Client, operation_id: int) -> OperationDescription:
-    """Cancel an operation, and wait a little for its end: only then is known how many of its moves were done."""
+    """Cancel an operation, and wait briefly for it to stop, because only then is its number of moves final."""
     cancelled = await client.cluster.cancel_operation(operation_id)
     try:
         return await client.cluster.wait(operation_id, timeout_ms=CANCEL_WAIT_MS, told=_Progress().update)
@@ -171,7 +171,7 @@ async def _cancel(client: Client, operation_id: int) -> OperationDescription:
 
 
 async def _operate(target: Target, mode: Mode, as_json: bool, begin: Begin) -> None:
-    """Begin an operation and wait for its end, unless `mode` says otherwise. Exit code 1 if it was cancelled."""
+    """Start a cluster operation and, depending on `mode`, wait for it. Exits with code 1 if it is cancelled."""
     async with target.client() as client:
         operation = await begin(client.cluster)
         if not (mode.no_wait or mode.check or operation.is_over):
@@ -270,7 +270,7 @@ def upgrade(target: Target, yes: YesOption = False) -> Work:
 
 
 def held_back(hold: VersionHold) -> str:
-    """Say why the cluster keeps its version though all nodes understand a newer one, for how long, and to what use."""
+    """Explain why, and for how long, the cluster version is held back although all nodes support a newer one."""
     causes = []
     if hold.held_by:
         causes.append(f"{nodes(hold.held_by)} (timeouts.downgrade_window_ms is 0 there)")
@@ -285,7 +285,7 @@ def held_back(hold: VersionHold) -> str:
 
 
 def brings(present: int, version: int) -> list[str]:
-    """List what a cluster gains when it goes from version `present` to `version`, one line for each version."""
+    """List the features that each cluster version after `present` adds, up to `version`."""
     # Imported here: it brings all of the metadata with it, which no other command needs.
     from raftmq.core.metadata.features import BROUGHT
 
@@ -301,7 +301,7 @@ def nodes(numbers: Sequence[int]) -> str:
 
 
 def _about(milliseconds: int) -> str:
-    """Write a duration, rounded up to hours, minutes or seconds."""
+    """Format a duration, rounded up to hours, minutes or seconds."""
     unit = next((unit for unit in (3_600_000, 60_000) if milliseconds > unit), 1_000)
     return span(-(-milliseconds // unit) * unit)
 
@@ -355,7 +355,7 @@ async def recover(
         str,
         typer.Option(
             metavar="PLAN",
-            help="Run the recovery plan with this id. Data that existed only on the lost disks is given up.",
+            help="Run the recovery plan with this id. Data that existed only on the lost disks is permanently lost.",
         ),
     ] = "",
     as_json: JsonOption = False,

@@ -236,11 +236,11 @@ class _Sender:
 
     @property
     def unsettled(self) -> int:
-        """Number of records that the producer took, and that are neither acknowledged nor dropped."""
+        """The number of records that were passed to the producer, but are not yet acknowledged or dropped."""
         return self.enqueued - self.acknowledged - self._dropped
 
     def describe_unsent(self, end: BaseException) -> str:
-        """Say how many records were acknowledged, in words that stand before the error `end`."""
+        """Describe how many records were acknowledged before the error `end` stopped the command."""
         if isinstance(end, asyncio.CancelledError):
             others = f"; {self.unsettled:,} were not, but may have been stored" if self.unsettled else ""
             return f"interrupted: {self.acknowledged:,} records were acknowledged{others}"
@@ -273,7 +273,7 @@ class _Sender:
                 )
 
     def spread(self) -> str:
-        """Say how many records each partition took, and at which offsets if the records are scheduled."""
+        """Describe how many records went to each partition, with their offsets if they are scheduled."""
         return ", ".join(
             f"{count:,} in partition {partition}{self._scheduled.describe(self._topic, partition)}"
             for partition, count in sorted(self._per_partition.items())
@@ -312,7 +312,7 @@ async def _check_files(sources: list[Path], given: Input) -> None:
 
 
 async def _rows(sources: list[Path], given: Input, *, quiet: bool = False) -> AsyncIterator[list[Row]]:
-    """Yield the records of files in chunks. Raises CommandError for a wrong line, after all rows before it."""
+    """Yield the records of files in chunks. An invalid line raises CommandError after the earlier rows are yielded."""
     for source in sources:
         parser = given.parser(lines.noting(source, quiet=quiet))
         number = 0

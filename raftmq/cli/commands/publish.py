@@ -68,7 +68,7 @@ async def publish(
 
 @dataclass
 class _Sender:
-    """Sends lines to an exchange, and counts the records that each topic took or refused."""
+    """Publishes lines to an exchange, and counts the records that each topic accepted or rejected."""
 
     exchange: str
     routing_key: str
@@ -83,7 +83,7 @@ class _Sender:
     scheduled: OffsetRanges = field(default_factory=OffsetRanges)
 
     async def send_all(self, client: Client, sources: list[Path], reading: ReadOptions, separator: bytes) -> None:
-        """Send all lines, in groups. Raises the first error of a topic, after the group with that error was sent."""
+        """Publish all lines in batches. If a topic rejects a batch, raise its error before the next batch is sent."""
         number = 0
         async for group in _groups(sources, reading, steady=bool(self.message_id)):
             number += 1
@@ -141,7 +141,7 @@ class _Sender:
 
 
 async def _groups(sources: list[Path], reading: ReadOptions, *, steady: bool) -> AsyncIterator[list[bytes]]:
-    """Yield the lines in groups of at most 500 lines and 256 KiB; a longer line is a group alone.
+    """Yield batches of at most 500 lines and 256 KiB. A longer line gets a batch of its own.
 
     With `steady`, the groups depend only on the lines, because a second run with the same message id must form the same
     groups. Otherwise a group does not wait for lines that the user has yet to type.

@@ -104,7 +104,10 @@ async def set_group(
     group: GroupArgument,
     settings: SettingsArgument = None,
     if_version: Annotated[
-        int, typer.Option(min=0, help="Apply the change only if the group has this version. 0 accepts any version.")
+        int,
+        typer.Option(
+            min=0, help="Apply the change only if the group's settings are at this version. 0 accepts any version."
+        ),
     ] = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Validate the change without applying it.")] = False,
     as_json: JsonOption = False,
@@ -142,12 +145,12 @@ async def show_group_settings(
     name: Annotated[
         str,
         typer.Argument(
-            metavar="TOPIC", help="The topic of a queue group whose current values are shown too.", show_default=False
+            metavar="TOPIC", help="The topic of the queue group whose current settings to show.", show_default=False
         ),
     ] = "",
     group: Annotated[
         str,
-        typer.Argument(metavar="GROUP", help="The queue group whose current values are shown too.", show_default=False),
+        typer.Argument(metavar="GROUP", help="Also show the current settings of this queue group.", show_default=False),
     ] = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -297,7 +300,7 @@ class DeadLetters:
             raise typer.BadParameter("requires --partition, because offsets are per partition", param_hint="--offset")
 
     def change(self, topic: str, group: str, maximum: int, **times: datetime | None) -> dict[str, Any]:
-        """Return the change that selects these dead letters, in the form that plans take."""
+        """Return this selection of dead letters in the form that a dry-run plan request takes."""
         chosen = {"offsets": self.offset, "reason": self.reason or None, "error_contains": self.error_contains, **times}
         return {"topic": topic, "group": group, "partition": self.partition, "filter": chosen, "max_messages": maximum}
 
@@ -540,7 +543,9 @@ async def cancel(
     for group_name in cancelled:
         output.say(f"cancelled for {group_name}")
     if too_late:
-        raise CommandError(f"too late to cancel for {', '.join(too_late)}", code=ExitCode.FAILED)
+        raise CommandError(
+            f"it is too late to cancel the delivery for these queue groups: {', '.join(too_late)}", code=ExitCode.FAILED
+        )
     if not cancelled:
         raise CommandError(
             f"topic {name} has no queue group: nothing was cancelled",

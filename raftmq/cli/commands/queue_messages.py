@@ -123,7 +123,7 @@ async def _settle(message: QueueMessage, then: Then) -> None:
 
 
 async def why_nothing_comes(client: Client, topic: str, group: str) -> str:
-    """Say why no message was delivered, so that a user does not search for messages that exist but cannot come."""
+    """Explain why no message was delivered, for example because the queue group is paused."""
     described, counts = await client.queues.describe_group(topic, group)
     if described.settings.paused:
         return f"the group is paused; resume it with 'raftmq queue resume {topic} {group}'"
@@ -168,7 +168,7 @@ class LeasedMessages:
         error: str = "",
         keys: Sequence[str] = (),
     ) -> None:
-        """Settle the messages, and say which of `keys` the group remembered as processed before."""
+        """Settle the messages, and report which of the deduplication `keys` were already recorded as processed."""
         known, processed = self.decoded(), [bytes_of(key) for key in keys]
         async with target.client() as client:
             settled = await client.queues.settle(
@@ -189,11 +189,13 @@ class LeasedMessages:
         self.check(settled)
 
     def check(self, settled: SettledTokens) -> None:
-        """Print which messages the broker refused, and raise CommandError if there are any."""
+        """Print the messages that the broker could not settle, and raise CommandError if there are any."""
         for position, error in sorted(settled.refused.items()):
             output.complain(f"{self.tokens[position]}: {error.reason}: {error}")
         if settled.refused:
-            raise CommandError(f"{len(settled.refused)} of {len(self.tokens)} were rejected", code=ExitCode.FAILED)
+            raise CommandError(
+                f"{len(settled.refused)} of {len(self.tokens)} messages were rejected", code=ExitCode.FAILED
+            )
 
 
 @client_command
@@ -212,7 +214,10 @@ async def ack(
     """Acknowledge leased messages. Exits with code 1 if any lease has expired."""
     keys = processed_key or []
     if keys and len(keys) != len(held.tokens):
-        raise typer.BadParameter(f"{len(keys)} for {len(held.tokens)} tokens", param_hint="--processed-key")
+        raise typer.BadParameter(
+            f"must be given once per token, but got {len(keys)} for {len(held.tokens)} tokens",
+            param_hint="--processed-key",
+        )
     await held.settle(target, "ack", keys=keys)
 
 
@@ -263,8 +268,8 @@ async def extend(
         bool,
         typer.Option(
             "--alone",
-            help="Change only these messages, and not others that share their leases. This can also shorten the lease,"
-            " down to 0.",
+            help="Change the lease of only these messages, not of others that were leased with them. With this "
+            "option, --lease can also shorten the lease, down to 0.",
         ),
     ] = False,
 ) -> None:
@@ -423,7 +428,7 @@ async def pipe(
     wait for it to finish.
     """
     if shutil.which(words[0]) is None:
-        raise typer.BadParameter(f"there is no command '{words[0]}'")
+        raise typer.BadParameter(f"the command '{words[0]}' was not found")
     if not re.fullmatch("|key|header:.+", processed_key, re.DOTALL):
         raise typer.BadParameter("must be 'key' or 'header:NAME'", param_hint="--processed-key")
     ended: Counter[PipeResult] = Counter()
@@ -534,7 +539,7 @@ async def processed(
         )
         output.show(output.table("", ("key", "#partition", "#offset", "processed at"), rows))
     if missing := sorted(set(keys) - set(known)):
-        raise CommandError(f"not known to be processed: {', '.join(missing)}", code=ExitCode.FAILED)
+        raise CommandError(f"these keys are not recorded as processed: {', '.join(missing)}", code=ExitCode.FAILED)
 
 
 def _processed_document(one: ProcessedKey) -> dict[str, object]:

@@ -22,7 +22,11 @@ async def move_back(
         int | None, typer.Option("--max", min=1, max=2**32 - 1, help="Maximum number of messages to move.")
     ] = None,
     allow_duplicates: Annotated[
-        bool, typer.Option("--allow-duplicates", help="Accept that other queue groups receive the messages again.")
+        bool,
+        typer.Option(
+            "--allow-duplicates",
+            help="Move the messages even if other queue groups will then receive them a second time.",
+        ),
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan without moving anything.")] = False,
     as_json: JsonOption = False,

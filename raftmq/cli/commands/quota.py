@@ -40,7 +40,7 @@ async def set_quota(
     Each node enforces its share. The change applies immediately, and omitted limits stay unchanged.
     """
     if client == "":
-        raise typer.BadParameter("is empty; leave it out to set the default", param_hint="CLIENT")
+        raise typer.BadParameter("must not be empty; omit it to set the default quota", param_hint="CLIENT")
     if produce_bytes is None and fetch_bytes is None and requests is None:
         raise typer.BadParameter("specify a limit: --produce-bytes, --fetch-bytes or --requests")
     wanted = {"produce_bytes_per_s": produce_bytes, "fetch_bytes_per_s": fetch_bytes, "requests_per_s": requests}

@@ -124,7 +124,7 @@ def _show(backup: Backup, done: list[RestoredNode]) -> None:
 
 
 def _retained(backup: Backup) -> Iterator[str]:
-    """Say how long records stay that a topic would have removed by now."""
+    """Yield notices of how long topics with time-based retention keep their restored records."""
     topics: dict[int, list[str]] = {}
     for topic in sorted({held.topic.name: held.topic for held in backup.partitions}.values(), key=lambda one: one.name):
         if topic.settings.deletes and topic.settings.retention_ms:
@@ -132,13 +132,13 @@ def _retained(backup: Backup) -> Iterator[str]:
     for age_ms, names in sorted(topics.items()):
         keeps = f"topic {names[0]} keeps" if len(names) == 1 else f"topics {', '.join(names)} keep"
         yield (
-            f"{keeps} what is restored for {span(age_ms)} from now on, which is the retention set there; "
-            "'raftmq topic alter NAME retention=0' keeps it forever"
+            f"{keeps} the restored records for the retention period of {span(age_ms)}, counted from now; "
+            "'raftmq topic alter NAME retention=0' keeps them forever"
         )
 
 
 def _show_other_nodes(cluster: ClusterConfig, restore_id: str, done: list[RestoredNode], path: Path) -> None:
-    """Print the command that restores the other nodes, for the hosts of these nodes."""
+    """Print the command to run on the other hosts to restore their nodes."""
     others = sorted({entry.id for entry in cluster.nodes} - {restored.node for restored in done})
     if others:
         which = ", ".join(map(str, others))

@@ -49,7 +49,10 @@ def serve(
     78  the node must not start in this state; investigate before restarting
     """
     if dev and config != DEFAULT_CONFIG:
-        raise typer.BadParameter("a development node reads no file; change its keys with --set", param_hint="--config")
+        raise typer.BadParameter(
+            "a development node does not read a configuration file; use --set to change its settings",
+            param_hint="--config",
+        )
     try:
         exit_status = serving.run(node, None if dev else config, overrides or ())
     except Exception as error:  # noqa: BLE001  every error gets a message and an exit code

@@ -22,20 +22,26 @@ from raftmq.testing.sim.simulation import STORY_EVENTS, Result, run_seed
 
 @edge()
 def sim(
-    seeds: Annotated[int, typer.Option("--seeds", min=1, metavar="N", help="Number of seeds to run.")] = 100,
+    seeds: Annotated[
+        int,
+        typer.Option(
+            "--seeds", min=1, metavar="N", help="Number of seeds to run. Each seed is one repeatable simulation."
+        ),
+    ] = 100,
     start: Annotated[
         int | None,
         typer.Option(
             metavar="S",
-            help="The first seed to run. Default: the lowest seeds that have not yet run on this source code.",
+            help="The first seed to run. By default, the lowest seeds that are not yet in the results file are run.",
         ),
     ] = None,
     resume: Annotated[
         bool,
         typer.Option(
             "--resume",
-            help="Skip those of the N seeds from S (default 0) that have already run on this source code, and "
-            "summarize all runs.",
+            help="Continue an interrupted batch. Give the same --seeds, and the batch's first seed as --start "
+            "(default 0). Seeds that are already in the results file are skipped, and the summary covers the whole "
+            "file.",
         ),
     ] = False,
     seed: Annotated[int | None, typer.Option("--seed", metavar="X", help="Run only this seed.")] = None,
@@ -53,7 +59,8 @@ def sim(
     results: Annotated[
         Path,
         typer.Option(
-            metavar="FILE", help="The file that accumulates passed seeds for as long as the source code is unchanged."
+            metavar="FILE",
+            help="The file that records the result of each seed. It starts over when raftmq's source code changes.",
         ),
     ] = Path("data/sim.json"),
     as_json: JsonOption = False,
@@ -61,7 +68,7 @@ def sim(
     """Simulate clusters under faults, and check that no acknowledged data is lost.
 
     Exits with code 1 if a seed fails. Ctrl-C waits for the running seeds and prints a summary. Finished seeds are
-    recorded in FILE, and --resume continues from there.
+    recorded in the results file, and --resume continues from there.
     """
     if seed is not None:
         _one(seed, trace=trace, shrunk=shrunk, as_json=as_json)
@@ -112,7 +119,7 @@ def _run(seeds: Sequence[int], jobs: int, summary: Summary, file: Results) -> bo
 
 @contextmanager
 def _interruptible() -> Iterator[Callable[[], bool]]:
-    """Give a function that says whether SIGINT or SIGTERM has arrived. The second signal ends the process at once."""
+    """Yield a function that returns whether SIGINT or SIGTERM has arrived. A second signal exits immediately."""
     signals = signal.SIGINT, signal.SIGTERM
     received = []
 
@@ -141,7 +148,7 @@ def _show(summary: Summary, recorded: Summary) -> None:
         f"{summary.virtual_ms / 3_600_000:,.1f} hours of virtual time, {summary.speed:,.0f} events/s on a core"
     )
     output.show(
-        f"{len(recorded.clean):,} clean seeds so far on source {recorded.source}"
+        f"{len(recorded.clean):,} seeds have passed so far for source hash {recorded.source}"
         + (f", {len(recorded.failures):,} failed" if recorded.failures else "")
     )
 

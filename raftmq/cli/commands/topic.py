@@ -167,7 +167,7 @@ async def alter(
 async def settings(
     target: Target,
     name: Annotated[
-        str, typer.Argument(metavar="TOPIC", help="A topic whose current values are shown too.", show_default=False)
+        str, typer.Argument(metavar="TOPIC", help="Also show the current settings of this topic.", show_default=False)
     ] = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -204,7 +204,7 @@ async def describe(
         bool,
         typer.Option(
             "--touch",
-            help="Count this request as a use of the topic, which restarts the timer of its 'unused' setting.",
+            help="Mark the topic as used, which restarts the idle timer of its 'unused' setting.",
         ),
     ] = False,
     as_json: JsonOption = False,
@@ -331,8 +331,10 @@ def _producer_row(producer: ProducerDescription) -> tuple[object, ...]:
 
 
 def _summary(topic: TopicDescription) -> str:
-    """Describe a topic in one line, with the settings that differ from their defaults, written as commands take them;
-    without those whose default the cluster decides."""
+    """Describe a topic in one line, with its non-default settings in command-line syntax.
+
+    Settings whose default depends on the cluster are omitted.
+    """
     own = [setting for setting in TOPIC_SETTINGS if setting.default or not setting.zero_is_default]
     words = [
         f"{setting.name}={setting.text(getattr(topic, setting.name))}"

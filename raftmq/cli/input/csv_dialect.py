@@ -33,14 +33,14 @@ class Layout:
 
 @frozen
 class _Row:
-    """A row, and how many lines are above it."""
+    """A CSV row with its zero-based line number."""
 
     line: int
     fields: list[str]
 
     @property
     def is_title(self) -> bool:
-        """Whether a single field has text, whatever the number of columns."""
+        """Whether the row looks like a title, because exactly one of its fields contains text."""
         return sum(bool(field.strip()) for field in self.fields) == 1
 
 
@@ -120,12 +120,12 @@ def _header_at(rows: Sequence[_Row], key: str) -> int | None:
 
 
 def _refuse_title(rows: Sequence[_Row]) -> None:
-    """Raise RowError if the first row may be a title, or a header with a single name: only a key's name could tell."""
+    """Raise RowError if the first row could be either a title or a one-column header, which only --key can resolve."""
     if rows and rows[0].is_title and len(rows[0].fields) > 2:
         title = "".join(rows[0].fields).strip()
         raise RowError(
-            f"the header has one name, {title[:60]!r}; if it is a title above the header, name a column with --key, or "
-            "remove it",
+            f"the header has only one column, {title[:60]!r}; if this line is a title above the header, remove it or "
+            "name a column with --key",
             rows[0].line + 1,
         )
 
@@ -155,7 +155,7 @@ def _by_columns(tables: _Tables, choose: Callable[[_Tables], str], *, final: boo
 
 
 def _goes_on(first: str, delimiter: str) -> bool:
-    """Whether the first line ends within a quoted name."""
+    """Return whether the first line ends inside a quoted column name."""
     try:
         next(csv.reader(given([first]), strict=True, delimiter=delimiter))
     except IncompleteRow:
@@ -166,12 +166,12 @@ def _goes_on(first: str, delimiter: str) -> bool:
 
 
 def _fits(row: _Row, header: _Row) -> bool:
-    """Whether the row has a field for each column; empty ones may follow."""
+    """Return whether the row has one field per column, ignoring trailing empty fields."""
     return len(row.fields) >= len(header.fields) and not any(row.fields[len(header.fields) :])
 
 
 def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
-    """Return the delimiter that cuts the most rows as it does the header. Raises RowError if none cuts any so."""
+    """Return the delimiter for which the most rows have as many fields as the header. Raises RowError if none fits."""
     fitting = {one: sum(_fits(row, tables[one][0]) for row in tables[one][1:]) for one in several}
     best = max(several, key=lambda one: (fitting[one], one == plain, len(tables[one][0].fields)))
     header, *rows = tables[best]
@@ -187,7 +187,7 @@ def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
 
 
 def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | None) -> str:
-    """Choose among delimiters that all give columns. Raises RowError if two are as likely."""
+    """Choose the most likely of several delimiters that fit. Raises RowError on a tie."""
     torn = {
         one: (*_torn(rows, has_blanks=bool(blanks[one])), key is not None and find(rows[0].fields, key) is None)
         for one, rows in tables.items()
@@ -251,7 +251,7 @@ def given(lines: Iterable[str]) -> Iterator[str]:
 
 
 def _whole_rows(lines: Sequence[str], delimiter: str, above: int, *, blanks: bool) -> list[_Row]:
-    """Return the rows that are not empty, up to a row that has not ended or is no CSV with this delimiter."""
+    """Parse the non-empty rows, stopping at the first that is incomplete or invalid with this delimiter."""
     found = []
     reader = csv.reader(given(lines[above:]), strict=True, delimiter=delimiter, skipinitialspace=blanks)
     at = above

@@ -1,4 +1,4 @@
-"""Reads CSV files as people and spreadsheets save them.
+"""Parses CSV files, including spreadsheet exports and hand-written files.
 
 `CsvTable` finds out the delimiter, titles above the header and blanks after delimiters from the first rows, before it
 returns a record (``csv_dialect.py``). A file that could be read in two ways is refused, or read as plain CSV (RFC
@@ -104,7 +104,7 @@ class CsvTable:
         return found
 
     def _begin(self, *, final: bool) -> list[dict[str, str]]:
-        """Return the rows of the first lines once the layout is known; until then, no rows."""
+        """Buffer the first lines until the CSV dialect is detected, and then return their rows."""
         sample = [line.replace('"', "'") for line in self._head] if self._quoting == "none" else self._head
         self._layout = layout_of(sample, self.key, self._delimiter, final=final)
         if self._layout is None:
@@ -135,7 +135,7 @@ class CsvTable:
         return self._parse(text)
 
     def _decide_quoting(self, *, final: bool) -> list[dict[str, str]]:
-        """Return the rows of the lines that were held back, once they show how their quotes are meant."""
+        """Return the rows of the buffered lines once it is clear whether quotes enclose fields."""
         assert self._layout is not None
         assert self._columns is not None
         delimiter, first = self._layout.delimiter, self._line - len(self._undecided) + 1
@@ -179,7 +179,7 @@ class CsvTable:
             self._begun.append(text)
             self._begun_size += len(text.encode()) - 1
             if self._begun_size > ROW_BYTES_MAX:
-                raise RowError(f"more than {ROW_BYTES_MAX:,} bytes within quotes{self._since()}") from None
+                raise RowError(f"the row has more than {ROW_BYTES_MAX:,} bytes within quotes{self._since()}") from None
             return []
         except csv.Error as error:
             hint = "" if "new-line" in str(error) else _QUOTING_HINT
@@ -203,7 +203,7 @@ class CsvTable:
         return [self._row(fields, self._columns)]
 
     def _is_empty(self, text: str) -> bool:
-        """Whether no field has anything in it, not even quotes. Blanks are text if the table has a single column."""
+        """Return whether all fields are empty and unquoted. In a single-column table, spaces count as text."""
         assert self._layout is not None
         only = self._columns is not None and len(self._columns) + self._nameless == 1
         return not text.strip("\r\n" if only else f"{self._layout.delimiter} \t\r\n")
@@ -244,11 +244,11 @@ class CsvTable:
             return row
         if len(more) == self._nameless == 1 and "" not in row:
             return row | {"": more[0]}
-        raise RowError(f"{plural(len(fields), 'field')}, the header has {count}")
+        raise RowError(f"the row has {plural(len(fields), 'field')}, but the header has {count}")
 
 
 def _dialect(layout: Layout, quoting: Quoting) -> Dialect:
-    """Return the dialect of a layout. It is made once for a file: else csv would make one for every row."""
+    """Build the ``csv`` dialect for a layout once per file, because ``csv`` would otherwise build one per row."""
     quote = None if quoting == "none" else '"'
     return csv.reader(
         (), strict=True, quotechar=quote, delimiter=layout.delimiter, skipinitialspace=layout.blanks

@@ -76,19 +76,21 @@ def encoding_of(name: str) -> str:
 
 
 def bytes_of(argument: str) -> bytes:
-    """Return an argument as the bytes that the user typed: Python turns bytes that are no UTF-8 into surrogates."""
+    """Return the original bytes of a command-line argument, undoing Python's surrogate escapes for invalid UTF-8."""
     return argument.encode(errors="surrogateescape")
 
 
 def shown(names: Iterable[str]) -> str:
-    """Write names from a file for a message: without control characters, in quotes where they have commas, and cut off
-    after 500 characters."""
+    """Format column or field names for an error message.
+
+    Names with commas or control characters are quoted and escaped, and the text is cut off after 500 characters.
+    """
     text = ", ".join(name if name.isprintable() and "," not in name else repr(name) for name in names)
     return text if len(text) <= SHOWN_MAX else f"{text[:SHOWN_MAX]}..."
 
 
 def text_of(line: bytes) -> str:
-    """Decode a line from UTF-8. Raises RowError with the text that it has in cp1252, the usual code page of Windows."""
+    """Decode a line as UTF-8. On failure, raise RowError that shows how the line reads in Windows cp1252."""
     try:
         return line.decode()
     except UnicodeDecodeError as error:
@@ -101,7 +103,7 @@ def text_of(line: bytes) -> str:
 
 
 def check_utf8(lines: list[bytes], before: int) -> None:
-    """Raise RowError for the first line that is no UTF-8; `before` is the number of lines before `lines`."""
+    """Raise RowError for the first line that is not valid UTF-8. `before` is the number of preceding lines."""
     try:
         # JSON may have surrogates, which old programs write.
         b"\n".join(lines).decode(errors="surrogatepass")
@@ -141,11 +143,11 @@ class Lines:
 
     @property
     def is_new(self) -> bool:
-        """Whether `feed` has had no bytes yet."""
+        """Whether no input has been received yet."""
         return not self._begun and not self._head
 
     def feed(self, chunk: bytes) -> Iterator[list[bytes]]:
-        """Yield the lines that a chunk completes. Raises RowError for a wrong line, after the lines before it."""
+        """Yield the lines that a chunk completes. An invalid line raises RowError after the earlier lines."""
         if not self._begun:
             self._head += chunk
             if not self._begin(final=False):
@@ -249,7 +251,7 @@ class Lines:
             fault.line = self._number + 1
             raise fault
         if len(self._rest) > LINE_BYTES_MAX:
-            raise RowError(f"more than {LINE_BYTES_MAX:,} bytes", self._number + 1)
+            raise RowError(f"the line has more than {LINE_BYTES_MAX:,} bytes", self._number + 1)
 
     def _finished(self, lines: list[bytes], *, final: bool = False) -> list[bytes]:
         if self._drops_cr is None and not final:

@@ -29,8 +29,11 @@ Item = bytes | Exception | None
 async def read_lines(
     files: Sequence[Path], reading: ReadOptions | None = None, *, quiet: bool = False
 ) -> AsyncIterator[list[bytes]]:
-    """Yield lines without their ends, those of a chunk at a time. Raises CommandError, also for a line that is too long
-    for any topic: a file without line ends must not fill the memory."""
+    """Yield a file's lines in chunks, without line endings.
+
+    Raises CommandError on failure, including for a line that is too long for any topic. That limit keeps a file without
+    line endings from filling the memory.
+    """
     reading = reading or ReadOptions()
     for file in files:
         is_known_text = reading.is_text or reading.encoding is not None
@@ -52,8 +55,11 @@ async def read_lines(
 
 
 async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) -> None:
-    """Raise CommandError if the encoding is wrong, before any line is sent. It shows at the first accent, which may be
-    thousands of rows down, and the user would send these rows again with the right encoding."""
+    """Check a file's encoding before any line is sent, and raise CommandError if it is wrong.
+
+    The first non-ASCII character may be thousands of rows down. Failing there would make the user send the earlier rows
+    twice.
+    """
     lines = Lines(reading, lambda _: None)
     number = 0
     try:
@@ -73,18 +79,18 @@ def noting(file: Path, *, quiet: bool = False) -> Note:
 
 
 def faulty(file: Path, error: RowError, line: int | None = None) -> CommandError:
-    """Return the error with its file and line; `line` is the line that was read last."""
+    """Return an input error with its file name and line number. `line` is the last line that was read."""
     at = error.line or line
     return CommandError(f"{file}{'' if at is None else f', line {at}'}: {error}", code=ExitCode.USAGE)
 
 
 def is_interactive(files: Sequence[Path]) -> bool:
-    """Whether a person types the lines."""
+    """Return whether the input is typed at a terminal."""
     return STDIN in files and os.isatty(0)
 
 
 def chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lambda _: None) -> Iterator[bytes]:
-    """Yield what `read` returns, unpacked if `unpacks` is set and it begins as gzip does. Raises `Unreadable`."""
+    """Yield chunks from `read`, decompressing gzip data if `unpacks` is set. Raises `Unreadable`."""
     head = b""
     while unpacks and len(head) < len(_GZIP) and _GZIP.startswith(head) and (more := read(CHUNK_BYTES)):
         head += more
@@ -101,7 +107,7 @@ def chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lambda _
 
 
 class _PrefixedStream:
-    """A stream whose first bytes were read already. `read` returns what is there, and does not wait for more."""
+    """A stream that returns its already-read first bytes again. `read` returns available data without waiting."""
 
     def __init__(self, head: bytes, read: Callable[[int], bytes]) -> None:
         self._head = head
@@ -117,8 +123,11 @@ class _PrefixedStream:
 
 
 async def _chunks(file: Path, *, unpacks: bool, note: Note = lambda _: None) -> AsyncIterator[bytes]:
-    """Yield the chunks of a file, which a thread reads ahead: event loops cannot wait for regular files. It is a daemon
-    that reads the bare descriptor, so that the program can end without waiting for the user to press Enter."""
+    """Yield the chunks of a file, which a thread reads ahead because event loops cannot wait on regular files.
+
+    The thread is a daemon and reads the raw descriptor, so the program can exit without waiting for the user to press
+    Enter.
+    """
     try:
         descriptor = 0 if file == STDIN else os.open(file, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:

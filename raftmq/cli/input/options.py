@@ -61,7 +61,7 @@ ExactOption = Annotated[
 
 
 def reading_of(encoding: str | None, *, exact: bool = False, is_text: bool = False) -> ReadOptions:
-    """Make a `ReadOptions` of the options. Raises BadParameter."""
+    """Build `ReadOptions` from the command-line options. Raises BadParameter."""
     try:
         return ReadOptions(None if encoding is None else encoding_of(encoding), exact=exact, is_text=is_text)
     except (LookupError, ValueError):
@@ -77,7 +77,7 @@ def delimiter_of(text: str | None) -> str | None:
         return None
     found = text.replace("\\t", "\t")
     if len(found) != 1 or found in ' "\r\n\0':
-        raise typer.BadParameter("it must be one character, such as ';' or '\\t'", param_hint="--delimiter")
+        raise typer.BadParameter("must be one character, such as ';' or '\\t'", param_hint="--delimiter")
     return found
 
 
@@ -147,6 +147,6 @@ def parse_headers(options: Iterable[str] | None) -> list[tuple[str, bytes]]:
     for text in options or ():
         name, separator, value = text.partition("=")
         if not name or not separator:
-            raise typer.BadParameter(f"{text!r} is not NAME=VALUE", param_hint="--header")
+            raise typer.BadParameter(f"{text!r} is not in the form NAME=VALUE", param_hint="--header")
         pairs.append((name, bytes_of(value)))
     return pairs

@@ -43,7 +43,7 @@ class Input:
     quoting: Quoting = "auto"
 
     def parser(self, note: Note = lambda _: None) -> Parser:
-        """Make a parser for one file. `note` takes messages for the user."""
+        """Create a parser for one file. It calls `note` with notices for the user."""
         exact = self.reading.exact
         match self.form:
             case "text" if self.deletes:
@@ -83,7 +83,7 @@ def json_fields(line: bytes) -> dict[str, object]:
             raise _array() from None
         goes_on = line.startswith(b"{") and isinstance(error, json.JSONDecodeError) and error.pos >= len(error.doc) - 1
         hint = "; each object must be on one line: convert the file with jq -c . FILE" if goes_on else ""
-        raise RowError(f"no JSON ({error}){hint}") from None
+        raise RowError(f"invalid JSON ({error}){hint}") from None
     if isinstance(fields, list):
         raise _array()
     if not isinstance(fields, dict):
@@ -96,7 +96,7 @@ def _array() -> RowError:
 
 
 def _key(value: object) -> bytes | None:
-    """Return a field as a key: text as it is, other values as JSON writes them; null is no key."""
+    """Convert a field to a record key. Text is unchanged, null means no key, and other values are encoded as JSON."""
     if value is None:
         return None
     text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"), ensure_ascii=False)
@@ -107,7 +107,7 @@ def _key(value: object) -> bytes | None:
 
 
 def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
-    """Make a line the value of a record, byte for byte."""
+    """Return a parser that uses each JSON line unchanged as a record's value."""
     line = line.strip()
     if not exact:
         line = line.removeprefix(UTF8_MARK)  # in the middle of a file too, where files were joined
@@ -122,7 +122,7 @@ def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
 
 
 def _csv_rows(table: CsvTable, rows: list[dict[str, str]]) -> list[Row]:
-    """Make each row a JSON object with the names of the header."""
+    """Return a parser that converts each CSV row to a JSON object, keyed by column name."""
     return [
         (
             None if table.key is None else row[table.key].encode(),

@@ -33,7 +33,7 @@ class NotAsPlanned(Exception):
 
 @dataclass(frozen=True)
 class Capabilities:
-    """What this machine cannot do, which is known before any node starts.
+    """Records which fault injection tools are unavailable on this machine. It is determined before any node starts.
 
     Each field says why a tool is unavailable, and is empty if the tool is available.
     """
@@ -97,7 +97,7 @@ class RunContext:
             await asyncio.sleep(0.05)
 
     def choose(self, plan: Targeted) -> tuple[tuple[NodeId, ...], RoleProof | None]:
-        """Resolve a fault's target to nodes and, for a role, its proof. Raises NotAsPlanned if no node has the role."""
+        """Resolve a fault's target to nodes, with evidence of their role. Raises NotAsPlanned if none has it."""
         if isinstance(plan.target, int):
             return (NodeId(plan.target),), None
         if plan.role is None:

@@ -477,7 +477,7 @@ class Experiment(Model):
             problems.append("workloads: an experiment needs at least one workload or an 'application'")
         door = next((plan.workload for plan in self.workloads if isinstance(plan, AmqpClients | SqsClients)), "")
         if door and self.cluster.partitions != 1:
-            problems.append(f"cluster.partitions: has to be 1 for the workload {door}, whose queue the topic is")
+            problems.append(f"cluster.partitions: must be 1 for the workload {door}, which uses the topic as its queue")
         for i, plan in enumerate(self.faults):
             target = getattr(plan, "target", None)
             if isinstance(target, int) and target > self.cluster.nodes:
@@ -485,17 +485,21 @@ class Experiment(Model):
             if isinstance(plan, Targeted) and plan.role == "coordinator" and not self._has_coordinator:
                 problems.append(f"faults[{i}].target: no workload has a consumer group or transactions to coordinate")
             if isinstance(plan, Targeted) and self._lacks_topic(plan):
-                problems.append(f"faults[{i}]: set 'topic' to the application's topic whose {plan.role} is meant")
+                problems.append(
+                    f"faults[{i}]: set 'topic' to the application's topic whose {plan.role} the fault should target"
+                )
             fewest = plan.fewest_nodes(self.cluster.replicas)
             if fewest > self.cluster.nodes:
                 problems.append(
-                    f"faults[{i}]: '{plan.fault}' needs {fewest} nodes or more to touch anything; this cluster has "
+                    f"faults[{i}]: '{plan.fault}' needs at least {fewest} nodes to have an effect; this cluster has "
                     f"{self.cluster.nodes}"
                 )
             if isinstance(plan, StrikeWorkers) and not any(
                 getattr(workload, "processes", False) for workload in self.workloads
             ):
-                problems.append(f"faults[{i}]: no workload here has 'processes: true', so there is no worker to strike")
+                problems.append(
+                    f"faults[{i}]: this fault targets worker processes, so a workload must have 'processes: true'"
+                )
             if isinstance(plan, StrikeApplication):
                 problems += [f"faults[{i}]{problem}" for problem in self._problems_of(plan)]
             begin = plan.at if plan.repeat is None else plan.repeat.begin
@@ -564,7 +568,7 @@ def find(name: str) -> Path:
         return Path(name)
     known = available()
     if name not in known:
-        raise ExperimentError(name, [f"there is no experiment of this name; {suggestion(name, sorted(known))}"])
+        raise ExperimentError(name, [f"there is no experiment with this name; {suggestion(name, sorted(known))}"])
     return known[name]
 
 
@@ -575,7 +579,7 @@ def load(path: Path) -> Experiment:
     except OSError as error:
         raise ExperimentError(str(path), [error.strerror or str(error)]) from error
     except UnicodeDecodeError as error:
-        raise ExperimentError(str(path), [f"it is not text: {error}"]) from error
+        raise ExperimentError(str(path), [f"the file is not valid text: {error}"]) from error
     found = parse(text, source=str(path))
     if found.application is None:
         return found
@@ -601,5 +605,5 @@ def changed(experiment: Experiment, changes: Mapping[str, object]) -> Experiment
         return Experiment.model_validate(experiment.model_dump(mode="json") | dict(changes))
     except ValidationError as error:
         raise ExperimentError(
-            f"{experiment.name}, changed like this,", problems_of(error, Experiment, VARIANTS)
+            f"{experiment.name} with these overrides", problems_of(error, Experiment, VARIANTS)
         ) from error

@@ -47,7 +47,10 @@ VARIABLE = "RAFTMQ_CHAOS_FRAMES"
 
 
 class Order(IntEnum):
-    """The cells that hold the experiment's commands. A mask has bit n set for node n, and a rate is per 1000 frames."""
+    """Indexes of the shared-memory integers through which an experiment controls the faults inside a node.
+
+    A mask has bit n set for node n, and a rate is per 1000 frames.
+    """
 
     DROP_FROM = 0
     MUTE_TO = 1
@@ -70,7 +73,7 @@ class Order(IntEnum):
 
 
 class Count(IntEnum):
-    """The cells that count what the layers did. Those before CALLS count frames."""
+    """Indexes of the shared-memory counters of the faults injected inside a node. Members before CALLS count frames."""
 
     ARRIVED = 16
     DROPPED = 17
@@ -103,7 +106,7 @@ class Write(IntEnum):
 
 
 class Frames(SharedCounters):
-    """The shared cells of one node's layers."""
+    """The shared memory through which an experiment controls and counts the faults injected inside one node."""
 
     @property
     def environment(self) -> tuple[str, ...]:
@@ -112,7 +115,7 @@ class Frames(SharedCounters):
         return (f'export {VARIABLE}="{self.path}"', 'set -- -m raftmq.testing.chaos.wrapped "$@"')
 
     def mark(self, order: Order, nodes: Iterable[int], marked: bool) -> None:
-        """Add nodes to a mask, or remove them."""
+        """Add nodes to, or remove them from, a bit mask that selects the peers affected by a fault."""
         for node in nodes:
             self[order] = self[order] | 1 << node if marked else self[order] & ~(1 << node)
 

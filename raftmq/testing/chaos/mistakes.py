@@ -1,4 +1,4 @@
-"""Explains the validation errors of an experiment file in the words of ``raftmq config check``."""
+"""Formats the validation errors of an experiment file in the same style as ``raftmq config check``."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def problems_of(error: ValidationError, root: type[BaseModel], variants: Variant
 
 
 def _resolve(location: Location, root: type[BaseModel], variants: Variants) -> tuple[Location, Any]:
-    """Return a location without the steps that name a member of a union, and the section that holds its last key."""
+    """Strip union tags from a Pydantic error location, and return it with the model that contains its last key."""
     steps: list[int | str] = []
     section: Any = root
     kind: Any = root
@@ -49,7 +49,7 @@ def _resolve(location: Location, root: type[BaseModel], variants: Variants) -> t
 
 
 def _reworded(location: Location, section: Any, details: Sequence[ErrorDetails], variants: Variants) -> ErrorDetails:
-    """Return one error for a key. A key that has several types has one error for each of them."""
+    """Merge the validation errors of one key into one. Pydantic reports one error for each type in a union."""
     detail = next((one for one in details if one["type"] != "literal_error"), details[0])
     given, context = detail["input"], detail.get("ctx", {})
     words = [

@@ -73,7 +73,7 @@ class Observer:
         return found[1] if found else None
 
     def holds(self, node: NodeId, pid: int, partition: str) -> bool:
-        """Return whether the latest response of this process listed a replica of the partition."""
+        """Return whether a node process listed a replica of the partition in its latest response."""
         responder, partitions = self._replicas.get(node, (None, set()))
         return responder == pid and partition in partitions
 

@@ -302,7 +302,7 @@ class ClockRate(Targeted):
     @model_validator(mode="after")
     def _differs(self) -> Self:
         if self.rate == 1:
-            raise ValueError("the rate must not be 1")
+            raise ValueError("the rate must not be 1, which is the normal clock speed")
         return self
 
 

@@ -176,7 +176,7 @@ class Proxies:
                     return
             except NotFound:
                 return
-        raise OSError(f"toxiproxy-server does not remove {toxic.name} from {toxic.proxy}")
+        raise OSError(f"toxiproxy-server failed to remove the toxic {toxic.name} from the proxy {toxic.proxy}")
 
     async def stop(self) -> None:
         self._process.terminate()
@@ -188,7 +188,7 @@ class Proxies:
 
 
 def _what_holds(unused: Proxy) -> tuple[str, dict[str, int]]:
-    """Return the type and attributes of a toxic with which the running toxiproxy-server holds data back.
+    """Return the type and attributes of the toxic that buffers data in this version of toxiproxy-server.
 
     The data must stay buffered until the toxic is removed. Toxiproxy has no toxic for this, and the substitute depends
     on its version. Up to 2.12 it is a `bandwidth` of 0, because a `latency` cannot be removed once one of its
@@ -224,7 +224,7 @@ async def _answering(process: subprocess.Popen[bytes], port: int, log: Path) -> 
             _, writer = await asyncio.open_connection(HOST, port)
         except OSError:
             if process.poll() is not None or asyncio.get_running_loop().time() > deadline:
-                raise OSError(f"toxiproxy-server does not come up; its log is {log}") from None
+                raise OSError(f"toxiproxy-server did not start; its log is {log}") from None
             await asyncio.sleep(0.05)
         else:
             writer.close()

@@ -1,4 +1,4 @@
-"""Determines the role of each node from its own records, to aim faults and to prove what they hit.
+"""Determines each node's Raft role from its log, to choose the targets of faults and to verify what they hit.
 
 A node logs the start and end of each of its leaderships. Reading these logs needs no response from the node, so the
 result is current even if the machine is too busy for requests. Raft allows one leader per term, so a node is the leader
@@ -27,7 +27,7 @@ _EVENT = re.compile(r"event='(starting|leadership began|leadership ended)'(?:.*?
 
 
 class Leadership(BaseModel):
-    """The nodes' records of one partition at one moment."""
+    """A snapshot of which nodes claim to lead or follow one partition, according to their logs."""
 
     partition: str
     latest_term: int = 0
@@ -48,14 +48,14 @@ class Leadership(BaseModel):
 
 
 class RoleProof(BaseModel):
-    """The nodes that a fault hit, and the records that show their role at that moment."""
+    """The nodes that a fault hit, with the log evidence of their Raft role at that moment."""
 
     role: Role
     nodes: list[int]
     seen: Leadership
 
     def why_missed(self) -> str:
-        """Return why the records do not show the role, or an empty string if they do."""
+        """Return why the nodes' logs do not confirm the targeted role, or an empty string if they do."""
         seen, hit = self.seen, ", ".join(map(str, self.nodes))
         group = "the controller" if seen.partition == CONTROLLER else seen.partition
         if seen.leader is None:
@@ -69,7 +69,7 @@ class RoleProof(BaseModel):
 
 
 class Roles:
-    """Follows the logs of all nodes. No method yields to the event loop, so a fault can act on a result at once."""
+    """Tracks Raft roles by tailing all nodes' logs. No method awaits, so a fault can act on a result immediately."""
 
     def __init__(self, processes: Processes, observer: Observer) -> None:
         self._processes = processes

@@ -82,7 +82,7 @@ async def _ready(processes: Processes) -> None:
         if ended and not ready.done():
             ready.cancel()
             said = processes.log_file(ended[0]).read_text(errors="replace").rstrip().rpartition("\n")[2]
-            raise OSError(f"node {ended[0]} ended at its start: {said[:300]}")
+            raise OSError(f"node {ended[0]} exited during startup: {said[:300]}")
     ready.result()
 
 
@@ -141,7 +141,7 @@ def _main_topic(experiment: Experiment) -> str:
 def _attach(
     experiment: Experiment, nodes: tuple[NodeId, ...], directory: Path, launcher: Launcher, means: Capabilities
 ) -> tuple[dict[NodeId, Shim], dict[NodeId, Frames]]:
-    """Configure the nodes to start with the preloaded library and the message layer, if a fault needs them."""
+    """Configure the nodes to use the LD_PRELOAD library and the fault injection wrapper, if a fault needs them."""
     shims: dict[NodeId, Shim] = {}
     layers: dict[NodeId, Frames] = {}
     here = directory.resolve()

@@ -150,7 +150,7 @@ def build(
 
 
 class Launch(Protocol):
-    """Creates the `Processes` of a configuration file, with ``python`` as the interpreter of every node."""
+    """A factory that creates the node processes for a configuration file, with ``python`` as their interpreter."""
 
     def __call__(self, config: ClusterConfig, *, config_file: Path, python: str) -> Processes: ...
 

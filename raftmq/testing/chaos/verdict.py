@@ -116,7 +116,7 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
 
 
 def with_role_checked(fault: dict[str, Any]) -> dict[str, Any]:
-    """Return an entry of the fault log, marked as not fired unless the nodes' records show the role that it targets."""
+    """Return a fault log entry, marked as not fired unless the nodes' logs confirm that it hit the targeted role."""
     if not fault["fired"] or not fault.get("role"):
         return fault
     if "role_proof" in fault:

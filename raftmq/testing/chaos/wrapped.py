@@ -1,6 +1,7 @@
-"""Injects faults inside a node. ``python -m raftmq.testing.chaos.wrapped -m raftmq serve ...`` does what
-``python -m raftmq serve ...`` does, with one layer around incoming peer traffic and one around writes. The experiment
-controls the layers through the file that ``frames.py`` describes.
+"""Runs a node with fault injection wrappers around its incoming peer traffic and its disk writes.
+
+``python -m raftmq.testing.chaos.wrapped -m raftmq serve ...`` otherwise behaves like ``python -m raftmq serve ...``.
+The experiment controls the wrappers through the file that ``frames.py`` describes.
 
 The write layer kills the process at a chosen kind of write, at one of three points:
 
@@ -178,7 +179,7 @@ class FaultyReceiver:
 
 
 def install(cells: SharedCounters, rng: random.Random) -> None:
-    """Put the layer around the receiver of every peer listener that is made from now on."""
+    """Wrap the frame receiver of every peer listener that is created from now on, to inject message faults."""
     original: Callable[..., None] = PeerServer.__init__
     fetch = PeerServer._fetch_snapshot
     layers: WeakKeyDictionary[PeerServer, FaultyReceiver] = WeakKeyDictionary()
@@ -215,8 +216,10 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
 
 
 def group_of(write: Write, ops: Iterable[WriteOp], before: Iterable[ReplicaRow]) -> GroupId | None:
-    """Return the first group for which `ops` contain such a write, or None. `before` holds the previous replica
-    rows."""
+    """Return the first Raft group for which `ops` contain the given kind of write, or None.
+
+    `before` holds the previous stored state of the replicas.
+    """
     rows = {row.group: row for row in before}
     groups = {row.generation: row.group for row in rows.values()}
     for op in ops:
@@ -279,7 +282,7 @@ class CrashInjector:
             self._end(self._unsynced)
 
     def _is_due(self, order: Order) -> bool:
-        """Count a write towards `order`, and return whether the crash is due."""
+        """Count a write towards the configured crash point, and return whether the node should crash now."""
         left = self._cells[order]
         if left > 0:
             self._cells[order] = left - 1
@@ -292,7 +295,7 @@ class CrashInjector:
 
 
 def install_writes(cells: SharedCounters) -> None:
-    """Put the layer around the store that this process opens."""
+    """Wrap the store that this process opens, so that the process can be crashed at a chosen write."""
     layer, write, sync = CrashInjector(cells), RocksStore.write, RocksStore.sync
 
     def around_write(store: RocksStore, ops: Sequence[WriteOp]) -> None:

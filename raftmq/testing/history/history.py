@@ -1,5 +1,6 @@
-"""A history of a run: the requests of clients, their answers, and the reports of nodes. ``properties`` checks
-histories.
+"""The data model of a test run's history: client requests, their responses, and the states that nodes reported.
+
+The checks in ``properties`` run against it.
 
 ``recording.py`` writes a history as JSON lines and reads it. Operations are stored in columns of 64-bit numbers, so
 that ten million operations fit in memory. Times are microseconds since the run began, by a single monotonic clock.
@@ -122,7 +123,7 @@ class FinalLog:
 
 
 class Latest(NamedTuple):
-    """The answer to a request for the bounds of a partition."""
+    """The response to a request for a partition's start and end offsets."""
 
     invoked: int
     returned: int
@@ -154,7 +155,7 @@ class Observation(NamedTuple):
 
 
 class Below(NamedTuple):
-    """The answer to a read below the start of the log."""
+    """The response to a read below the log start offset."""
 
     partition: str
     offset: int
@@ -253,7 +254,7 @@ class Ownership(NamedTuple):
 
 
 class Given(NamedTuple):
-    """Records that a member received, or has processed."""
+    """A range of offsets that a consumer group member received or processed."""
 
     time: int
     member: str
@@ -399,7 +400,7 @@ class Settlement:
 
 
 class Left(NamedTuple):
-    """A message that is not done at the end of the run, or that is done without an acknowledgement."""
+    """A queue message that is unfinished at the end of the run, or that finished without an acknowledgement."""
 
     partition: str
     offset: int
@@ -613,7 +614,7 @@ class History:
         )
 
     def sent(self, client: str, partition: str, value: int, offset: int | None) -> None:
-        """Add a record that was acknowledged before the next one was sent. `offset` None: its outcome is unknown."""
+        """Add a record that was acknowledged before the next was sent. An `offset` of None means an unknown outcome."""
         time, outcome = 2 * len(self.sends), Outcome.INFO if offset is None else Outcome.OK
         row = self.clients.of(client), self.partitions.of(partition), value, time, time + 1, outcome
         self.sends.add(*row, -1 if offset is None else offset, -1)

@@ -185,7 +185,7 @@ async def wait_in_sync(client: Client, topic: str, timeout: float = 180.0) -> To
 async def wait_topic(
     client: Client, topic: str, is_ready: Callable[[TopicDescription], bool], complaint: str, timeout: float = 180.0
 ) -> TopicDescription:
-    """Return the first description that `is_ready` accepts.
+    """Poll a topic's description until `is_ready` accepts it, and return that description.
 
     Raises the errors of `wait_in_sync`, with `complaint` as the reason in a TimeoutError.
     """

@@ -133,8 +133,9 @@ class Recorder:
 
     @classmethod
     def of_worker(cls, path: Path, began_ns: int, first: int) -> Self:
-        """Make a recorder for a worker process that may be killed: it writes each line to the file at once. The numbers
-        of the process's operations, and its values, are higher than `first`.
+        """Create an unbuffered recorder for a worker process that may be killed at any time.
+
+        The process's operation numbers and record values are higher than `first`.
         """
         recorder = cls(path)
         recorder.began_ns, recorder._buffering = began_ns, 1
@@ -162,21 +163,22 @@ class Recorder:
         return self._next_value
 
     def invoke(self, f: str, **fields: object) -> int:
-        """Write that an operation begins. Returns the operation's number."""
+        """Record the start of an operation, and return its number."""
         self._next_op += 1
         self.write(f, type="invoke", op=self._next_op, **fields)
         return self._next_op
 
     def settle(self, f: str, op: int, outcome: str, **fields: object) -> None:
-        """Write how an operation ended: ``ok``, ``fail`` or ``info``."""
+        """Record an operation's outcome: ``ok``, ``fail``, or ``info`` if it is unknown."""
         self.counts[f"{f} {outcome}"] += 1
         if "error" in fields:
             self.errors[str(fields["error"])] += 1
         self.write(f, type=outcome, op=op, **fields)
 
     def write(self, f: str, **fields: object) -> None:
-        """Write a line. `fields` may contain its ``t``. After the end of the run the line is dropped, as late answers
-        may still arrive then.
+        """Append an event to the history. `fields` may contain its time, ``t``.
+
+        Events after the end of the run are dropped, because late responses may still arrive.
         """
         if self._file is not None:
             self._file.write(json.dumps({"t": self.now_us, "f": f, **fields}, separators=(",", ":")) + "\n")
@@ -442,7 +444,7 @@ class Reader:
 
 
 class _QueueReader:
-    """Reads the lines on queue groups."""
+    """Parses the queue group events of a history file."""
 
     def __init__(self, queues: dict[str, Queue]) -> None:
         self._queues = queues
@@ -529,7 +531,7 @@ class _QueueReader:
 
 
 class _GroupReader:
-    """Reads the lines on consumer groups."""
+    """Parses the consumer group events of a history file."""
 
     def __init__(self, groups: dict[str, Group]) -> None:
         self._groups = groups

@@ -1,4 +1,4 @@
-"""Percentiles, rates and time series of measurements. Pure. Times are seconds of a single monotonic clock."""
+"""Pure functions for percentiles, rates and time series. Times are seconds on a single monotonic clock."""
 
 from __future__ import annotations
 

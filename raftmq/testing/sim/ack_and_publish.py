@@ -184,8 +184,7 @@ class ResultPublisher:
         return not surely_not
 
     def _done_before(self, attempt: _Attempt, settlements: Sequence[Settlement], known: Sequence[int]) -> bool:
-        """Handle a call that published nothing, because some of its keys were already processed under other
-        messages."""
+        """Handle a call that published nothing, because other messages had used some of its deduplication keys."""
         self._task.oracle.counts["publications of work done before"] += 1
         for send in attempt.sends:
             assert send.answer is not Answer.OK, f"{send}, and now the answer is that others did the work"

@@ -238,7 +238,7 @@ class Results:
             self.write()
 
     def write(self) -> Summary:
-        """Add what is new to the file. An interruption leaves the file as it was."""
+        """Merge the new results into the results file atomically, so that an interruption cannot corrupt it."""
         self._file.parent.mkdir(parents=True, exist_ok=True)
         with self._file.with_name(f"{self._file.name}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

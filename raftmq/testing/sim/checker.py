@@ -47,7 +47,7 @@ class Checker:
         self._asked = {moment: [] for moment in MOMENTS}
 
     def _interested(self, moment: str) -> list[Invariant]:
-        """Return the invariants that implement the hook `moment`."""
+        """Return the invariants that implement the hook method named `moment`."""
         inherited = getattr(Invariant, moment)
         return [invariant for invariant in self.invariants if getattr(type(invariant), moment) is not inherited]
 

@@ -1,4 +1,4 @@
-"""Exhaustive checks of small scenarios.
+"""Checks small scenarios exhaustively, such as every combination of cut links or every crash point.
 
 They cover every combination of broken links between three nodes, every point at which a node can crash during a short
 workload or a snapshot installation, and every turn of a replica move at which a node can die or the move can be
@@ -178,8 +178,9 @@ def _points(
     counts: Callable[[Simulation], bool] = lambda simulation: True,
     begin: Callable[[Simulation], None] = lambda simulation: None,
 ) -> Iterator[tuple[str, Result]]:
-    """Yield a run for each (or each `every`-th) turn that a node takes in the safety phase while `counts` holds, with
-    the event injected at that turn.
+    """Yield one run per event loop turn of a node (or per `every` turns), with the event injected at that turn.
+
+    Only turns in the safety phase for which `counts` is true are used.
 
     ``begin`` is called at the start of that phase.
     """

@@ -593,8 +593,9 @@ class Faults:
 
 
 def _knows_better(other: SimNode, node: SimNode, copy: Disk) -> bool:
-    """Return whether `other` could detect a rollback of `node` to `copy`, because it has stored an epoch of that disk
-    which the copy does not know.
+    """Return whether node `other` could detect that `node` was rolled back to the old disk image `copy`.
+
+    It can if it has stored an epoch of that disk which is missing from the copy.
     """
     witness, disk = other.store.identity.store_id, node.store.identity.store_id
     held = EpochsRow.decode(other.store.disk.node_value(EPOCHS_KEY)).witnessed.get(disk)

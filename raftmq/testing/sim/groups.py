@@ -365,7 +365,7 @@ class Memberships:
         self._asking: tuple[Process, Task, asyncio.Task[None]] | None = None
 
     def _begins_at_most(self, partition: Partition) -> int:
-        """Return the highest allowed starting offset.
+        """Return the highest offset at which the consumer group may start reading a partition.
 
         It is 0 unless queue groups have removed completed records, which they do without waiting for consumer groups
         that start later.

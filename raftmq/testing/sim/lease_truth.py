@@ -51,7 +51,7 @@ class HeldLeases:
         self._acked: set[int] = set()
 
     def note(self, op: QueueOp, answer: QueueAnswer, tick: int, settings: QueueSettings) -> None:
-        """Apply `op` at log tick `tick`, and check its answer."""
+        """Apply a queue operation to the lease model at log time `tick`, and check the broker's result against it."""
         match op, answer:
             case Grant() as grant, Granted() as granted:
                 self._granted(granted, tick, grant.lease_ms or settings.lease_ms)

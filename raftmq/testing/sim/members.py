@@ -33,7 +33,7 @@ AGAIN_MICROS = 300_000
 
 
 class Members:
-    """Executes steps of ``plan.MEMBER_KINDS``. ``fired`` counts those that began something, by kind."""
+    """Runs a plan's membership changes (``plan.MEMBER_KINDS``). ``fired`` counts those that started, by kind."""
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self.fired: Counter[str] = Counter()
@@ -202,7 +202,7 @@ class Members:
             self._operate(lambda operations: operations.drain_node(node, TIMEOUT_MS))
 
     def _is_whole(self, image: MetadataImage) -> bool:
-        """Return whether the members of every group are replicas on the current disks."""
+        """Return whether every Raft group's members are replicas on current disks, and none is on a lost disk."""
         disks = {node.number: node.store.identity.store_id for node in self._cluster.nodes.values()}
         if any(disks[known.id.node] != known.id.store for known in image.nodes.values()):
             return False

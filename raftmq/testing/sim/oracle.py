@@ -263,7 +263,7 @@ class Oracle:
         return self.new_time()
 
     def bounds(self, since: int, topic: str, answers: Sequence[PartitionOffsets], least: int = -1) -> None:
-        """Record the response. `least` is the minimum end offset of a request that any replica may answer."""
+        """Record the response to an end offset request. `least` is the minimum if any replica may answer."""
         self.counts["bounds answered"] += len(answers)
         now = self.new_time()
         for found in answers:

@@ -72,7 +72,7 @@ class Step:
 
 @dataclass(slots=True)
 class Plan:
-    """Everything that a seed decides ahead of the run. Times in microseconds unless named otherwise."""
+    """All parameters that a seed determines before the run. Times are in microseconds unless named otherwise."""
 
     seed: int
     nodes: int
@@ -251,7 +251,7 @@ def _add_rare_faults(plan: Plan, election: int) -> None:
 
 
 def _overload(rng: Random, plan: Plan) -> None:
-    """Make overload the only fault, so that leaders can be expected to keep their leadership."""
+    """Make CPU overload the only fault, so that leaders can be expected to keep their leadership."""
     plan.min_in_sync, plan.safety = 0, 40 * plan.election_ms * 1000
     plan.steps = [Step(plan.election_ms * 1000, "overloaded", plan.safety, _picks(rng))]
     plan.conditions = NetworkConditions(latency=plan.conditions.latency)
@@ -380,7 +380,7 @@ def _absences(rng: Random, plan: Plan) -> list[Step]:
 
 
 def _troubled_ends(rng: Random, plan: Plan) -> list[Step]:
-    """Draw coordinator failures right after a decision, and repeated transaction ends."""
+    """Draw faults that fail a transaction coordinator right after a decision, or repeat its commits and aborts."""
     lengths = [int(plan.election_ms * 1000 * rng.uniform(0, 1)) for _ in range(rng.choice((0, 2, 4)))]
     steps = [Step(rng.randrange(plan.safety), "orphaned_end", length, _picks(rng)) for length in lengths]
     if rng.random() < 0.7:

@@ -172,7 +172,7 @@ class Group:
     _grants: Counter[int] = field(default_factory=Counter)
 
     def life(self, offset: int) -> Life:
-        """Return the current life of a message."""
+        """Return a message's delivery cycle: the number of group resets, and of redrives since the last one."""
         return Life(self.seeks, self.drives[offset])
 
     def granted(self, answer: Granted, term: Term, wall_ms: int) -> None:
@@ -315,7 +315,7 @@ def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: Queu
 
 
 def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answer: Swept, before: set[int]) -> None:
-    """Record a sweep. `before` holds the affected offsets that were not final before its entry."""
+    """Record a bulk removal of messages by overflow, purge or age. `before` holds those that were still unfinished."""
     truth.counts[f"messages swept as {op.cause.name}"] += answer.records
     if op.cause is Cause.OVERFLOWED:
         group.dropped |= before - set(group.state.open)

@@ -125,7 +125,7 @@ class QueueWorkers:
     # -- the liveness phase ------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """End the faults and mistakes of workers, and make sure that every group has some."""
+        """End the workers' faults and deliberate mistakes, and make sure that every queue group has workers."""
         self._is_over = True
         for process, task, _, _ in self._workers:
             process.resume()
@@ -170,7 +170,7 @@ class QueueWorkers:
         )
 
     def rest(self) -> None:
-        """Stop leaders from trimming their logs if the run has queues. The trim that is due next may still happen."""
+        """Stop leaders from trimming their logs if the run has queues. The next scheduled trim may still happen."""
         trim_ms = self._cluster.plan.retention.trim_ms
         if self._plans and trim_ms < FOREVER:
             for node in self._cluster.nodes.values():

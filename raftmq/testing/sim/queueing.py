@@ -316,7 +316,7 @@ class Worker:
             await self._take(message)
 
     async def _give(self, message: QueueMessage) -> None:
-        """Handle a message for ``run``. The outcome of the acknowledgements that ``run`` sends is not reported."""
+        """Handle a message as the callback of the client's ``run`` loop, which does not report if its ack succeeds."""
         if await self._take(message):
             self._history.settlements.append(settlement(message, "ack", self._now()))
             self._task.oracle.counts["messages left to run to acknowledge"] += 1

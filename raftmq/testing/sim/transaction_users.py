@@ -307,7 +307,7 @@ class User:
         return transaction
 
     async def _change_mind(self, unit: Unit, request: transactions_pb2.EndTransactionRequest) -> types_pb2.Transaction:
-        """Try to abort after a commit that was not confirmed. It may be too late."""
+        """Try to abort a transaction after an unconfirmed commit, which may already have taken effect."""
         self._history.counts["ends reversed"] += 1
         request = transactions_pb2.EndTransactionRequest(transaction=request.transaction)
         try:
@@ -371,7 +371,7 @@ class User:
 
 
 async def _all(works: list[Awaitable[None]]) -> None:
-    """Wait for all of them. Raises the first error, once all have ended."""
+    """Wait for all calls to finish, and then raise the first error, if any."""
     ended = await asyncio.gather(*works, return_exceptions=True)
     for error in ended:
         if isinstance(error, BaseException):

@@ -130,7 +130,7 @@ def test_the_report_shows_the_output_among_the_faults(tmp_path: Path) -> None:
     ("old", "new", "problem"),
     [
         ("command: work", "command: work | tee out", "commands do not run in a shell"),
-        ("command: work", "command: []", "the command is empty"),
+        ("command: work", "command: []", "the command must not be empty"),
         ("amqp: tasks", "topic: tasks", "set either 'topic' and 'group'"),
         (
             "shows: y",

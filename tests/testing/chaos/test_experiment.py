@@ -44,12 +44,12 @@ def test_every_shipped_experiment_can_be_used(path: Path) -> None:
         ),
         (
             "cluster: {nodes: 2}\nfaults: [{fault: die, at: 1, write: log-truncation}]",
-            "faults[0]: 'die' needs 3 nodes or more",
+            "faults[0]: 'die' needs at least 3 nodes",
         ),
         ("checks: [no-lost-writes]", "checks[0]: there is no check 'no-lost-writes'; did you mean 'no-lost-write'?"),
         (
             "workloads: [{workload: work-queue}]\nfaults: [{fault: workers, at: 1}]",
-            "faults[0]: no workload here has 'processes: true'",
+            "faults[0]: this fault targets worker processes, so a workload must have 'processes: true'",
         ),
         ("workloads: []", "workloads: an experiment needs at least one workload"),
         ("cluster: {nodes: 0}", "cluster.nodes: 0 should be greater than or equal to 1"),
@@ -105,7 +105,7 @@ def test_every_key_is_documented() -> None:
 
 def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
     (tmp_path / "x.yml").write_bytes(b"\xa4\xff\x00")
-    with pytest.raises(ExperimentError, match="it is not text"):
+    with pytest.raises(ExperimentError, match="the file is not valid text"):
         experiment.load(tmp_path / "x.yml")
 
 
@@ -175,7 +175,7 @@ def test_what_is_written_can_be_read_again() -> None:
 def test_a_cluster_too_small_for_a_fault_is_refused(fault: str, fewest: int) -> None:
     text = MINIMAL + "cluster: {{nodes: {}}}\nfaults: [{{{}, at: 1}}]"
     assert parse(text.format(fewest, fault), source="x").cluster.nodes == fewest
-    with pytest.raises(ExperimentError, match=rf"faults\[0\]: .* needs {fewest} nodes or more to touch anything"):
+    with pytest.raises(ExperimentError, match=rf"faults\[0\]: .* needs at least {fewest} nodes to have an effect"):
         parse(text.format(fewest - 1, fault), source="x")
 
 

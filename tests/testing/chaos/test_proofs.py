@@ -164,7 +164,7 @@ async def test_a_node_dies_at_one_write_at_a_time(tmp_path: Path) -> None:
         cells = arena.frames[fake_arena.N1]
         cells[Order.WRITE], cells[Order.DIE_BEFORE_SYNC] = Write.SNAPSHOT_INSTALL, 1
         fault = of({"fault": "die", "write": "hard-state"}, arena)
-        with pytest.raises(NotAsPlanned, match="node 1 is to die somewhere else already"):
+        with pytest.raises(NotAsPlanned, match="another fault has already set a crash point on node 1"):
             await fault.inject()
         await fault.heal()
         assert (cells[Order.WRITE], cells[Order.DIE_BEFORE_SYNC]) == (Write.SNAPSHOT_INSTALL, 1)

@@ -41,12 +41,12 @@ class BenchCluster:
         self._nodes = nodes
 
     def require_own(self) -> None:
-        """Check that the nodes belong to the benchmark. Raises CommandError otherwise."""
+        """Raise CommandError unless the benchmark started the nodes itself."""
         assert self.own is not None
 
     @property
     def own(self) -> LocalCluster:
-        """The nodes, if they are the benchmark's own and may be killed. Raises CommandError."""
+        """The nodes that the benchmark started and may kill. Raises CommandError if it uses an existing cluster."""
         if self._nodes is None or not self.is_own:
             raise CommandError(
                 "this benchmark kills nodes, so it only runs on a cluster that it starts itself",
@@ -189,6 +189,9 @@ def _new_folder(directory: Path) -> Path:
 
 
 def configuration(pattern: Path, folder: Path) -> ClusterConfig:
-    """Configure three nodes on free ports, with the timeouts and limits of `pattern` if it exists or was named."""
+    """Configure three nodes on free ports.
+
+    Timeouts and limits come from the configuration file `pattern`, if it exists or the user specified it.
+    """
     given = None if pattern == DEFAULT_CONFIG and not pattern.exists() else load(pattern)
     return launcher.configuration("bench", folder, pattern=given)

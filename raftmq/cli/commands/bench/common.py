@@ -87,7 +87,7 @@ class Setup:
 
     @property
     def disk(self) -> Path:
-        """Where files lie on the same disk as the nodes' data; with nodes elsewhere, the working directory."""
+        """A directory on the same disk as the nodes' data, or the working directory if the nodes are remote."""
         if self.cluster:
             return self.directory
         beside = Path() if self.bootstrap else load(self.config).nodes[0].data.parent
@@ -95,7 +95,7 @@ class Setup:
 
 
 def run_benchmark(setup: Setup, benchmark: Benchmark) -> None:
-    """Measure the floor, then run `benchmark`, print its result. Exit code 1 if a check failed."""
+    """Measure the machine's baseline, run `benchmark` and print its result. Exits with code 1 if a check fails."""
 
     async def command() -> None:
         with output.notices.status("measuring the baseline (raw gRPC and disk)"):

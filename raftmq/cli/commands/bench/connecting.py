@@ -59,7 +59,7 @@ async def _identity(address: str) -> Metadata | None:
 
 
 class _AuthenticatedChannel:
-    """A channel whose calls all have the same metadata. An interceptor would cost more than some calls take."""
+    """A gRPC channel that adds credentials to each call. It avoids interceptors, which cost more than some calls."""
 
     def __init__(self, channel: grpc.aio.Channel, metadata: Metadata | None) -> None:
         self._channel = channel
@@ -73,7 +73,7 @@ class _AuthenticatedChannel:
 
 @contextmanager
 def using(tls: Path | raftmq.Tls | None) -> Iterator[None]:
-    """Connect with `tls` in this block, also in processes that are started there."""
+    """Use the certificate file `tls` for all connections in this block, including those of child processes."""
     before = os.environ.pop(TLS_VARIABLE, None)
     file = tls.ca if isinstance(tls, raftmq.Tls) else tls
     if file is not None:

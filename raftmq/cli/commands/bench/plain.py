@@ -25,7 +25,7 @@ GROUP = "workers"
 
 @dataclass(slots=True)
 class PlainResults:
-    """The results of a `PlainProgram`."""
+    """The measurements from the benchmark of a typical Python application."""
 
     rates: dict[str, float] = field(default_factory=dict)
     """Records a second, by what the program did."""
@@ -38,7 +38,7 @@ class PlainResults:
 
 @frozen
 class PlainProgram:
-    """A load that produces, consumes and processes the records of one topic, in each way in turn for `seconds`."""
+    """A load that imitates a typical application: it uses each way to produce and consume in turn, for `seconds`."""
 
     addresses: str
     topic: str
@@ -137,7 +137,7 @@ async def measure(cluster: BenchCluster, floors: Floors, size: int, seconds: flo
     (measured,), usage = await cluster.run({"program": program})
     there = sum((await cluster.high_watermarks(topic.name)).values())
     await cluster.drop_topic(topic.name)
-    evidence = f"{measured.acknowledged:,} acknowledged, {there:,} there, {measured.read:,} read"
+    evidence = f"{measured.acknowledged:,} acknowledged, {there:,} stored, {measured.read:,} read"
     return Result(
         benchmark="plain",
         setting=f"{size:,} B, acks=all, one partition, one Python process, {seconds:g} s each",

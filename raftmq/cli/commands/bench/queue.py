@@ -150,7 +150,7 @@ def _given_once(taken: ReceiveResults, what: str) -> tuple[Check, Check]:
 
 
 def _acknowledged(taken: ReceiveResults, counts: Sequence[QueueCounts]) -> Check:
-    """Check that the group counts all acknowledged messages, plus at most those with an unknown outcome."""
+    """Check that the queue group's done count equals the acknowledged messages, plus at most the uncertain ones."""
     done = sum(partition.acked for partition in counts)
     passed = taken.acknowledged <= done <= taken.acknowledged + taken.unknown
     return Check("worked on: counted", passed, f"{taken.acknowledged:,} acknowledged; the group counts {done:,}")

@@ -57,7 +57,7 @@ def insert(text: str, between: str) -> str:
     """Replace the text between the markers. Raises CommandError unless each marker appears once, in order."""
     begin, end = text.find(BEGIN), text.find(END)
     if not 0 <= begin < end or text.count(BEGIN) != 1 or text.count(END) != 1:
-        raise CommandError(f"the document needs one line {BEGIN} and, below it, one {END}", code=ExitCode.USAGE)
+        raise CommandError(f"the document must contain {BEGIN} once, followed by {END} once", code=ExitCode.USAGE)
     return f"{text[: begin + len(BEGIN)]}\n\n{between}\n\n{text[end:]}"
 
 

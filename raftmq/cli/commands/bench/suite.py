@@ -97,7 +97,7 @@ def everything(
             results_json = [result.as_json() for _, result in results]
             output.show_json({"machine": readme.describe_machine(), "version": __version__, "results": results_json})
         if failed:
-            raise CommandError(f"failed: {', '.join(failed)}", code=ExitCode.FAILED)
+            raise CommandError(f"these benchmarks failed: {', '.join(failed)}", code=ExitCode.FAILED)
         measured = (readme.describe_machine(), where_the_load_is(own=True), date.today().isoformat())
         if summary is not None:
             await asyncio.to_thread(_write, summary, readme.summary(results, *measured))

@@ -36,7 +36,7 @@ OutcomeT = TypeVar("OutcomeT")
 
 
 class Signals:
-    """The load's end of the connection to the main process."""
+    """Exchanges start and stop signals between a load generator process and the main benchmark process."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -46,7 +46,7 @@ class Signals:
         """The payload of the stop signal."""
 
     async def started(self) -> None:
-        """Say that all is prepared, and return when all loads are to begin."""
+        """Report that this load is ready, and wait for the signal that starts all loads."""
         self._connection.send((_Signal.READY, None))
         await self._begun.wait()
 
@@ -71,7 +71,7 @@ class Load(Protocol[Outcome]):
 
 
 class _Signal(Enum):
-    """What the two sides say to each other. Each word comes with something: a payload, an outcome, or None."""
+    """The types of message between the main process and a worker. Each carries a payload, a result or None."""
 
     READY = auto()
     BEGIN = auto()
@@ -96,7 +96,7 @@ class Worker(Generic[OutcomeT]):
         return self._process.pid
 
     async def ready(self) -> None:
-        """Wait until the worker is ready for `begin`. Raises CommandError as `outcome` does."""
+        """Wait until the worker is ready to start. Raises CommandError if its load failed or its process died."""
         await self._hear(_Signal.READY)
 
     def begin(self) -> None:
@@ -120,7 +120,7 @@ class Worker(Generic[OutcomeT]):
             raise CommandError(f"a load generator process exited with status {self._process.exitcode}")
 
     async def close(self) -> None:
-        """End the process, whatever it does."""
+        """Stop the worker process, even if its load is still running."""
         self._connection.close()
         if self._process.is_alive():
             self._process.terminate()
@@ -136,7 +136,7 @@ class Worker(Generic[OutcomeT]):
             raise CommandError(f"a load generator process exited with status {self._process.exitcode}") from None
         if word is _Signal.FAILED:
             text, trace = content
-            raise CommandError(f"a load failed: {text}", hint=trace)
+            raise CommandError(f"a load generator failed: {text}", hint=trace)
         assert word is expected, word
         return content
 
@@ -155,7 +155,7 @@ async def working(loads: Sequence[Load[OutcomeT]]) -> AsyncIterator[tuple[Worker
 
 
 async def run_all(workers: Sequence[Worker[OutcomeT]]) -> list[OutcomeT]:
-    """Begin all at once and wait for all."""
+    """Start all loads at the same time, and wait for their results."""
     for worker in workers:
         worker.begin()
     return [await worker.outcome() for worker in workers]

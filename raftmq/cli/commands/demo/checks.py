@@ -1,4 +1,4 @@
-"""Checks the demo's claims.
+"""Verifies that the demo lost, duplicated and reordered no records.
 
 The properties of ``raftmq.testing.history`` are applied to the acknowledged records, the records read back, and the
 replicas' state. Each ``Check`` carries its evidence, and the tests show that each can fail.
@@ -87,7 +87,7 @@ def digest(value: bytes | None) -> bytes:
 def judge(
     rows: int, sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica], nodes: Iterable[int]
 ) -> tuple[Check, ...]:
-    """Whether all `rows` were acknowledged, and read back once, unchanged and in order, from `nodes` that are equal."""
+    """Check that all `rows` were acknowledged and read back once, unchanged and in order, and that replicas match."""
     acknowledged = [record for record in sent if record.offset >= 0]
     history = _history(acknowledged, read, replicas)
     missing = sorted(set(range(rows)) - {record.row for record in acknowledged})
@@ -109,7 +109,10 @@ def judge(
 
 
 def _history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica]) -> History:
-    """Build the history. Each key counts as a client with ordered records, and altered records count as foreign."""
+    """Build the history for the property checks.
+
+    Each key counts as a client with ordered records, and an altered record counts as one that was never sent.
+    """
     history, contents = History(replicas=list(replicas)), {}
     for record in sent:
         contents[record.row] = record.key, record.digest

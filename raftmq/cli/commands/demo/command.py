@@ -168,7 +168,7 @@ CONFIG_NAME = "cluster.yml"
 
 
 def prepare(config: Path, directory: Path) -> ClusterConfig:
-    """Return the configuration of a new run (see `clear` and `topology`). Raises CommandError or ConfigError.
+    """Empty the demo's directory, and return the configuration of a new run. Raises CommandError or ConfigError.
 
     Without a cluster.yml here there are three nodes all the same; a file that was named must exist.
     """
@@ -183,13 +183,14 @@ def clear(directory: Path) -> None:
     if directory.exists() and not config.exists() and any(directory.iterdir()):
         raise CommandError(
             f"{directory} is not empty and is not from an earlier demo, so it was not touched",
-            hint="name another one with --directory",
+            hint="choose another directory with --directory",
             code=ExitCode.USAGE,
         )
     if config.exists():
         if running := LocalCluster(load(config), config_file=config).running:
             raise CommandError(
-                f"a cluster of an earlier demo still runs in {directory} (nodes {', '.join(map(str, running))})",
+                f"the cluster of an earlier demo is still running in {directory} (nodes "
+                f"{', '.join(map(str, running))})",
                 hint=f"stop it: raftmq down --config {config}",
                 code=ExitCode.USAGE,
             )
@@ -198,7 +199,7 @@ def clear(directory: Path) -> None:
 
 
 def topology(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
-    """Return a configuration with the nodes of `pattern`, if it has enough, on loopback and in `directory`.
+    """Return a loopback configuration with its data in `directory`, based on `pattern` if that has enough nodes.
 
     The ports of `pattern` are kept if all of them are free. Otherwise, all are replaced by free ones.
     """

@@ -127,7 +127,7 @@ class FlashSale:
     # -- buyers --------------------------------------------------------------------------------------------------------
 
     async def _rush(self) -> None:
-        """Offer records at ten times the workers' rate, whatever becomes of those before."""
+        """Send records at ten times the workers' rate, without waiting for earlier sends to finish."""
         sale, loop = self._sale, asyncio.get_running_loop()
         tls = self._cluster.config.client_tls
         credentials = None if tls is None else Credentials(tls)

@@ -165,7 +165,7 @@ class Demo:
         )
 
     async def _restart(self, client: Client, produced: ProduceResults) -> None:
-        """Start the killed node, and watch it from now on: it catches up while records go on being produced."""
+        """Restart the killed node, and monitor how it catches up while producing continues."""
         await self._cluster.start(produced.killed)
         produced.restarted_at = asyncio.get_running_loop().time()
         produced.recovery = asyncio.create_task(self._wait_in_sync(client, produced.killed))

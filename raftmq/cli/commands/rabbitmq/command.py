@@ -70,8 +70,8 @@ async def import_definitions(
     _show(plan, outcome, dry_run=dry_run, as_json=as_json)
     if outcome.conflicts:
         raise CommandError(
-            "some are here already, and differ from the file",
-            hint="'raftmq topic delete' and 'raftmq exchange delete' remove them; then import again",
+            "some queues or exchanges already exist with settings that differ from the file",
+            hint="remove them with 'raftmq topic delete' or 'raftmq exchange delete', then import again",
             code=ExitCode.REFUSED,
         )
 
@@ -82,7 +82,7 @@ def _chosen(found: definitions.Definitions, vhost: str | None) -> str:
     if used and chosen not in used:
         raise CommandError(
             f"the file has no queues or exchanges in virtual host {chosen}",
-            hint=f"--vhost chooses one of: {', '.join(used)}",
+            hint=f"use --vhost to choose one of: {', '.join(used)}",
             code=ExitCode.USAGE,
         )
     return chosen
@@ -95,15 +95,15 @@ def _show(plan: Plan, outcome: ImportResult, *, dry_run: bool, as_json: bool) ->
         numbers = {name: {kind: counted[kind] for kind in KINDS} for name, counted in counts.items()}
         output.show_json({"dry_run": dry_run, **numbers, **{name: _listed(said) for name, said in remarks.items()}})
         return
-    columns = ("", *(("#to make", "#to alter") if dry_run else ("#made", "#altered")), "#there already")
+    columns = ("", *(("#to create", "#to alter") if dry_run else ("#created", "#altered")), "#existing")
     output.show(output.table("", columns, ([kind, *(counted[kind] for counted in counts.values())] for kind in KINDS)))
     for title, said in zip(
-        ("left out", "taken otherwise", "here already, and different"), remarks.values(), strict=True
+        ("skipped", "imported with changes", "already exists with different settings"), remarks.values(), strict=True
     ):
         if said:
             output.say(f"\n{title}:")
         for (what, why), names in said.items():
-            more = f", and {len(names) - NAMES_SHOWN:,} more (--json names all)" if len(names) > NAMES_SHOWN else ""
+            more = f", and {len(names) - NAMES_SHOWN:,} more (--json lists all)" if len(names) > NAMES_SHOWN else ""
             for line in (f"  {what}: {', '.join([*names][:NAMES_SHOWN])}{more}", f"    {why}"):
                 output.say(output.printable(line))
 
@@ -154,18 +154,23 @@ async def move(
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--from") from None
     if ca is not None and not address.is_tls:
-        raise typer.BadParameter("is for amqps://; amqp:// would send all in plain text", param_hint="--ca")
+        raise typer.BadParameter("requires an amqps:// URL, because amqp:// is not encrypted", param_hint="--ca")
     name = own_name(to or queue)
     async with target.client(RetryNotifier(name)) as client:
         try:
             topic = await client.admin.describe_topic(name)
         except UnknownTopic:
-            hint = "'raftmq rabbitmq import' creates it, as does an application that declares it; --to names another"
-            raise CommandError(f"there is no queue {to or queue} here", hint=hint, code=ExitCode.REFUSED) from None
+            hint = "create it with 'raftmq rabbitmq import', declare it in an application, or choose another with --to"
+            raise CommandError(
+                f"queue {to or queue} does not exist in raftmq", hint=hint, code=ExitCode.REFUSED
+            ) from None
         async with client.producer(name) as producer, source.opened(address, queue, ca) as opened:
             ready, consumers = await opened.count()
             if consumers:
-                output.notice(f"{queue} has {output.plural(consumers, 'consumer')} there: what they get is not moved")
+                output.notice(
+                    f"{queue} has {output.plural(consumers, 'consumer')} in RabbitMQ: the messages that they receive "
+                    "are not moved"
+                )
             with _progress(None if follow else ready) as progress:
                 moving = Move(opened, producer, from_label(topic.amqp_settings), client.time_ms, progress)
                 await _to_its_end(moving, None if follow else ready, as_json=as_json)
@@ -188,7 +193,9 @@ async def _to_its_end(moving: Move, wanted: int | None, *, as_json: bool) -> Non
             await moving.source.close()
         raise
     finally:
-        said = f"moved {output.plural(moving.moved, 'message')}" + (f"; {left:,} more are there now" if left else "")
+        said = f"moved {output.plural(moving.moved, 'message')}" + (
+            f"; {left:,} remain in the source queue" if left else ""
+        )
         output.show_result({"moved": moving.moved, "left": left}, said, as_json=as_json)
     if moving.is_ending:
         raise asyncio.CancelledError

@@ -18,7 +18,7 @@ from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.input import lines
 from raftmq.cli.input.line_splitter import RowError, text_of
 
-EXPORT = "'rabbitmqctl export_definitions FILE' writes the file that is needed"
+EXPORT = "create the file with 'rabbitmqctl export_definitions FILE'"
 _BEGIN = re.compile(r"^[\s\ufeff]*?(?=\{\s*(?:[\"}]|$)|\[\s*[{\]])", re.MULTILINE)
 """Matches the start of the JSON, which may follow messages from rabbitmqctl and Erlang."""
 _ERLANG_TERM = b"\x83"
@@ -146,12 +146,12 @@ def parse(data: bytes, encoding: str | None = None) -> Definitions:
     """Parse the contents of a definitions file. Raises RowError."""
     document = _document(_text(data, encoding))
     if not isinstance(document, dict) or not document.keys() & Definitions.model_fields.keys():
-        raise RowError("this is JSON, but no definitions: it is no object with queues, exchanges or bindings")
+        raise RowError("the file contains no definitions: it must be a JSON object with queues, exchanges or bindings")
     try:
         json.dumps(document, ensure_ascii=False).encode()
         return Definitions.model_validate(document)
     except UnicodeEncodeError as error:
-        raise RowError(f"{error.object[error.start]!r} is half of a character") from None
+        raise RowError(f"{error.object[error.start]!r} is not valid Unicode: it is an unpaired surrogate") from None
     except ValidationError as error:
         first = error.errors()[0]
         place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
@@ -160,19 +160,20 @@ def parse(data: bytes, encoding: str | None = None) -> Definitions:
 
 def _text(data: bytes, encoding: str | None) -> str:
     if data.startswith(_ERLANG_TERM):
-        raise RowError("this is in Erlang's own format: export it with --format json")
+        raise RowError("the file is in Erlang's term format: export it with --format json")
     codec = encoding or json.detect_encoding(data)
     try:
         text = text_of(data) if codec == "utf-8" else data.decode(codec)
     except UnicodeError as error:
-        raise RowError(f"this is no {codec.upper()}: {error}") from None
+        raise RowError(f"the file is not valid {codec.upper()}: {error}") from None
     if encoding is None and codec != "utf-8" and (found := re.search(r"[^\0-\x7f\ufeff]+", text)):
         for page in _CONSOLE_CODE_PAGES:
             with suppress(UnicodeError):
                 text.lstrip("\ufeff").encode(page).decode()
                 raise RowError(
-                    f"{found[0]!r} seems to be {found[0].encode(page).decode()!r}, garbled by '>' of PowerShell: let "
-                    f"rabbitmqctl write the file itself. With --encoding {codec} it is taken as it is"
+                    f"{found[0]!r} seems to be {found[0].encode(page).decode()!r}, garbled by PowerShell's '>' "
+                    f"redirection: let rabbitmqctl write the file itself, or use --encoding {codec} to import the "
+                    "text unchanged"
                 )
     return text
 
@@ -181,15 +182,15 @@ def _document(text: str) -> Any:
     begin = _BEGIN.search(text)
     if begin is None:
         first = text.strip().partition("\n")[0].strip()
-        raise RowError(f"there is no JSON in it; it begins with {first[:120]!r}" if first else "it is empty")
+        raise RowError(f"the file contains no JSON; it begins with {first[:120]!r}" if first else "the file is empty")
     try:
         document, end = json.JSONDecoder().raw_decode(text, begin.end())
     except json.JSONDecodeError as error:
         if not text[error.pos :].strip() or error.msg.startswith("Unterminated"):
-            raise RowError("it ends in the middle of the JSON: it was cut short") from None
-        raise RowError(f"line {error.lineno}, column {error.colno}: no JSON: {error.msg}") from None
+            raise RowError("the file is truncated: it ends in the middle of the JSON") from None
+        raise RowError(f"line {error.lineno}, column {error.colno}: invalid JSON: {error.msg}") from None
     except (ValueError, RecursionError) as error:
-        raise RowError(f"this is no JSON that RabbitMQ writes: {error}") from None
+        raise RowError(f"the file is not a valid RabbitMQ export: {error}") from None
     if _BEGIN.search(text[end:]):
-        raise RowError("it has more than one JSON document: give each a file of its own")
+        raise RowError("the file has more than one JSON document: put each in a separate file")
     return document

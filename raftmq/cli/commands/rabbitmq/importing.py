@@ -130,7 +130,11 @@ class _Import:
         if queue.governed == queue.declared:
             return []
         if settings is None or not topic.amqp_settings:  # a policy would remove what others keep there
-            self._plan.left_out.add("policies", "a topic of this name was not made as a queue", f"for {topic.name}")
+            self._plan.left_out.add(
+                "policies",
+                "a topic with this name exists, but it was not declared as an AMQP queue",
+                f"for {topic.name}",
+            )
             return []
         changes: list[Change] = []
         wanted: dict[str, Any] = queue.by_policy
@@ -162,7 +166,7 @@ class _Import:
             self._outcome.present["exchanges"] += 1
             is_named = bool(present.label) and ALTERNATE in known.arguments
             if wanted.alternate not in ("", present.alternate) and not is_named:
-                why = "an exchange that is there keeps the one that it has: delete the exchange, and import again"
+                why = "an existing exchange keeps its alternate exchange: delete the exchange, and import again"
                 self._plan.left_out.add("alternates", why, f"{wanted.alternate} for {wanted.declared.name}")
 
     async def _bindings(self, present: dict[str, ExchangeDescription]) -> None:

@@ -1,4 +1,4 @@
-"""Moves messages from a queue at another broker to a topic, as the records that the AMQP listener would create.
+"""Moves messages from a RabbitMQ queue to a topic, in the same record format as the AMQP listener uses.
 
 A message is acknowledged at the source only after its receipt has arrived. So whenever this process ends, each message
 is in the source, in raftmq, or in both. Duplicates arise only if the process or a connection dies between the two
@@ -50,7 +50,7 @@ def record_of(delivery: Delivery, queue: Declaration | None, now_ms: int) -> New
 
 @dataclass
 class Move:
-    """Moves the messages of one source queue to a producer."""
+    """Moves the messages of one RabbitMQ queue to a raftmq topic."""
 
     source: Source
     producer: Producer
@@ -77,7 +77,7 @@ class Move:
                 if loop.time() - last_s < STARVED_S:
                     continue
                 raise CommandError(
-                    f"queue {self.source.queue} has messages, and has given none for {STARVED_S:.0f} s",
+                    f"queue {self.source.queue} has messages, but has delivered none for {STARVED_S:.0f} s",
                     hint="it may be a stream, or have a single active consumer, which has to be stopped first",
                     code=ExitCode.UNAVAILABLE,
                 )
@@ -137,4 +137,8 @@ class Move:
                 self.source.acknowledge(tag, with_earlier=False)
             first = failures[0]
             why = explain(first) if isinstance(first, RaftmqError) else CommandError(str(first), code=ExitCode.REFUSED)
-            raise CommandError(f"a message stays at the source: {why.message}", hint=why.hint, code=why.code)
+            raise CommandError(
+                f"a message could not be moved and remains in the source queue: {why.message}",
+                hint=why.hint,
+                code=why.code,
+            )

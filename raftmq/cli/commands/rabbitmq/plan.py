@@ -23,11 +23,11 @@ from raftmq.protocols.amqp.fields import SHORT_BYTES_MAX
 
 P = TypeVar("P", bound=VhostObject)
 
-TEMPORARY = "temporary: programs declare them when they connect"
-NOT_NEEDED = "about where and how RabbitMQ keeps a queue; here all are replicated, on disk"
-UNKNOWN = "raftmq does not support them, and refuses programs that declare with them"
-NO_EQUAL = "raftmq has nothing that means the same"
-LOOSE = "one of their ends is left out, or is not in the file"
+TEMPORARY = "they are temporary, so applications declare them when they connect"
+NOT_NEEDED = "these RabbitMQ storage options are not needed: raftmq replicates all durable queues on disk"
+UNKNOWN = "raftmq does not support them, and rejects declarations that use them"
+NO_EQUAL = "raftmq has no equivalent"
+LOOSE = "their source or destination was skipped, or is not in the file"
 _DEAD_EXCHANGE, _DEAD_KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
 _VOID = "undefined"
 """How RabbitMQ exports a header of a binding that has no value."""
@@ -55,7 +55,7 @@ class Queue:
 
     @property
     def by_policy(self) -> dict[str, Any]:
-        """The settings of the queue's group that policies change."""
+        """The queue group settings that RabbitMQ policies override."""
         own = asdict(group_settings(self.declared))
         return {name: value for name, value in asdict(group_settings(self.governed)).items() if value != own[name]}
 
@@ -103,7 +103,7 @@ class _Planner:
         return [thing for thing in things if thing.vhost in (None, self._vhost)]
 
     def _unreadable(self, policy: Policy, why: str) -> None:
-        self._leave_out("policies", f"the pattern {policy.pattern} cannot be read: {why}", policy.name)
+        self._leave_out("policies", f"the pattern {policy.pattern} cannot be parsed: {why}", policy.name)
 
     def plan(self) -> Plan:
         definitions = self._definitions
@@ -122,26 +122,36 @@ class _Planner:
     def _others(self) -> None:
         definitions, leave_out = self._definitions, self._leave_out
         unused = (policy.name for policies in self._policies for policy in policies.unused)
-        leave_out("policies", "they hold for nothing that is imported", *unused)
+        leave_out("policies", "they do not apply to any imported queue or exchange", *unused)
         users = (user.name for user in definitions.users)
-        leave_out("users", "their passwords are not in the file: 'raftmq user add'", *users)
+        leave_out("users", "their passwords are not in the file: create them with 'raftmq user add'", *users)
         allowed = (one.user for one in self._here((*definitions.permissions, *definitions.topic_permissions)))
-        leave_out("permissions", "rules go by names and prefixes here: 'raftmq acl allow'", *allowed)
+        leave_out(
+            "permissions", "raftmq's ACLs match names and prefixes: create them with 'raftmq acl allow'", *allowed
+        )
         for parameter in self._here(definitions.parameters):
-            why = "'raftmq rabbitmq move --follow' takes from a queue" if parameter.component == "shovel" else NO_EQUAL
+            why = (
+                "use 'raftmq rabbitmq move --follow' to move a queue's messages continuously"
+                if parameter.component == "shovel"
+                else NO_EQUAL
+            )
             leave_out(f"{parameter.component} parameters", why, parameter.name)
         own = (one.name for one in definitions.global_parameters if one.name != "internal_cluster_id")
         leave_out("global parameters", NO_EQUAL, *own)
         others = {*definitions.used_vhosts, *(vhost.name for vhost in definitions.vhosts)} - {self._vhost}
-        leave_out("virtual hosts", "a cluster has one; --vhost chooses it", *sorted(others))
+        leave_out(
+            "virtual hosts",
+            "a raftmq cluster has only one virtual host; choose which to import with --vhost",
+            *sorted(others),
+        )
 
     def _is_new(self, thing: QueueOrExchange, what: str, known: Mapping[str, object]) -> bool:
         if not 0 < len(thing.name.encode()) <= SHORT_BYTES_MAX:
-            self._leave_out(what, f"a name has 1 to {SHORT_BYTES_MAX} bytes", thing.name)
+            self._leave_out(what, f"a name must be 1 to {SHORT_BYTES_MAX} bytes long", thing.name)
         elif thing.name.startswith("amq."):
-            self._leave_out(what, "names that begin with amq. are the broker's own", thing.name)
+            self._leave_out(what, "names that begin with amq. are reserved", thing.name)
         elif own_name(thing.name) in known:
-            self._leave_out(what, "another one in the file has the same name here", thing.name)
+            self._leave_out(what, "another entry in the file maps to the same name in raftmq", thing.name)
         else:
             return True
         return False
@@ -154,9 +164,11 @@ class _Planner:
         if not queue.durable or queue.auto_delete:
             self._leave_out("queues", TEMPORARY, queue.name)
         elif kind == "stream":
-            self._leave_out("streams", "here they are topics, read by consumers: 'raftmq topic create'", queue.name)
+            self._leave_out(
+                "streams", "raftmq uses topics instead of streams: create them with 'raftmq topic create'", queue.name
+            )
         elif kind not in ("classic", "quorum"):
-            self._leave_out("queues", f"there is no type {kind}", queue.name)
+            self._leave_out("queues", f"the queue type {kind} is not supported", queue.name)
         elif self._is_new(queue, "queues", self._plan.queues):
             arguments = {name: value for name, value in queue.arguments.items() if name != "x-queue-type"}
             if kind == "quorum" or queue.arguments.get("x-queue-type") == kind:
@@ -171,7 +183,7 @@ class _Planner:
     def _declared(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
         usable = {key: value for key, value in arguments.items() if key != _DEAD_KEY or _DEAD_EXCHANGE in arguments}
         if len(usable) < len(arguments):
-            self._leave_out("arguments", "there is no exchange for it", f"{_DEAD_KEY} of {name}")
+            self._leave_out("arguments", "the queue has no dead-letter exchange", f"{_DEAD_KEY} of {name}")
         return declarations.declared_queue(name, True, False, False, usable)
 
     def _supported(self, arguments: Mapping[str, Any], what: str, of: str) -> dict[str, Any]:
@@ -184,7 +196,9 @@ class _Planner:
             value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
             shown = f"{name.removeprefix('x-') if is_policy else name}={value!r} of {of}"
             if is_policy and (name, value) == ("x-overflow", "reject-publish-dlx"):  # no group setting says this
-                self._plan.changed.add(what, "taken as reject-publish: what is refused is no dead letter", shown)
+                self._plan.changed.add(
+                    what, "imported as reject-publish, so rejected messages are not dead-lettered", shown
+                )
                 value = "reject-publish"
             try:
                 taken = declarations.declared_queue(of, True, False, False, {_DEAD_EXCHANGE: "", name: value})
@@ -198,7 +212,7 @@ class _Planner:
         return found
 
     def _given(self, policy: Policy) -> dict[str, Any]:
-        """Return the arguments that a policy gives to queues."""
+        """Convert a RabbitMQ policy to the equivalent queue arguments."""
         given = {}
         for key, value in policy.definition.items():
             if (name := f"x-{key}") in OF_QUEUES:
@@ -238,7 +252,7 @@ class _Planner:
         return own_name(str(exchange.arguments.get(ALTERNATE, given.get(ALTERNATE, ""))))
 
     def _place(self, key: str) -> None:
-        """Add an exchange to the plan, behind its alternate and behind that one's."""
+        """Add an exchange to the plan, after the chain of alternate exchanges that it depends on."""
         planned, chain = self._plan.exchanges, {}
         while key in self._exchanges and key not in planned and key not in chain:
             chain[key] = self._alternate(self._exchanges[key])
@@ -249,7 +263,7 @@ class _Planner:
                 exchange = replace(exchange, alternate=alternate)
             elif alternate not in ("", key) and ALTERNATE not in exchange.declared.arguments:
                 # The port would follow an argument later, by the label.
-                why = "the alternate is not imported, or leads back"
+                why = "the alternate exchange is not imported, or would form a cycle"
                 self._leave_out("keys of policies", why, f"{ALTERNATE}={alternate} for {exchange.declared.name}")
             planned[key] = exchange
 
@@ -273,7 +287,7 @@ class _Planner:
             self._leave_out("bindings", str(error), str(bound))
             return
         if arguments != bound.arguments:
-            why = f'"{_VOID}" is taken for a header of any value, which RabbitMQ exports so'
+            why = f'"{_VOID}" matches any value, because RabbitMQ exports a header without a value that way'
             self._plan.changed.add("bindings", why, str(bound))
         self._place(source)
         self._place(exchange)
@@ -281,7 +295,7 @@ class _Planner:
 
 
 def _is_of_exchanges(name: str, value: Any) -> bool:
-    """Whether an argument means something to the port."""
+    """Return whether the AMQP listener supports this exchange argument."""
     try:
         return bool(declarations.declared_exchange("", "direct", True, False, False, {name: value}).arguments)
     except AmqpError:

@@ -66,7 +66,7 @@ class Policies:
 
     @property
     def unused(self) -> list[Policy]:
-        """The policies that `of` has never returned."""
+        """The policies that have not been applied to any queue or exchange."""
         return [policy for _, policy in self._ranked if policy.name not in self._used]
 
 

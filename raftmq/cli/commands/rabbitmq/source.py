@@ -58,7 +58,7 @@ class Address:
         except (ValueError, KeyError):
             parts = urlsplit("")
         if parts.scheme not in _PORTS or not parts.hostname or parts.query or parts.fragment or "@" in parts.path:
-            raise ValueError(f"it has the form {FORM}; in a password, write / ? # as %2F %3F %23")
+            raise ValueError(f"the URL must have the form {FORM}; in a password, write / ? # as %2F %3F %23")
         user, password = (unquote("guest" if part is None else part) for part in (parts.username, parts.password))
         return cls(parts.hostname, port, unquote(parts.path[1:]) or "/", user, password, parts.scheme == "amqps")
 
@@ -165,7 +165,7 @@ class Source:
         return self._is_cancelled and not self._arrived
 
     async def close(self) -> None:
-        """Return when the broker has taken note of all acknowledgements."""
+        """Close the connection, and wait until the broker has processed all acknowledgements."""
         await self._ask("channel.close", code=200)
         await self._ask("connection.close", code=200)
 
@@ -202,14 +202,14 @@ class Source:
         return CommandError(f"{self._address} {what}", code=ExitCode.UNAVAILABLE)
 
     async def _read(self, wait_s: float) -> bool:
-        """Whether anything has come."""
+        """Read and handle frames from the broker. Returns False if no data arrives within `wait_s`."""
         try:
             async with asyncio.timeout(wait_s) as limit:
                 chunk = await self._reader.read(8 * FRAME_BYTES)
         except OSError as error:
             if limit.expired():
                 return False
-            raise self._lost(f"is lost: {error.strerror or error}") from None
+            raise self._lost(f"was disconnected: {error.strerror or error}") from None
         if not chunk:
             raise self._lost("has closed the connection")
         data, at = self._unread + chunk, 0
@@ -224,7 +224,7 @@ class Source:
                 self._on_frame(kind, data[at + FRAME_HEAD.size : end])
                 at = end + 1
         except AmqpError as error:
-            hint = "AMQP is mostly at port 5672, and with TLS (amqps://) at 5671"
+            hint = "the usual AMQP port is 5672, or 5671 with TLS (amqps://)"
             said = f"{self._address} does not speak AMQP 0-9-1: {error}"
             raise CommandError(said, hint=hint, code=ExitCode.UNAVAILABLE) from None
         self._unread = data[at:]
@@ -248,10 +248,10 @@ class Source:
         elif name in ("channel.close", "connection.close"):
             self._send(f"{name}_ok")
             code = ExitCode.UNAVAILABLE if values.code == Code.CONNECTION_FORCED else ExitCode.REFUSED
-            raise CommandError(f"{self._address} says: {values.text.decode(errors='replace')}", code=code)
+            raise CommandError(f"{self._address} reported: {values.text.decode(errors='replace')}", code=code)
         elif name == "basic.cancel_ok":
             self._is_cancelled = True
         elif name == "basic.cancel":
-            raise self._lost(f"gives no more of queue {self.queue}: it was deleted, or its node is down")
+            raise self._lost(f"stopped delivering from queue {self.queue}: the queue was deleted, or its node is down")
         else:
             self._answers.append((name, values))

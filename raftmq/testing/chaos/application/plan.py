@@ -17,7 +17,7 @@ def arguments_of(command: str | list[str]) -> list[str]:
     """Split a command into its arguments, as a shell would. Raises ValueError if it is empty or malformed."""
     arguments = shlex.split(command) if isinstance(command, str) else command
     if not arguments:
-        raise ValueError("the command is empty")
+        raise ValueError("the command must not be empty")
     return arguments
 
 
@@ -105,7 +105,7 @@ class ApplicationPlan(Model):
     def _check_relations(self) -> Self:
         for name, count in Counter(process.name for process in self.processes).items():
             if count > 1:
-                raise ValueError(f"{count} processes are named '{name}'")
+                raise ValueError(f"process names must be unique, but {count} processes are named '{name}'")
         if not (self.queues or self.groups or self.check):
             raise ValueError("set at least one of 'queues', 'groups' and 'check', or nothing can be verified")
         return self

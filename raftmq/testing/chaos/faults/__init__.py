@@ -59,7 +59,7 @@ _WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {"disk-full": shimmed.NoSpaceFault
 
 
 def kind(plan: FaultPlan, means: Capabilities) -> type[Fault[Any]]:
-    """Return the class that implements the fault here, which is a fallback if root or proxies are unavailable."""
+    """Return the class that implements a fault, or a fallback class if root access or proxies are unavailable."""
     if isinstance(plan, Die) and plan.write is not None:
         return deaths.DieAtWriteFault
     instead: dict[str, type[Fault[Any]]] = {}

@@ -65,7 +65,7 @@ class Fault(ABC, Generic[PlanT]):
         return named(self.targets) or str(getattr(self.plan, "target", ""))
 
     async def wait_until_due(self) -> None:
-        """Wait, for a limited time, until the fault can hit what it targets. `inject` reports it if it cannot."""
+        """Wait, for a limited time, until the fault's target is available. If it never is, `inject` fails."""
         if isinstance(self.plan, Targeted):
             await self.arena.wait_for_role(self.plan)
 
@@ -93,7 +93,7 @@ class Fault(ABC, Generic[PlanT]):
             role.seen = self.arena.roles.now(role.seen.partition)
 
     def confirm_role_at_stop(self) -> None:
-        """Complete the record of the role from the last log lines of the chosen nodes, which are now dead or paused."""
+        """Update the evidence of the target nodes' role from their last log lines, after they were killed or paused."""
         if (role := self.proof.role) is not None:
             role.seen = self.arena.roles.at_stop(role.seen, self.targets)
 

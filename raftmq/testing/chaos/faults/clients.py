@@ -58,7 +58,7 @@ class SlowConsumersFault(Fault[SlowConsumers]):
         self._begun = [one for one in begun if isinstance(one, _Subscribed)]
         self.proof.evidence["began"] = len(self._begun)
         if not self._begun:
-            raise NotAsPlanned(f"no subscription began: {begun[0]!r}")
+            raise NotAsPlanned(f"none of the slow consumers could subscribe: {begun[0]!r}")
 
     async def heal(self) -> None:
         if self._channels:
@@ -79,7 +79,7 @@ async def _take_one(channel: grpc.aio.Channel, partition: int) -> _Subscribed:
     async with asyncio.timeout(FIRST_SECONDS):
         first = await call.read()
     if not isinstance(first, broker_pb2.SubscribeResponse):
-        raise NotAsPlanned("the subscription ended at once")
+        raise NotAsPlanned("the subscription ended before its first response")
     return _Subscribed(call, partition, first.next_offset)
 
 
@@ -157,7 +157,7 @@ class StrikeWorkersFault(ClientProcessFault[StrikeWorkers]):
         workers = self.arena.worker_processes
         running = [worker for worker in workers.workers.values() if worker.pid is not None]
         if len(running) < self.plan.count:
-            raise NotAsPlanned(f"only {len(running)} workers run")
+            raise NotAsPlanned(f"too few workers are running for this fault: only {len(running)}")
         await self._strike(self.arena.rng.sample(running, self.plan.count))
         if self.plan.manner == "cut":
             await self._cut([link for worker in self._struck for link in workers.links(worker.name)])

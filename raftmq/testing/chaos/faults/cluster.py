@@ -104,7 +104,7 @@ class LeaderStormFault(Fault[LeaderStorm]):
 
     async def heal(self) -> None:
         if self._task is None:
-            raise NotAsPlanned("the storm never began")
+            raise NotAsPlanned("the leader transfers never started")
         self._task.cancel()
         await asyncio.wait([self._task])
         self.proof.evidence = {"moved": self._moved, "refused": self._refused}
@@ -147,7 +147,7 @@ class MoveReplicasFault(Fault[MoveReplicas]):
         moved = partitions[turn % len(partitions)]
         free = [node for node in self.arena.nodes if node not in moved.replicas]
         if not free:
-            raise NotAsPlanned("every node holds every partition: there is nowhere to move to")
+            raise NotAsPlanned("no replica can be moved, because every node already has one of the partition")
         # The leader's own replica is moved in turn too.
         leaves = moved.replicas[turn // len(partitions) % len(moved.replicas)]
         return await self.arena.admin.cluster.move_replica(TOPIC, moved.partition, leaves, self.arena.rng.choice(free))
@@ -213,7 +213,10 @@ class OutliveFault(Fault[Outlive]):
         deadline = asyncio.get_running_loop().time() + REMOVED_SECONDS
         while not _is_outlived(had, await self._starts()):
             if asyncio.get_running_loop().time() > deadline:
-                raise NotAsPlanned(f"the others still have what node {node} needs, {REMOVED_SECONDS:.0f} s later")
+                raise NotAsPlanned(
+                    f"the other nodes did not trim the log entries that node {node} needs within "
+                    f"{REMOVED_SECONDS:.0f} s"
+                )
             await asyncio.sleep(0.25)
         self.proof.evidence |= {"had_up_to": had, "others_begin_at": await self._starts()}
 
@@ -255,7 +258,7 @@ class OutliveFault(Fault[Outlive]):
 
 
 class LayeredOutliveFault(OutliveFault, Layered[Outlive]):
-    """An ``OutliveFault`` that cuts links with the message layer instead of proxies."""
+    """Cuts off a node until it needs a snapshot, by dropping frames inside the nodes instead of using proxies."""
 
 
 def _is_outlived(had: Mapping[int, int], starts: Mapping[int, int]) -> bool:

@@ -31,9 +31,9 @@ class _Death(Fault[Die]):
     def _choose(self) -> NodeId:
         (node,) = self.choose()
         if self.arena.processes.pid(node) is None:
-            raise NotAsPlanned(f"node {node} does not run")
+            raise NotAsPlanned(f"node {node} is not running")
         if self._is_armed(node):
-            raise NotAsPlanned(f"node {node} is to die somewhere else already")
+            raise NotAsPlanned(f"another fault has already set a crash point on node {node}")
         self.targets = (node,)
         return node
 
@@ -102,7 +102,7 @@ class DieAtWriteFault(_Death, Layered[Die]):
         cells[self._cell] = self.plan.count
         cells[Order.WRITE] = Write[_constant(self.plan.write)]
         if not await until(lambda: cells[Count.DIED] != before, WRITES_SECONDS):
-            raise NotAsPlanned(f"node {node} came to no {self.plan.write} in {WRITES_SECONDS:.0f} s")
+            raise NotAsPlanned(f"node {node} made no '{self.plan.write}' write within {WRITES_SECONDS:.0f} s")
         is_gone = await self.has_ended(node)
         self.proof.evidence |= {
             "reached": cells[Count.DIED] - before,

@@ -119,9 +119,7 @@ def _leave_traces(directories: Sequence[Path]) -> None:
 
 
 def _read_traces(directory: Path) -> list[str]:
-    """Return which of the two marker files exist, and remove them, because a node rejects foreign files in its
-    directory.
-    """
+    """Return which of the two power-cut marker files survived, and remove them, as a node rejects unknown files."""
     found = []
     for name in (SYNCED, UNSYNCED):
         path = directory / name
@@ -180,7 +178,7 @@ def _choose(directory: Path, kind: str) -> Path:
     """Return the largest file of a kind. Raises NotAsPlanned if there is none."""
     found = [p for p in directory.rglob(_PATTERNS[kind]) if p.is_file() and (p.stat().st_size or kind == "current")]
     if not found:
-        raise NotAsPlanned(f"{directory.name} has no {kind} file")
+        raise NotAsPlanned(f"{directory.name} has no {kind} file to damage")
     return max(sorted(found), key=lambda path: path.stat().st_size)
 
 

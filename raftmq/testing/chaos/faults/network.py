@@ -143,7 +143,7 @@ def _on_all_protocols(arena: RunContext, toxics: Iterable[Toxic]) -> list[Toxic]
 
 def proxies_of(arena: RunContext) -> Proxies:
     if arena.proxies is None:
-        raise NotAsPlanned("there are no proxies")
+        raise NotAsPlanned("this fault needs Toxiproxy, but the run has no proxies")
     return arena.proxies
 
 
@@ -245,7 +245,7 @@ class DisturbFault(Proxied[Disturb]):
         self.proof.fired = before is not None and before < delay_ms <= (delay_ms if during is None else during)
 
     def _met(self, before: probe.Seen, during: probe.Seen) -> bool:
-        """Return whether the probe observed this particular toxic."""
+        """Return whether a probe of the link shows the effect that this type of toxic should have."""
         attributes = self.plan.attributes
         match self.plan.toxic:
             case "latency":
@@ -262,7 +262,7 @@ class DisturbFault(Proxied[Disturb]):
             case "bandwidth":
                 return during.done_ms is None or during.done_ms > (before.done_ms or 0) + SLOWER_MS
             case other:
-                raise NotAsPlanned(f"nothing shows that {other} fired")
+                raise NotAsPlanned(f"the effect of the toxic '{other}' cannot be measured")
 
     async def heal(self) -> None:
         if self.arena.proxies is not None:

@@ -61,7 +61,7 @@ class _Connection:
         self.writer.write(data)
 
     async def _is_agreed(self, secured: ssl.SSLObject) -> bool:
-        """Take a step of the handshake. Returns whether it was the last one."""
+        """Advance the TLS handshake by one step, and return whether it is complete."""
         try:
             secured.do_handshake()
         except ssl.SSLWantReadError:
@@ -150,7 +150,7 @@ async def closing_ms(port: int, seconds: float, *, tls: Path | None = None) -> i
             await connection.write(HELLO + PING)
             while PONG not in received:
                 if not (data := await connection.read()):
-                    raise OSError(f"port {port} of {HOST} ends the connection")
+                    raise OSError(f"port {port} of {HOST} closed the connection before it answered the probe")
                 received += data
         began = loop.time()
         writer.write_eof()

@@ -1,4 +1,4 @@
-"""Faults of the preloaded library: failing or slow syncs, writes and reads, and wrong clocks.
+"""Faults that an LD_PRELOAD library injects: failing or slow syncs, writes and reads, and wrong clocks.
 
 Its counters are the proof.
 """
@@ -30,7 +30,7 @@ class SyncErrorFault(Shimmed[SyncError]):
         (node,) = self.choose()
         cells = self.arena.shims[node]
         if self.arena.processes.pid(node) is None:
-            raise NotAsPlanned(f"node {node} does not run")
+            raise NotAsPlanned(f"node {node} is not running")
         self.targets = (node,)
         before = cells[shim.FAILED]
         cells[shim.FAIL_SYNCS] = self.plan.count
@@ -207,7 +207,9 @@ async def _lead(arena: RunContext, node: NodeId) -> int:
         if led and (late or len(led) == len(partitions)):
             return len(led)
         if late:
-            raise NotAsPlanned(f"node {node} leads nothing, {LEADS_SECONDS:.0f} s after its start")
+            raise NotAsPlanned(
+                f"node {node} did not become the leader of any partition within {LEADS_SECONDS:.0f} s of its start"
+            )
         for partition in partitions:
             with suppress(RaftmqError):  # not in sync yet, or the leader already
                 await arena.admin.cluster.transfer_leader(TOPIC, partition, node, timeout_ms=2_000)

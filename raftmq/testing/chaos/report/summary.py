@@ -28,7 +28,7 @@ def render(verdict: Verdict, folder: Path) -> RenderableType:
 
 
 def sentences(figures: dict[str, Any]) -> list[str]:
-    """Describe the figures of a run. A run of an earlier version may lack some of them."""
+    """Describe a run's statistics in sentences. Runs recorded by an earlier version may lack some statistics."""
     said = []
     if figures["sent"]:
         said.append(

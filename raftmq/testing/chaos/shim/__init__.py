@@ -1,4 +1,4 @@
-"""Builds and controls the library that is preloaded into nodes.
+"""Builds and controls the LD_PRELOAD library that injects disk and clock faults into nodes.
 
 `cc` compiles it into the run's folder, and the experiment controls it through memory-mapped cells. ``shim.c`` describes
 what it does and what the cells mean.
@@ -31,12 +31,15 @@ def build(directory: Path) -> Path:
     command = ["cc", "-O2", "-Wall", "-Wextra", "-shared", "-fPIC", "-o", str(library), str(source), "-ldl"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
     if done.returncode:
-        raise RuntimeError(f"the shim cannot be built: {done.stderr.strip()}")
+        raise RuntimeError(f"the fault injection library cannot be compiled: {done.stderr.strip()}")
     return library
 
 
 class Shim(SharedCounters):
-    """The cells of one node's library, which survive its process. ``synced`` is the optional table of synced data."""
+    """The shared memory that controls one node's LD_PRELOAD library, and that survives restarts of the node.
+
+    ``synced`` is the optional table of synced data.
+    """
 
     def __init__(self, library: Path, path: Path, *, keeps_synced: bool = False) -> None:
         super().__init__(path, create=True)

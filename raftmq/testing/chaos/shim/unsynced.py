@@ -86,7 +86,10 @@ class Synced:
                 yield path, status.st_size, row
 
     def _kept(self) -> dict[int, list[_Kept]]:
-        """Return the saved ranges by inode, in order. A truncated last record was not followed by its write."""
+        """Read the undo log, and return the overwritten byte ranges by inode, in order.
+
+        A truncated last record is ignored, because its write never happened.
+        """
         found: dict[int, list[_Kept]] = defaultdict(list)
         content = self._undo.read_bytes() if self._undo.exists() else b""
         at = 0

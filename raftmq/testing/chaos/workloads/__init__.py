@@ -108,7 +108,7 @@ def worker(plan: WorkloadPlan, load: Load, number: int, seed: int, position: int
         case WorkQueue():
             return work_queue.worker(plan, load, number, seed, position)
         case _:
-            raise ValueError(f"{plan.workload} has no workers in processes of their own")
+            raise ValueError(f"the workload {plan.workload} cannot run its workers in separate processes")
 
 
 def process_names(plans: Sequence[WorkloadPlan]) -> list[str]:

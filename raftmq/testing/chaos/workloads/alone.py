@@ -13,7 +13,7 @@ from raftmq.testing.history.recording import Recorder
 
 
 async def main() -> None:
-    """Work until the input is closed, which means that the parent process is done with this one or has died."""
+    """Run the worker until standard input closes, which means that the parent process has finished or died."""
     orders = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
     task = Task.model_validate_json(await orders.readline())

@@ -39,7 +39,7 @@ _Held = tuple[int, dict[str, object]]
 def why_unavailable(*, tls: bool) -> str:
     """Return why this workload cannot run here, or an empty string if it can."""
     if tls:
-        return "it speaks plain text only"
+        return "this workload does not support TLS"
     return "" if find_spec("pika") else "it needs the package pika: pip install 'raftmq[chaos]'"
 
 

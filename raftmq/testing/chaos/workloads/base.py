@@ -71,8 +71,7 @@ class Load:
         self.endless.append(asyncio.create_task(work, name=name))
 
     def start_working(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Start a task that is cancelled once `is_drained` holds. Consumers run longer, to receive what it
-        publishes."""
+        """Start a worker task that is cancelled once `is_drained` is true. Consumers outlive it to read its output."""
         self.working.append(asyncio.create_task(work, name=name))
 
     async def work_apart(self, name: str, plan: WorkloadPlan, number: int, seed: int, position: int) -> None:
@@ -153,8 +152,9 @@ class Load:
 
 
 def outcome_of(error: BaseException) -> str:
-    """Return ``fail`` if the operation was certainly not applied, and otherwise ``info``, even if it was applied at an
-    unknown offset.
+    """Map an error to ``fail`` if the operation was certainly not applied, or else to ``info`` (outcome unknown).
+
+    An operation that was applied at an unknown offset is also ``info``.
     """
     return "fail" if isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED else "info"
 

@@ -92,7 +92,7 @@ class CommittedOffsets:
 
 
 class _Calls(CoordinatorCalls):
-    """Records every commit with its member and epoch."""
+    """Wraps a consumer's calls to record every offset commit with its member id and epoch."""
 
     def __init__(self, load: Load, client: Client, group: str, consumer: GroupConsumer) -> None:
         super().__init__(client._router, group)

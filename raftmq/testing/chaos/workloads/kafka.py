@@ -27,7 +27,7 @@ AT_ONCE = 200
 def why_unavailable(*, tls: bool) -> str:
     """Return why this workload cannot run here, or an empty string if it can."""
     if tls:
-        return "it speaks plain text only"
+        return "this workload does not support TLS"
     return "" if find_spec("confluent_kafka") else "it needs the package confluent-kafka: pip install 'raftmq[chaos]'"
 
 

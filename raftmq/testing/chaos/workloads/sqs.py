@@ -37,12 +37,12 @@ _TOKEN_BYTES = len(pack_token(0, 0, 0, b""))
 def why_unavailable(*, tls: bool) -> str:
     """Return why this workload cannot run here, or an empty string if it can."""
     if tls:
-        return "it speaks plain text only"
+        return "this workload does not support TLS"
     return "" if find_spec("boto3") else "it needs the package boto3: pip install 'raftmq[chaos]'"
 
 
 def prepare(endpoints: Sequence[str]) -> None:
-    """Make the clients, which takes seconds on a busy machine."""
+    """Create the boto3 clients in advance, because that takes seconds on a busy machine."""
     for endpoint in endpoints:
         _client(endpoint)
 

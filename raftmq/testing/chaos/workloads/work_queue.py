@@ -92,7 +92,7 @@ class WatchedQueue:
         load.last_readings.append(self.read_out)
 
     async def make(self, settings: QueueSettings, *, by_value: bool = False, key_runs: bool = False) -> None:
-        """Create the group.
+        """Create the queue group.
 
         With `by_value`, its workers do not see offsets. With `key_runs`, they lease several messages of a key at once.
         """
@@ -283,7 +283,7 @@ class _Worker:
                 answer |= {"t": recorder.now_us, "left": message.lease_left_ms * 1000}
 
     async def _hand_over(self, message: QueueMessage, results: list[int]) -> None:
-        """Acknowledge and publish atomically.
+        """Acknowledge a message and publish its result atomically.
 
         Each message counts as a separate producer in the history, because there is no order between results. Raises
         RaftmqError if the call fails.

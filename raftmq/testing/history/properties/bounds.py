@@ -1,4 +1,4 @@
-"""The bounds that an experiment sets for some properties."""
+"""The limits that an experiment sets on recovery time, unavailability and elections."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ An election takes several steps on several nodes, and each step may wait for a C
 
 @frozen
 class Bounds:
-    """The bounds of an experiment, which ``experiment.BoundsPlan`` explains. A bound that is None is not set."""
+    """An experiment's limits on recovery time, unavailability and elections (see ``experiment.BoundsPlan``).
+
+    None means no limit.
+    """
 
     leader_s: float = 5.0
     acknowledged_s: float = 10.0
@@ -29,7 +32,7 @@ class Bounds:
 
 
 def judge_time(history: History, found: Findings, said: str, begin: int, end: int, bound: float) -> None:
-    """Report that something lasted from `begin` to `end`, which is longer than `bound` seconds. `said` is the message.
+    """Report, with the message `said`, that the time from `begin` to `end` exceeded the limit of `bound` seconds.
 
     This is a violation, unless the machine stalled for long enough to be the cause. It is then recorded as unclear.
     """

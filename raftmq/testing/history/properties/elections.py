@@ -13,7 +13,7 @@ GRACE_PERIOD_US = 1_000_000
 
 
 class Election(NamedTuple):
-    """One or more elections between two reports.
+    """One or more leader elections that took place between two observations of a partition.
 
     ``terms`` is the number of new terms, and ``since`` is when the previous term was last reported. Times are in
     microseconds.

@@ -1,4 +1,4 @@
-"""The result of the check of a property."""
+"""Holds the result of checking one property: how much was examined, and the violations found."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""O1 to O5: consumer groups, their members and their committed offsets."""
+"""Checks consumer groups, their members and their committed offsets (properties O1 to O5)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _partitions(history: History) -> Iterator[tuple[Group, str]]:
 
 
 def _highest_before(times: Iterable[int], facts: Iterable[Fact], rank: Callable[[Fact], int]) -> Iterator[Fact | None]:
-    """Yield, for each of the ascending `times`, the highest-ranked fact that had returned before it, or None."""
+    """For each of the ascending `times`, yield the highest-ranked committed offset observed before it, or None."""
     by_return = deque(sorted(facts, key=attrgetter("returned")))
     highest = None
     for time in times:

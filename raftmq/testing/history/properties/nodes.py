@@ -1,4 +1,4 @@
-"""C1, C3, C6: the metadata that nodes serve; and the resources that they use."""
+"""Checks the metadata that nodes serve (properties C1, C3 and C6), and their resource usage."""
 
 from __future__ import annotations
 
@@ -75,8 +75,7 @@ def _assigned(found: Findings, served: Metadata) -> None:
 
 
 def incarnations(history: History) -> Findings:
-    """C6. A node's process is identified by the node's number, its disk and how often it has started there: no two
-    processes serve under the same three, and the count grows from one to the next."""
+    """C6. No two processes serve with the same node id, disk and boot count, and the boot count grows on restart."""
     found = Findings()
     processes: dict[tuple[int, int, int], int] = {}
     newest: dict[tuple[int, int], int] = {}
@@ -103,7 +102,7 @@ processors, and stores fill their caches."""
 
 
 def resources(history: History) -> Findings:
-    """No resources leak.
+    """Nodes do not leak threads, open files or memory.
 
     When the cluster is idle again, nodes have about as many threads and open files, and as much memory, as before the
     first fault. Because they had only just started then, they may grow by 5 % plus 32 threads, 48 files or 256 MiB.

@@ -1,4 +1,4 @@
-"""L6 to L8, L10, L11 and L13: the order of records, and where a log begins and ends."""
+"""Checks the order of records, and the start and end offsets of logs (properties L6 to L8, L10, L11 and L13)."""
 
 from __future__ import annotations
 
@@ -81,8 +81,7 @@ def producer_order(history: History) -> Findings:
 
 
 def fencing(history: History) -> Findings:
-    """L7, the other half. Once a partition has acknowledged a newer epoch of a producer, it stores nothing from an
-    older epoch.
+    """L7 (fencing). Once a partition has acknowledged a newer producer epoch, it stores nothing from an older one.
 
     A zombie is rejected, and its records never follow those of its successor.
     """
@@ -119,7 +118,7 @@ def _fenced_acknowledged(history: History, found: Findings) -> None:
 
 
 def _fenced_stored(history: History, found: Findings) -> None:
-    """Check that the epochs of a producer do not fall along the log."""
+    """Check that a producer's epochs never decrease along the log."""
     for partition, log in sorted(history.final.items()):
         newest: dict[str, int] = {}
         for offset, value, _ in log.rows():
@@ -219,7 +218,7 @@ def _reported(history: History) -> Iterator[Fact]:
 
 
 def epoch_order(history: History) -> Findings:
-    """L11, C4. Leader epochs never decrease along a partition's offsets, and a record keeps the epoch of its receipt.
+    """L11, C4. Leader epochs never decrease along a partition, and a record keeps the epoch it was acknowledged in.
 
     No two nodes claim to lead a partition in the same epoch, and no node goes back to an earlier epoch.
     """

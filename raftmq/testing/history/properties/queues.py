@@ -255,7 +255,7 @@ def queue_leases(history: History) -> Findings:
 
 
 def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found: Findings) -> None:
-    """Check a late acknowledgement.
+    """Check an acknowledgement that was sent after its lease had expired.
 
     It was accepted by `returned`, so a lease that certainly lasts longer was either held at that moment or granted
     afterwards.

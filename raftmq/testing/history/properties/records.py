@@ -1,4 +1,4 @@
-"""L1 to L5, L9, L12 and L14: the contents of the log, compared with the responses that clients received."""
+"""Compares the log's contents with the responses that clients received (properties L1 to L5, L9, L12 and L14)."""
 
 from __future__ import annotations
 
@@ -323,7 +323,7 @@ def replicas_equal(history: History) -> Findings:
 
 
 def _same_records(found: Findings, where: str, given: Mapping[int, str], read: Mapping[int, str], start: int) -> None:
-    """Compare fingerprints, from the first one on whose records have not been removed in part."""
+    """Compare a replica's record digests with the final read, skipping blocks that begin before the log start."""
     for first in sorted(given.keys() | read.keys()):
         if first >= start:
             found.examined += 1

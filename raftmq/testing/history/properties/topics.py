@@ -19,8 +19,10 @@ HEARD_WITHIN_US = 1_000_000
 
 
 class _Known(NamedTuple):
-    """The certain state of a topic after a change. It applies to listings that are requested between ``begin`` and
-    ``end`` and answered by ``until``: from then on an opposite change may have happened.
+    """A period in which a topic is known to exist, or known not to exist, after it was created or deleted.
+
+    It applies to listings that are requested between ``begin`` and ``end``, and answered by ``until``. After that, an
+    opposite change may have happened.
     """
 
     begin: int
@@ -52,7 +54,7 @@ def topics(history: History) -> Findings:
 
 
 def _ends(change: TopicOperation) -> int:
-    """Return the time by which the change has happened.
+    """Return the latest time at which a topic creation or deletion can have taken effect.
 
     A change with an unknown outcome may happen at any time, even long after its client gave up.
     """

@@ -151,8 +151,10 @@ class StateMachineSafety(Invariant):
 
 
 def _is_own(machine: PartitionMachine, row: tuple[StateKind, bytes, bytes]) -> bool:
-    """Return whether replicas may differ in this row, because it describes an aborted transaction that others may
-    already have compacted away (see ``PartitionMachine.log_begins``).
+    """Return whether replicas may legitimately differ in this stored row.
+
+    That is the case for an aborted transaction, which others may already have compacted away (see
+    ``PartitionMachine.log_begins``).
     """
     kind, key, _ = row
     return kind is StateKind.ABORTED and int.from_bytes(key, "big") < machine.whole_from

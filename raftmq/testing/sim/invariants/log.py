@@ -172,7 +172,7 @@ class LogStart(Invariant):
             )
 
     def _judge(self, sight: ReplicaObservation, log_start: Offset) -> None:
-        """Check the trims that led to this log start. Few steps need this."""
+        """Check the log truncations that led to a replica's current start offset. Few simulation steps need this."""
         history = self._histories.of(sight.group_id)
         judged, asked = self._trimmed.get(sight.group_id, (LogIndex(0), Offset(0)))
         applied = sight.group.machine.applied_index

@@ -185,8 +185,11 @@ class Incarnations(Invariant):
 
 
 class EqualImages(Invariant):
-    """C7: the image of every node equals a replay of the whole metadata log up to the node's applied index, in every
-    field and index. This holds whether the node has replayed the log, read its stored rows, or installed a snapshot."""
+    """C7: each node's metadata equals a replay of the whole metadata log up to the node's applied index.
+
+    This covers every field and index, whether the node replayed the log, loaded its stored rows, or installed a
+    snapshot.
+    """
 
     name = "C7 equal images"
 

@@ -297,7 +297,7 @@ class EffectivelyOnce(Invariant):
         return True
 
     def _check_entry(self, judged: QueueOutcome, results: PublishedResults, found: Offsets) -> None:
-        """Check that the results share one entry with the settlements of exactly their messages."""
+        """Check that published results are in the same log entry as the acknowledgements of exactly their messages."""
         first = found[results.partition, results.values[0]]
         behind, settles = judged.truths[named(results.partition)].together.get(first, (0, ()))
         said = sorted((op.lease, offset) for op in settles for offset in op.offsets)

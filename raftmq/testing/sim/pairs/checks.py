@@ -1,4 +1,4 @@
-"""The properties of a pair run. They compare the clients' journal, the committed logs, and a final read.
+"""Checks a simulation of combined features, by comparing the clients' journal, the logs and a final read.
 
 The same properties hold for every set of features. A feature can only add a stated reason why a record may be missing.
 """
@@ -42,7 +42,11 @@ class FinalRead:
 
 
 class Checks:
-    """`live` has the logs of the topic that exists at the end, and `deleted` those of earlier topics of its name."""
+    """Checks properties P1 to P7 for one simulation of combined features.
+
+    `live` has the logs of the topic that exists at the end, and `deleted` has the logs of earlier topics with the same
+    name.
+    """
 
     def __init__(self, context: Context, live: TopicLogs, deleted: Sequence[TopicLogs], read: FinalRead) -> None:
         self._context = context
@@ -102,7 +106,7 @@ class Checks:
             _require(is_in_place or write.id in self._deleted_ids, name, f"{write} is stored as {record}")
 
     def _transactions(self) -> None:
-        """P2: The records of a transaction are all visible or none is, in line with what its client was told."""
+        """P2: A transaction's records are all visible or all invisible, matching the outcome reported to its client."""
         for write in self._journal.writes:
             record = self._stored.get(write.id)
             if write.transaction is None or (record is None and write.id in self._deleted_ids):
@@ -148,7 +152,7 @@ class Checks:
             _require(value in allowed, "P4 table", f"a table has {value!r} for {key!r}, whose newest is {newest}")
 
     def _deliveries(self) -> None:
-        """P5: A group is given only visible records, and never one that it had completed before it asked."""
+        """P5: A group receives only visible records, and never one that it completed before the request."""
         name = "P5 deliveries"
         completed: dict[tuple[str, Message], int] = {}
         for completion in self._journal.completions:
@@ -208,7 +212,7 @@ class Checks:
         return write.outcome if write.transaction is None else self._journal.transactions[write.transaction].outcome
 
     def _completed_at(self, completion: Completion) -> int:
-        """Return the time by which the completion had surely taken effect, or NEVER."""
+        """Return the time by which an acknowledgement or offset commit had certainly taken effect, or NEVER."""
         if completion.transaction is None:
             return completion.returned if completion.outcome is Outcome.OK else NEVER
         transaction = self._journal.transactions[completion.transaction]
@@ -222,7 +226,7 @@ class Checks:
         return record.message.offset < self._read.starts[record.message.partition]
 
     def _is_dropped(self, record: Stored) -> bool:
-        """Whether ``overflow=drop_oldest`` can have removed it. The batch that it made room for may have been lost."""
+        """Return whether ``overflow=drop_oldest`` may have removed a record, even for a batch that was later lost."""
         partition, offset = record.message.partition, record.message.offset
         is_deep = self._live.ends[partition] + BATCH_RECORDS_MAX - offset > DEPTH_RECORDS
         return DROP_OLDEST in self._context.features and is_deep and self._is_trimmed(record)

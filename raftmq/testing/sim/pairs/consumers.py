@@ -1,4 +1,4 @@
-"""The clients of a pair run that consume the topic: queue workers, and members of a consumer group.
+"""The queue workers and consumer group members in a simulation of combined features (a pair run).
 
 Until its task is stopped, each of them is slow, retries messages or lets leases expire. After that it completes
 every message at once, so that the topic is drained.
@@ -146,15 +146,14 @@ async def work_in_transactions(context: Context, task: Task, group: str) -> None
 async def _complete(
     context: Context, writer: Writer, group: str, message: Message, transaction: Transaction, number: int
 ) -> None:
-    """Enter in the journal that a transaction completes `message`, and write its result."""
+    """Record in the journal that a transaction acknowledges `message`, and write its result."""
     completion = Completion(invoked=context.now(), group=group, message=message, transaction=number)
     context.journal.completions.append(completion)
     await writer.send_result(transaction, number)
 
 
 class Member:
-    """A member of the consumer group. It commits record by record, so it never commits past a record that it was not
-    given."""
+    """A consumer group member that commits after each record, so that it never commits past an undelivered one."""
 
     def __init__(self, context: Context, task: Task) -> None:
         self._context = context

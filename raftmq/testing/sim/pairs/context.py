@@ -1,4 +1,4 @@
-"""The state that the clients of a pair run share."""
+"""The state that clients share in a simulation of combined features (a pair run)."""
 
 from __future__ import annotations
 

@@ -109,7 +109,7 @@ def are_alternatives(one: Feature, other: Feature) -> bool:
 
 
 def pairs_of(features: Collection[Feature]) -> Iterator[Pair]:
-    """Yield every pair of `features` that one topic can be asked to have."""
+    """Yield every pair of `features` that can be requested together for one topic."""
     ordered = [feature for feature in FEATURES if feature in features]
     return (pair for pair in combinations(ordered, 2) if not are_alternatives(*pair))
 
@@ -120,7 +120,10 @@ def rejections(feature: Feature, features: Collection[Feature]) -> list[Pair]:
 
 
 def pair_state(pair: Pair) -> str:
-    """Return the name of the counter of runs in which both features acted, or the pair was rejected."""
+    """Return the name of the coverage counter for a pair of features.
+
+    It counts the runs in which both features had an effect, or the pair was rejected.
+    """
     return f"pair {'rejected' if pair in REJECTED else 'exercised'}: {pair[0].name} + {pair[1].name}"
 
 

@@ -1,4 +1,7 @@
-"""What the clients of a pair run asked for, and what they were told. Times are microseconds of virtual time."""
+"""Records the clients' requests and responses in a simulation of combined features (a pair run).
+
+Times are microseconds of virtual time.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def id_in(headers: Iterable[tuple[str, bytes]]) -> int:
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Request:
-    """A request that changes something. Its outcome is INFO for as long as the client does not know it."""
+    """A client request that changes state. Its outcome is INFO (unknown) until the client learns it."""
 
     invoked: int
     returned: int = NEVER
@@ -52,7 +55,7 @@ class Request:
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Write(Request):
-    """One record. In a transaction, only the outcome of the transaction counts."""
+    """A request to write one record. Within a transaction, only the transaction's outcome counts."""
 
     id: int
     key: bytes
@@ -76,7 +79,7 @@ class Completion(Request):
 
 
 class Delivery(NamedTuple):
-    """A group was given a message."""
+    """The delivery of a message to a queue group or a consumer group."""
 
     group: str
     message: Message
@@ -89,7 +92,7 @@ class Delivery(NamedTuple):
 
 
 class OwnLease(NamedTuple):
-    """A worker was promised a delivery for itself until a time."""
+    """A lease on a single message, which guarantees a worker exclusive delivery until a deadline."""
 
     delivery: Delivery
     until: int

@@ -32,7 +32,7 @@ class Stored(NamedTuple):
 
 @dataclass(slots=True)
 class TopicLogs:
-    """All that was ever committed to the partitions of one topic id."""
+    """Every record that was ever committed to the partitions of one topic id."""
 
     topic: TopicRecord
     """The topic's latest metadata."""

@@ -1,4 +1,4 @@
-"""What the operator of a pair run does to the topic. Each operation is repeated until it has succeeded."""
+"""The simulated administrator's operations on the topic under test. Each is retried until it succeeds."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Operator:
             self._scratch.cleanup()
 
     async def set_up(self, task: Task) -> None:
-        """Create the topic, and then ask for the features that the cluster should reject."""
+        """Create the topic, and then request the features that the cluster should reject."""
         context = self._context
         doubtful = [feature for feature in context.features if rejections(feature, context.features)]
         context.features = [feature for feature in context.features if feature not in doubtful]

@@ -26,7 +26,7 @@ CALM_SHARE = 0.4
 
 @frozen
 class PairPlan:
-    """The features of a run, and how its clients use them. Times are in milliseconds."""
+    """The features that one simulation combines, and how its clients use them. Times are in milliseconds."""
 
     features: tuple[Feature, ...]
     partitions: int = 2
@@ -53,7 +53,7 @@ class PairPlan:
 
 
 def draw_pairs(rng: Random, plan: Plan) -> PairPlan | None:
-    """Decide whether this is a pair seed. If it is, the pair workload replaces the other clients of `plan`."""
+    """Decide whether this seed tests combined features. If so, that workload replaces the other clients of `plan`."""
     if rng.random() >= SHARE:
         return None
     features = _draw_features(rng)

@@ -1,4 +1,4 @@
-"""The clients of a pair run that write to the topic."""
+"""The producers in a simulation of combined features (a pair run)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Body = Callable[[Transaction, int], Awaitable[None]]
 
 
 class _Abort(Exception):
-    """Leaves a transaction's block in order to abort it."""
+    """Raised inside a transaction's block to abort the transaction."""
 
 
 class Writer:
@@ -91,7 +91,7 @@ class Writer:
     async def send(
         self, sender: Producer | Transaction, write: Write, partition: int | None = None
     ) -> asyncio.Future[RecordReceipt]:
-        """Hand `write` to a producer or a transaction. The journal has the outcome when the returned future is done."""
+        """Send `write` through a producer or a transaction. The future completes once the outcome is recorded."""
         rng = self._task.rng
         is_scheduled = SCHEDULES in self._context.features and rng.random() < 0.3
         # The client would count `deliver_after_ms` by the real clock, and the run could not be repeated.
@@ -134,7 +134,7 @@ class Writer:
         return has_begun
 
     async def send_result(self, transaction: Transaction, number: int) -> None:
-        """Add a record to a transaction that completes a message. It shows later whether the transaction committed."""
+        """Add a result record to a transaction that acknowledges a message, to reveal later whether it committed."""
         write = self._context.journal.write(self._context.now(), RESULT_KEY, transaction=number)
         await self.send(transaction, write)
 

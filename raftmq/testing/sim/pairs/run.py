@@ -1,4 +1,4 @@
-"""The phases of a pair run.
+"""Runs the phases of a simulation that combines several features on one topic (a pair run).
 
     create the topic -> clients, operator and faults -> drain -> write to every partition -> final read -> checks
 
@@ -44,7 +44,7 @@ AFTER_OPERATIONS_MICROS = 200_000
 
 
 class PairRun:
-    """Drives the pair workload in one cluster."""
+    """Runs and checks the workload of combined features in one simulated cluster."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

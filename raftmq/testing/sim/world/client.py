@@ -31,7 +31,7 @@ STREAM_DELAY_MAX_S = 0.15
 
 
 class _Method(NamedTuple):
-    """What to call, and how to read the answer."""
+    """Describes a simulated RPC method and how to decode its response."""
 
     name: str
     read: Callable[[bytes], Any]

@@ -109,7 +109,7 @@ class SimCluster:
             raise RecoveryTimeout(complaint)
 
     def expect_well(self, micros: int, unwell: Callable[[], str], complaint: str) -> None:
-        """Run like ``expect``, until `unwell` returns an empty string.
+        """Run until `unwell` reports no problem by returning "". Raises RecoveryTimeout if that takes too long.
 
         It is polled, because calling it after every step would cost more than the steps.
         """
@@ -186,7 +186,7 @@ class SimCluster:
 
     @property
     def drivers(self) -> list[SimDriver]:
-        """The drivers of all processes that ever ran."""
+        """The storage drivers of all node processes that ever ran."""
         return [process.driver for process in self.processes if process.driver is not None]
 
     @property

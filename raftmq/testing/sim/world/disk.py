@@ -1,4 +1,4 @@
-"""Executes a node's rounds in the same order as ``replica.driver``, on an in-memory disk.
+"""Simulates a node's write path on an in-memory disk, in the same order as ``replica.driver``.
 
     round ──> queue ──> write (all that waits, one batch) ──> sync, after a while ──> persisted, on the loop
 
@@ -59,7 +59,7 @@ class DiskSpeed:
 
 
 class SimDriver:
-    """Writes and syncs the rounds of a simulated node, and implements ``LogReader``.
+    """Writes and syncs a simulated node's batches of changes (rounds), and implements ``LogReader``.
 
     A round is the set of writes that the node's replicas have pending at one moment.
     """
@@ -91,7 +91,7 @@ class SimDriver:
         self.wake()
 
     def wake(self) -> None:
-        """Schedule a round at the end of this iteration of the loop."""
+        """Schedule the next batch of disk writes for the end of this event loop iteration."""
         if not self._round_due and not self._stopped:
             self._round_due = True
             self._process.loop.call_soon(self._run_round)
@@ -178,7 +178,7 @@ class SimDriver:
         self._process.agenda.after(delay, self._process.on_thread, call, *args)
 
     def _next(self) -> None:
-        """Pass the queued rounds to the storage thread if it is idle."""
+        """Pass the queued write batches to the simulated storage thread if it is idle."""
         if not self._is_busy and self._queue:
             self._is_busy = True
             rounds, self._queue = self._queue, []

@@ -184,7 +184,7 @@ SILENCE_S = 3.0
 
 
 class Transfer:
-    """A snapshot stream to `target`. Each part is sent after the previous one was consumed, as with a full window."""
+    """A simulated snapshot transfer to `target`, which sends each part only after the previous one was consumed."""
 
     def __init__(self, network: Network, target: NodeProcess, source: NodeId, group: GroupId, first: LogIndex) -> None:
         self._network = network

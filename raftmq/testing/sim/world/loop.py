@@ -81,7 +81,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     # -- the world's side --------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Run everything that is ready, and what becomes ready by it, until nothing is. Inside ``own_loops`` only."""
+        """Run ready callbacks until none are left. Must be called inside ``own_loops``."""
         _set_running_loop(self)
         self._is_running = True
         try:
@@ -208,4 +208,4 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Ignore the error, as ``call_exception_handler`` does."""
 
     def _timer_handle_cancelled(self, handle: object) -> None:
-        """Called by asyncio's own handles; ours are dropped when their time comes."""
+        """Do nothing when asyncio reports a cancelled timer. This loop discards cancelled timers when they are due."""

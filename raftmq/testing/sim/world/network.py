@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class Cut(Enum):
-    """How a link is cut. See the module docstring."""
+    """What a cut link does with traffic: drop it, hold it until the link is healed, or refuse connections."""
 
     DROP = "drop"
     HOLD = "hold"

@@ -422,7 +422,7 @@ class NodeProcess(Process):
     async def identify(
         self, host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float
     ) -> peer_pb2.IdentifyResponse:
-        """Ask who listens at an address. Raises RaftmqError."""
+        """Ask the node at an address for its identity. Raises RaftmqError."""
         node = NodeId((port - PEER_PORT) % MOVED)
 
         async def serve(target: NodeProcess) -> bytes:

@@ -1,4 +1,4 @@
-"""Virtual time, and the processes that live in it.
+"""Provides virtual time, machine clocks and simulated processes.
 
 Agenda       everything that will happen, by (time, order of scheduling); time jumps from one thing to the next
 SimClock     one machine's monotonic and wall clock: its rate may differ, its wall clock may jump
@@ -148,7 +148,7 @@ class Process:
             self.loop.call_soon(call, *args)
 
     def start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a coroutine on its loop, from outside."""
+        """Start a coroutine on this process's event loop, from outside that loop."""
         return self.loop.create_task(work)  # which schedules its first step, and so asks for a turn
 
     def on_thread(self, call: Callable[..., Any], *args: Any) -> None:
@@ -225,7 +225,7 @@ class Trace:
 
     @property
     def digest(self) -> str:
-        """16 hexadecimal digits over everything noted so far."""
+        """Return the hash of all events recorded so far, as 16 hexadecimal digits."""
         return self._hash.hexdigest()
 
     def lines(self) -> list[str]:

@@ -33,7 +33,7 @@ class SimSocket(asyncio.Transport):
         self._is_closing = False
 
     def pair(self, other: SimSocket) -> None:
-        """Make `other` the far end of this connection, and tell both protocols."""
+        """Connect this socket to `other`, and notify the asyncio protocols of both ends."""
         self._other, other._other = other, self
         for end in (self, other):
             end._process.post(end._protocol.connection_made, end)
