@@ -334,7 +334,7 @@ async def test_what_is_too_much_is_refused_before_it_fills_the_memory(
     (tmp_path / "binary").write_bytes(b"one\n" + bytes(9 * 1024 * 1024))
     endless = await client_command("produce", "t", "binary")
     assert (endless.code, partition.values()) == (2, [b"one"])
-    assert "binary, line 2: more than 8,388,608 bytes" in endless.err
+    assert "binary, line 2: the line has more than 8,388,608 bytes" in endless.err
     many = await client_command("produce", "t", "--message-id", "today", stdin=b"x\n" * 10_001)
     assert (many.code, partition.values()) == (2, [b"one"])
     assert "--message-id supports at most 10,000 records" in many.err

@@ -143,7 +143,7 @@ def test_an_exact_table_is_taken_as_it_stands() -> None:
     ("text", "key", "line", "said"),
     [
         ("id;name\n1;2;3\n", None, 2, "3 fields separated by semicolons, but the header has 2"),
-        ("Orders,,,\nid,name,city,\n", None, 1, "one name, 'Orders'; if it is a title above the header"),
+        ("Orders,,,\nid,name,city,\n", None, 1, "only one column, 'Orders'; if this line is a title above the header"),
         (
             "id;amount,unit\n1;2,3\n4;5,6\n",
             None,

@@ -215,7 +215,7 @@ async def ack(
     keys = processed_key or []
     if keys and len(keys) != len(held.tokens):
         raise typer.BadParameter(
-            f"must be given once per token, but got {len(keys)} for {len(held.tokens)} tokens",
+            f"got {len(keys)} for {len(held.tokens)} tokens; give one key per token",
             param_hint="--processed-key",
         )
     await held.settle(target, "ack", keys=keys)

@@ -29,9 +29,7 @@ def consume(
 ) -> Benchmark:
     """Fill a topic, then measure how fast it is read from beginning to end."""
     if consumers > partitions:
-        raise typer.BadParameter(
-            "must not exceed --partitions, because each consumer needs at least one partition", param_hint="--consumers"
-        )
+        raise typer.BadParameter("each consumer needs at least one partition", param_hint="--consumers")
     setting = Setting(partitions, 1, size, batch, 8, Acks.ALL, None, records)
     return lambda cluster, floors: measure(cluster, floors, setting, consumers)
 
