@@ -236,7 +236,7 @@ async def test_a_list_from_excel_is_sent_as_it_is_meant(
     [
         (("--encoding", "rot13"), "unknown encoding 'rot13'"),
         (("--delimiter", ";"), "requires --format csv"),
-        (("--format", "csv", "--delimiter", "ab"), "it must be one character"),
+        (("--format", "csv", "--delimiter", "ab"), "must be one character"),
     ],
 )
 async def test_what_is_wrong_about_files_is_told(
@@ -270,7 +270,7 @@ async def test_a_row_that_is_none_is_named_and_those_before_it_are_sent(
     (partition,) = cluster.create("orders")
     ended = await client_command("produce", "orders", "--format", "json", stdin=b'{"a":1}\n{"a":2}\nnonsense\n')
     assert ended.code == USAGE
-    assert "2 records were acknowledged before:\nerror: -, line 3: no JSON" in ended.err
+    assert "2 records were acknowledged before:\nerror: -, line 3: invalid JSON" in ended.err
     assert partition.values() == [b'{"a":1}', b'{"a":2}']
     later = ("produce", "orders", "--format", "json", "--deliver-at", "2h")
     scheduled = await client_command(*later, stdin=b'{"a":3}\n{"a":4}\nnonsense\n')
@@ -334,7 +334,7 @@ async def test_what_is_too_much_is_refused_before_it_fills_the_memory(
     (tmp_path / "binary").write_bytes(b"one\n" + bytes(9 * 1024 * 1024))
     endless = await client_command("produce", "t", "binary")
     assert (endless.code, partition.values()) == (2, [b"one"])
-    assert "binary, line 2: more than 8,388,608 bytes" in endless.err
+    assert "binary, line 2: the line has more than 8,388,608 bytes" in endless.err
     many = await client_command("produce", "t", "--message-id", "today", stdin=b"x\n" * 10_001)
     assert (many.code, partition.values()) == (2, [b"one"])
     assert "--message-id supports at most 10,000 records" in many.err
