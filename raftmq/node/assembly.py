@@ -476,7 +476,7 @@ class NodeCore(ReplicaEvents):
         members of that group are known from the log as soon as this process starts, and the metadata a moment later.
         This node may also have been down when `node` was added again. It learns of that from other nodes: they name
         `node` as the controller leader or, while there is no leader, list it during peer discovery
-        (``controller.peers``).
+        (``controller.peer_addresses``).
         """
         has_read = self.controller.has_read()
         if has_read and not self._image.has_removed(node):

@@ -20,7 +20,7 @@ from raftmq.common.frozen import frozen
 
 PREFIX = "rmq1."
 BY_CERTIFICATE = "CERTIFICATE"
-"""The mechanism of a login by ``assertions``, beside those of ``scram``."""
+"""The mechanism of a login by ``certificate_login``, beside those of ``scram``."""
 LIFETIME_S = 12 * 3600
 """The lifetime of a session, after which the password is needed again. Clients log in again automatically before
 then.

@@ -323,7 +323,7 @@ def openness(snapshot: Snapshot) -> list[str]:
     which = "" if len(lax) == len(cluster.nodes) else f" at {name_nodes(lax)}"
     line = f"no permissions{which}: anyone with a certificate has full access"
     if len(lax) < len(views):
-        return [line]  # a migration is in progress: ``encryption.progress`` gives the next step
+        return [line]  # a migration is in progress: ``tls_migration.progress`` gives the next step
     if not (todo := "; ".join(before_permissions(views))):
         return [f"{line}. With 'permissions', no recently seen client would be rejected"]
     return [with_commands(f"{line}. Before you add 'permissions': {todo}", commands(missing_rules(views)))]

@@ -68,7 +68,7 @@ class ClusterSecretSet:
 class SealsRequired:
     """From this time on, a record's sender and origin headers are trusted only with a valid HMAC seal.
 
-    This event occurs once. See ``records.seals``.
+    This event occurs once. See ``records.header_seals``.
     """
 
     since_ms: int

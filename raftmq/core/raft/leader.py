@@ -189,7 +189,8 @@ class Leader(RoleBehaviour):
         return self._append(EntryKind.MEMBERSHIP, None, 0, first_step(self.core.membership, target))
 
     def force_membership(self, target: Membership) -> None:
-        """Append the configuration `target` without the consent of the previous one's majority. See ``forcing``."""
+        """Append the configuration `target` without the consent of the previous one's majority. See
+        ``forced_reconfiguration``."""
         self._append(EntryKind.MEMBERSHIP, None, 0, target)
 
     def membership_changed(self) -> None:

@@ -349,7 +349,8 @@ def _checked(records: Sequence[types_pb2.Record], field: str) -> tuple[bytes, in
 def _are_ordinary(records: Sequence[types_pb2.Record], raw: bytes) -> bool:
     """Return whether `records`, serialised as `raw`, are within all limits and use no queue-specific fields.
 
-    The check goes field by field, as in ``records.columns``, with no Python call per header and at most one per record.
+    The check goes field by field, as in ``records.column_decoder``, with no Python call per header and at most one per
+    record.
     """
     try:
         joined = columns_pb2.RecordColumns.FromString(raw).records

@@ -53,7 +53,7 @@ class StateKind(IntEnum):
     QUEUE_HELD = 26
     """One row per record that outlives the log; the key is its offset alone, 8 bytes big-endian."""
     METADATA = 32
-    """All rows of the controller's group; ``metadata/rows.py`` describes their keys."""
+    """All rows of the controller's group; ``metadata/snapshot_codec.py`` describes their keys."""
 
 
 class TopicKind(IntEnum):

@@ -1,17 +1,17 @@
 """Backups of a running cluster, and new clusters restored from backups.
 
-``files``      the files of a backup: one for each partition, the metadata log, and a manifest that is written last
-``job``        reads the data from a running cluster, checks it and writes the backup
-``steps``      orders the steps of a transactional producer across all logs: pure
-``cut``        finds the index in each log at which all transactions are whole: pure
-``offline``    reads the data from the disk of one stopped node instead
-``contents``   reads a backup and checks that it is complete
-``planning``   derives the new cluster's metadata from the old cluster's: pure
-``outcomes``   decides which of the transactions that are open in a backup are committed
-``fixups``     ends open transactions and removes group members in the restored logs
-``restoring``  writes data directories for the nodes of the new cluster, while they are stopped
+``files``                 the files of a backup: one for each partition, the metadata log, and last a manifest
+``job``                   reads the data from a running cluster, checks it and writes the backup
+``transaction_order``     orders the steps of a transactional producer across all logs: pure
+``consistent_cut``        finds the index in each log at which all transactions are whole: pure
+``offline``               reads the data from the disk of one stopped node instead
+``contents``              reads a backup and checks that it is complete
+``restore_plan``          derives the new cluster's metadata from the old cluster's: pure
+``transaction_outcomes``  decides which of the transactions that are open in a backup are committed
+``fixups``                ends open transactions and removes group members in the restored logs
+``restoring``             writes data directories for the nodes of the new cluster, while they are stopped
 
-    running cluster ── raftmq.v1.Backup ──> taking ──> files ──> contents ──> restoring ──> data directories
+    running cluster ── raftmq.v1.Backup ───> job ────> files ──> contents ──> restoring ──> data directories
                                                                      planning ──┘
 
 **Order and consistency.** First the backup reads the states of all partitions within a short time: the end of the log,
@@ -24,8 +24,9 @@ records that they refer to, a topic with dead letters is read before its dead-le
 metadata are higher than all ids in use.
 
 **Transactions** span partitions, so states from different moments can disagree about them. The backup therefore rolls
-the states forward to a consistent cut; ``cut`` argues why each transaction is then whole or absent. A single disk has
-nothing to roll forward with; ``outcomes`` says what holds for it, and for the backups of older releases.
+the states forward to a consistent cut; ``consistent_cut`` argues why each transaction is then whole or absent. A single
+disk has nothing to roll forward with; ``transaction_outcomes`` says what holds for it, and for the backups of older
+releases.
 
 **New disks.** A restored cluster is a new cluster. Its disks have ids that no disk had before. So no vote or
 acknowledgement of an old disk counts in it, and it does not accept an old node that comes back. All replicas of a

@@ -4,16 +4,16 @@ A backup reads the states of partitions and coordinators at different moments, w
 state can show a commit whose records another state lacks. A state cannot be rolled back, but it can be rolled forward:
 the backup reads the *tail* of each log, the entries after its state, and keeps as much of it as these rules require.
 
-1. If the cut contains a step of a producer, it contains all earlier steps of that producer (see ``steps``).
+1. If the cut contains a step of a producer, it contains all earlier steps of that producer (see ``transaction_order``).
 2. If the cut contains offsets that a transaction committed, it contains the records below these offsets, and the
    markers that made them readable. A chain of transactional programs therefore still processes each record once.
 3. If the cut contains the record that dead letters were copied, it contains the copies.
 
 **Atomicity.** By rule 1, a marker in the cut implies that the decision is in the cut, and the decision implies that all
 writes are. A transaction that is still open in a participant is therefore either its coordinator's latest decided one,
-and complete, or undecided, and committed nowhere. ``outcomes`` commits or aborts it accordingly. It does not matter
-that a coordinator remembers only the latest transaction of an id: if it has moved on, all earlier markers are in the
-cut. A write belongs to a transaction if it was acknowledged before the commit was requested.
+and complete, or undecided, and committed nowhere. ``transaction_outcomes`` commits or aborts it accordingly. It does
+not matter that a coordinator remembers only the latest transaction of an id: if it has moved on, all earlier markers
+are in the cut. A write belongs to a transaction if it was acknowledged before the commit was requested.
 
 **Durability.** A coordinator's state is read after the backup began, so it contains every decision that was
 acknowledged before. The cut never moves backwards.

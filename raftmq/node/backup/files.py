@@ -8,7 +8,7 @@
                            be used
       metadata             the log of the controller's group, after a snapshot if the log was truncated
       partitions/<group>   state and log of one partition
-      partitions/<group>.tail   the log entries between that state and the consistent cut (``cut``), if there are any
+      partitions/<group>.tail   the log entries between that state and the consistent cut, if there are any
 
 A file consists of "RMQB", the format (u16), and frames: length (u32), CRC-32C (u32), and a part of a snapshot, encoded
 as for the network (``node/transport/snapshot_codec.py``). Numbers are big-endian. In a partition's file the state

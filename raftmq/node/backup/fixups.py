@@ -1,7 +1,8 @@
 """Entries that are appended to the logs of a backup, so that they fit the cluster that is restored from it.
 
-Every open transaction is ended in each participant, as ``outcomes`` has decided. Coordinators abort the transactions
-that they have not decided, because a client could otherwise commit the rest of one. Consumer groups lose their members.
+Every open transaction is ended in each participant, as ``transaction_outcomes`` has decided. Coordinators abort the
+transactions that they have not decided, because a client could otherwise commit the rest of one. Consumer groups lose
+their members.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@ The backup reads a partition's state first and its log later. In between, the lo
 retention or because a queue has finished with them. Then the backup reads the state again, and also the states of all
 partitions in later stages (see `in_stages`).
 
-If the cluster uses transactions, the backup also reads the entries that follow each state, until ``cut`` has found a
-consistent cut. It does so right after the states, while these tails are short, and again if a state was read again.
+If the cluster uses transactions, the backup also reads the entries that follow each state, until ``consistent_cut`` has
+found a consistent cut. It does so right after the states, while these tails are short, and again if a state was read
+again.
 
 A partition that cannot be read, as its disks are lost or damaged, does not prevent the backup of the others. The
 manifest names it.

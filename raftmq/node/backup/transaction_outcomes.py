@@ -1,7 +1,7 @@
 """Decides how the transactions that are open in a backup end in the restored cluster.
 
-**A backup with a consistent cut** (see ``cut``) needs only its coordinators' states. An open transaction is committed
-if its coordinator has decided so, and aborted otherwise.
+**A backup with a consistent cut** (see ``consistent_cut``) needs only its coordinators' states. An open transaction is
+committed if its coordinator has decided so, and aborted otherwise.
 
 **Other backups** were taken from a disk, or by an older release. Their logs end at unrelated moments, so the decisions
 are collected from the coordinators' logs and from the markers, too.

@@ -1,8 +1,8 @@
 """Truncates the metadata log, so that start time and disk usage depend on the size of the metadata and not on its age.
 
-Every node stores its image as rows (``metadata/rows.py``). The controller's leader proposes a command that names the
-first entry to keep. Each replica that applies the command removes the earlier entries in the same write batch as its
-rows, as the replicas of a partition do. So after any crash, the rows and the remaining log give the whole image.
+Every node stores its image as rows (``metadata/snapshot_codec.py``). The controller's leader proposes a command that
+names the first entry to keep. Each replica that applies the command removes the earlier entries in the same write batch
+as its rows, as the replicas of a partition do. So after any crash, the rows and the remaining log give the whole image.
 
 The leader keeps the entries that a reachable node still lacks. Otherwise a node that has just installed a snapshot of a
 busy cluster could need another one at once. A node that is down does not hold the log back: it fetches a snapshot when

@@ -2,9 +2,9 @@
 
     survey ──> plan ──(an operator agrees to this very plan)──> survey ──> the same plan? ──> metadata, then partitions
 
-Each group is recovered in the two steps of ``raft/forcing.py``. Between the metadata and the partitions, the lost disks
-are given up in the metadata (``metadata/operations.py``). If a recovery breaks off, the groups that were not recovered
-stay without a leader, as before: the next plan contains them.
+Each group is recovered in the two steps of ``raft/forced_reconfiguration.py``. Between the metadata and the partitions,
+the lost disks are given up in the metadata (``metadata/operations.py``). If a recovery breaks off, the groups that were
+not recovered stay without a leader, as before: the next plan contains them.
 
 **While a lost node is merely cut off**, no group may be recovered without it, or two histories would go on. No node can
 know for certain that a disk is lost. So an operator who agrees to a plan confirms that its disks are gone, and the plan
@@ -153,7 +153,7 @@ def _lost(replicas: Sequence[SurvivingReplica], nodes: Collection[ReplicaId]) ->
 
 
 def _completeness(one: SurvivingReplica) -> tuple[int, int, bool, int]:
-    """Return the sort key of a replica: its last term, then its last index, as in ``raft.forcing``.
+    """Return the sort key of a replica: its last term, then its last index, as in ``raft.forced_reconfiguration``.
 
     Between equal logs, a voter comes first because it can lead at once, and then the lowest node id.
     """

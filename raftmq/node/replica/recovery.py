@@ -284,9 +284,9 @@ class SurvivingReplica:
 class RecoveryParticipant:
     """Carries out this node's steps in the recovery of groups that have lost their quorum.
 
-    ``raft/forcing.py`` describes the steps and why they are safe, and ``controller/recovery.py`` makes the decisions.
-    There is one instance per node. Its methods raise PreconditionFailed if a replica is not in the state that a step
-    expects.
+    ``raft/forced_reconfiguration.py`` describes the steps and why they are safe, and ``controller/recovery.py`` makes
+    the decisions. There is one instance per node. Its methods raise PreconditionFailed if a replica is not in the state
+    that a step expects.
     """
 
     def __init__(self, owner: ReplicaManager) -> None:

@@ -217,9 +217,9 @@ class Watermark:
     - FULL: as a follower it accepts no records or snapshots either. It falls behind instead of crashing.
 
     Votes, metadata, trims and deletions continue at any level, because they are small and they are what frees space. If
-    other programs have left no space at all, the store stalls every write (``storage.shortage``), and the node behaves
-    like one whose disk hangs. A level is left only when free space is a fifth above its watermark, so that it does not
-    flap.
+    other programs have left no space at all, the store stalls every write (``storage.resource_exhaustion``), and the
+    node behaves like one whose disk hangs. A level is left only when free space is a fifth above its watermark, so that
+    it does not flap.
     """
 
     def __init__(self, percent: int, max_bytes: int) -> None:

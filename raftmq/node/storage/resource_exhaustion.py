@@ -13,7 +13,8 @@ from raftmq.node.interfaces import StorageError, StorageExhausted, StorageStalle
 
 ROOM_BYTES = 1024 * 1024
 """No write is attempted with less free space than this, because a write that fails ends the process. It is far below
-the watermark at which records are rejected (see replica/resources.py), so that space is left for votes and metadata."""
+the watermark at which records are rejected (see replica/resource_limits.py), so that space is left for votes and
+metadata."""
 ROOM_FILES = 8
 """The corresponding number of inodes. Any write may create new files."""
 _PAUSE_S = 0.1

@@ -82,7 +82,7 @@ def written_record(
     """Serialize a message as one record of a ``RecordSet``.
 
     The seal vouches for a ``user_id`` and for a dead letter's origin. Pass `seals` only if the former has been
-    verified, and the envelope comes from ``deaths.from_client`` or ``deaths.for_queue``.
+    verified, and the envelope comes from ``x_death.from_client`` or ``x_death.for_queue``.
 
     Protobuf fields may come in any order, so the part that depends on the envelope is serialized once for all messages
     that share it.

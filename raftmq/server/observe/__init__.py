@@ -1,6 +1,6 @@
 """Metrics, health checks and logs of a node. Nothing here changes what the node does.
 
-    GET /metrics   ``collecting`` reads the counters of the node's parts on the event loop, in microseconds per
+    GET /metrics   ``metric_collector`` reads the counters of the node's parts on the event loop, in microseconds per
                    replica. A separate thread renders them.
     GET /healthz   ``health`` reports whether the process responds and its disk has not failed.
     GET /readyz    ``health`` reports whether the node should get traffic, and why not.

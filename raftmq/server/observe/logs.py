@@ -9,7 +9,7 @@ All that Python code of this process prints goes through the queue: structlog, t
 before a crash must not be lost. gRPC's native code writes much there without need, and is silenced (``cli.run_node``).
 
 A line that names a Raft group also names its topic and partition, and a line about a failure says what the failure
-means (``advice``).
+means (``log_advice``).
 """
 
 from __future__ import annotations

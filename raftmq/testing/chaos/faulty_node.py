@@ -1,6 +1,6 @@
 """Runs a node with fault injection wrappers around its incoming peer traffic and its disk writes.
 
-``python -m raftmq.testing.chaos.faulty_node -m raftmq serve ...`` otherwise behaves like ``python -m raftmq serve ...``.
+``python -m raftmq.testing.chaos.faulty_node -m raftmq serve ...`` otherwise equals ``python -m raftmq serve ...``.
 The experiment controls the wrappers through the file that ``node_faults.py`` describes.
 
 The write layer kills the process at a chosen kind of write, at one of three points:

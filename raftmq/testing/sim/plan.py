@@ -54,7 +54,7 @@ SHARED = 0.15
 """The share of consumer group seeds in which a queue group uses the same topic."""
 
 MEMBER_KINDS = ("move", "drain", "cancel", "wipe", "join", "leave", "balance")
-"""The kinds of operator actions that run alongside the faults. See ``members``."""
+"""The kinds of operator actions that run alongside the faults. See ``membership_changes``."""
 
 
 @frozen

@@ -72,7 +72,8 @@ class TransactionPlan:
     is_primed: bool = True
     """The internal topic exists when the faults begin."""
     lease_ms: int = 0
-    """The lease time of the queue that transactions acknowledge (see ``billing``). With 0, they only write."""
+    """The lease time of the queue that transactions acknowledge (see ``transactional_workers``). With 0, they only
+    write."""
 
     def tune(self, node_core: NodeCore) -> None:
         """Apply this plan to a node that is about to start."""

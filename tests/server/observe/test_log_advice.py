@@ -35,4 +35,4 @@ def _is_failure(call: ast.Attribute) -> bool:
 def test_each_failure_says_what_it_means_and_what_to_do() -> None:
     found = list(failures())
     assert len(found) > 30
-    assert [(where, event) for where, event in found if event not in ADVICE] == [], "say it in observe/advice.py"
+    assert [(where, event) for where, event in found if event not in ADVICE] == [], "say it in observe/log_advice.py"

@@ -7,8 +7,10 @@
     produce.py consume.py end_to_end.py latency.py calls.py queue.py failover.py idle.py restart.py soak.py
                 are the benchmarks
     floor.py    measures the baseline: gRPC echo and fdatasync
-    usage.py    reads the nodes' CPU time, memory and disk writes from /proc
-    result.py readme.py    format the results for the terminal and for documents
+    resource_usage.py
+                reads the nodes' CPU time, memory and disk writes from /proc
+    result.py markdown.py
+                format the results for the terminal and for documents
 
 All benchmarks follow these rules:
 

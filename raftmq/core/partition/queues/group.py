@@ -98,7 +98,7 @@ class Now(NamedTuple):
 class QueueGroup:
     """The record states of one queue group, and the transitions between them.
 
-    ``ops`` decides which transitions an op causes, and ``rows`` stores the group.
+    ``ops`` decides which transitions an op causes, and ``stored_state`` stores the group.
     """
 
     def __init__(self, settings: QueueSettings, start: int, held: HeldRecords) -> None:

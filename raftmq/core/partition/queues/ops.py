@@ -186,7 +186,7 @@ def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, n
     """Accept a late acknowledgement for a record whose lease has ended and that no other worker has leased.
 
     The secret of a lease is forgotten with the lease, so it cannot be compared. The leader has checked that the token
-    belongs to this group (``replica.queues.scope``).
+    belongs to this group (``replica.queues.lease_scope``).
     """
     if not (0 < op.lease < group.next_lease and group.start <= offset < group.frontier):
         return Status.LEASE_EXPIRED

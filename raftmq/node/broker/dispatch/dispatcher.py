@@ -71,7 +71,7 @@ _KNOWN_HERE_AFTERWARDS = frozenset(f"/raftmq.v1.Admin/{verb}Topic" for verb in (
 caller usually looks the topic up next.
 """
 _USES_TOPIC = frozenset({"/raftmq.v1.Broker/Fetch", "/raftmq.v1.Queue/Receive"})
-"""Methods that mark their topic as in use (``controller.unused``). All other ways to read call one of them."""
+"""Methods that mark their topic as in use (``controller.unused_topics``). All other ways to read call one of them."""
 
 Answer = Message | bytes
 """A response: bytes as another node wrote them, or a message that was made here."""

@@ -6,8 +6,9 @@
                      explaining, alerts ┤
     the partition's log ──> tracing ────┘
 
-``searching`` and ``dead_letters`` implement their own methods, for topic records and queue messages. ``queue_history``
-keeps each queue's depth and rates, and ``dead_letter_queues`` finds the topics that receive dead letters.
+``record_search`` and ``dead_letters`` implement their own methods, for topic records and queue messages.
+``queue_history`` keeps each queue's depth and rates, and ``dead_letter_queues`` finds the topics that receive dead
+letters.
 
 Everything here is read-only. Each node reports on itself, and the node that a client calls merges the reports.
 Expensive results are cached briefly, so that they take at most 2 % of a core however many clients poll.

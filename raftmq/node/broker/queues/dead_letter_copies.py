@@ -7,7 +7,8 @@ Cycles are broken as follows. The copy of an expired or overflowed message lists
 since a worker last failed it (``PATH``), and is sent to none of them. Every further hop therefore needs a worker or a
 new topic.
 
-A copy is sealed, and the dead-letter headers of a record without a valid seal are not believed (``records.seals``).
+A copy is sealed, and the dead-letter headers of a record without a valid seal are not believed
+(``records.header_seals``).
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ A delivery token is opaque to clients, and useless without the secret of its lea
 
     version (1)  partition (4)  lease (8)  offset (8)  secret (16)      big-endian
 
-The secret also identifies the queue group and the cluster: see ``replica.queues.scope``.
+The secret also identifies the queue group and the cluster: see ``replica.queues.lease_scope``.
 """
 
 from __future__ import annotations

@@ -368,7 +368,7 @@ def rooms(
     """Return the limited queue groups that apply backpressure or, with `drops`, those that drop records.
 
     A new group is left out until the leader has registered it in the partition. For a limit that is enforced exactly,
-    only the age is handled here, and ``queues.sweeper`` handles the rest.
+    only the age is handled here, and ``queues.expiry_sweeper`` handles the rest.
     """
     found: list[QueueGroupDepth] = []
     for group in groups:

@@ -2,9 +2,9 @@
 
 Every interval a node sends each other node one heartbeat. It names the version of the sender's *led set* for that
 receiver: the groups that the sender leads and the receiver holds, with their terms. The list itself travels only while
-the receiver holds another version, and then, as a rule, only what has changed (``led_sets``). The receiver follows
-those groups' leaders as long as the node is heard; a follower's timer checks when the node was last heard only when it
-fires (``leader_contact``).
+the receiver holds another version, and then, as a rule, only what has changed (``leadership_deltas``). The receiver
+follows those groups' leaders as long as the node is heard; a follower's timer checks when the node was last heard only
+when it fires (``leader_contact``).
 
 The acknowledgement says which version is held now, and *disputes* the groups whose leader the receiver does not follow:
 its own term is higher, or it has no such replica. A leader counts a follower as alive only if that follower's node

@@ -27,7 +27,7 @@ class SettingsContext(NamedTuple):
     cluster_version: int
     """The version that all nodes support."""
     cluster_id: str = ""
-    """The id of the cluster, which goes into the secrets of leases (see ``scope``)."""
+    """The id of the cluster, which goes into the secrets of leases (see ``lease_scope``)."""
 
     @property
     def is_exact(self) -> bool:

@@ -349,8 +349,8 @@ class Configurations(Invariant):
     A joint configuration needs both of its majorities.
 
     There are two exceptions. A forced recovery after the permanent loss of a majority lets one replica continue alone
-    (``raft.forcing``). A damaged replica that starts over keeps its last configuration and then reads the log from the
-    beginning, so the first configuration that it finds there is older than the one that it kept.
+    (``raft.forced_reconfiguration``). A damaged replica that starts over keeps its last configuration and then reads
+    the log from the beginning, so the first configuration that it finds there is older than the one that it kept.
     """
 
     name = "R11 configurations overlap"
