@@ -341,11 +341,11 @@ class QueueMessage:
             error = await self._find_settle_error()
         if error is not None:
             await self._hand_back(error)
-        elif self._is_done:
+        elif self._needs_ack:
             await self.ack()
 
     @property
-    def _is_done(self) -> bool:
+    def _needs_ack(self) -> bool:
         """Whether the message still needs an acknowledgement: it is not settled, and no transaction will settle it."""
         return not (self.is_settled or self._is_in_transaction)
 

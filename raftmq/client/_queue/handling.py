@@ -165,7 +165,7 @@ class MessageHandler:
                 return
             if not self._is_stopping:
                 self._source.free_capacity(message.delivery)
-            if message._is_done:
+            if message._needs_ack:
                 self._acks_in_flight += 1
                 self._source.acknowledge(message, _Acknowledgement(message, self._acknowledged))
         finally:
