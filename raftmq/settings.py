@@ -191,97 +191,104 @@ class QueueSettings(_WithDepth):
 
     start: Literal["earliest", "latest"] = setting(
         "earliest", CHOICE, choices=("earliest", "latest"), since=2,
-        help="Where a new group begins. `latest`: with records that arrive after the partitions' leaders know the "
-        "group, within a second or so.",
+        help="Where a new group starts reading. With `latest`, it gets the records that arrive after the partition "
+        "leaders have learned of the group, which takes about a second.",
     )  # fmt: skip
     ordered_by_key: bool = setting(
         False, BOOL, choices=("none", "key"), since=2, alterable=False, api="ordering", log="ordering",
-        help="Deliver a message only when all earlier ones of its key are acknowledged or parked. Cannot be "
+        help="Deliver a message only when all earlier messages with its key are acknowledged or parked. Cannot be "
         "altered.",
     )  # fmt: skip
     lease_ms: int = setting(
         30_000, MILLISECONDS, low=LEASE_MS_MIN, high=LEASE_MS_MAX, since=2,
-        help="How soon others get the messages of a worker that died, or does not extend its leases.",
+        help="How long a worker holds a message before it is redelivered, unless the worker extends the lease.",
     )  # fmt: skip
     attempts_max: int = setting(
-        5, COUNT, high=10_000, since=2, help="Failures after which a message is parked or dropped; 0: no limit."
-    )
+        5, COUNT, high=10_000, since=2,
+        help="Number of failed attempts after which a message is parked or dropped. 0 means no limit.",
+    )  # fmt: skip
     backoff_first_ms: int = setting(
         1_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2, api="backoff.first",
-        help="Delay after the first failure that a worker reported; after a lease that ran out there is none.",
+        help="Delay before the retry that follows the first reported failure. An expired lease is retried without "
+        "delay.",
     )  # fmt: skip
     backoff_factor_percent: int = setting(
         200, COUNT, low=100, high=10_000, since=2, api="backoff.factor_percent",
-        help="How the delay grows with each further failure: 200 doubles it.",
+        help="Factor by which the retry delay grows with each further failure. 200 doubles it.",
     )  # fmt: skip
     backoff_max_ms: int = setting(
         600_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2, api="backoff.max",
-        help="The longest delay; at least `backoff_first_ms`.",
+        help="Maximum retry delay. It must be at least `backoff_first_ms`.",
     )  # fmt: skip
     backoff_jitter_percent: int = setting(
-        20, COUNT, high=100, since=2, api="backoff.jitter_percent", help="How much of the delay is random."
+        20, COUNT, high=100, since=2, api="backoff.jitter_percent", help="Percentage of the retry delay that is random."
     )
     at_end: Literal["park", "drop"] = setting(
         "park", CHOICE, choices=("park", "drop"), since=2,
-        help="What happens after the last attempt: `park` makes a dead letter, `drop` removes the message.",
+        help="What happens after the last attempt: `park` keeps the message as a dead letter, and `drop` removes it.",
     )  # fmt: skip
     drain_per_s: int = setting(
         0, COUNT, high=10_000_000, since=2,
-        help="Most messages delivered a second; 0: no limit. Each partition has an even share: to use all of it, give "
-        "the topic one partition.",
+        help="Maximum number of messages delivered per second, divided evenly among the partitions. 0 means no limit.",
     )  # fmt: skip
     fair_by: str = setting(
         "", TEXT, since=2, alterable=False,
-        help="`key` or `header:NAME`: messages that differ in it take turns. Cannot be altered.",
+        help="Share deliveries evenly among the values of `key` or of `header:NAME`, such as tenants. Cannot be "
+        "altered.",
     )  # fmt: skip
     retention: Literal["log", "delete_on_ack", "all_groups"] = setting(
         "log", CHOICE, choices=("log", "delete_on_ack", "all_groups"), since=2,
         help="Which messages the log keeps for this group.",
     )  # fmt: skip
     processed_keys_max: int = setting(
-        10_000, COUNT, low=1, high=_KEYS_MAX, since=2, help="Keys of finished work that each partition remembers."
-    )
+        10_000, COUNT, low=1, high=_KEYS_MAX, since=2,
+        help="Number of processed keys that each partition remembers for deduplication.",
+    )  # fmt: skip
     breaker_failures: int = setting(
         0, COUNT, high=_KEYS_MAX, since=2,
-        help="After this many failures in a row a partition pauses, then delivers one message at a time until one is "
-        "acknowledged; 0: never. Parking a message counts as no failure.",
+        help="Number of consecutive failures that open a partition's circuit breaker. It pauses, then delivers one "
+        "message at a time until one is acknowledged. Parking is not a failure. 0 disables the breaker.",
     )  # fmt: skip
     breaker_pause_ms: int = setting(
-        30_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2, help="How long that pause is."
-    )
-    paused: bool = setting(
-        False, BOOL, since=2,
-        help="Deliver nothing; Python workers wait until it is `false` again.",
+        30_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2,
+        help="How long an open circuit breaker pauses deliveries.",
     )  # fmt: skip
+    paused: bool = setting(
+        False, BOOL, since=2, help="Stop all deliveries. Python workers wait until the group is resumed."
+    )
     expiry_is_failure: bool = setting(
         True, BOOL, since=2, api="expiry_is_no_failure", negated=True,
-        help="Whether a lease that runs out counts as a failure.",
+        help="Whether an expired lease counts as a failed attempt.",
     )  # fmt: skip
-    redrives_max: int = setting(10, COUNT, low=1, high=255, since=2, help="How often one message may be redriven.")
+    redrives_max: int = setting(
+        10, COUNT, low=1, high=255, since=2, help="Maximum number of times that one message can be redriven."
+    )
     dead_letter_topic: str = setting(
         "", TEXT, since=2,
-        help="Copy parked messages to that topic. A copy that would be too large with all headers that describe it "
-        "has fewer.",
+        help="The topic to which parked messages are copied. A copy that would be too large gets fewer dead-letter "
+        "headers.",
     )  # fmt: skip
     dead_letter_remove: bool = setting(
         False, BOOL, since=2,
-        help="Remove parked messages here once they are copied, earlier ones included.",
+        help="Remove parked messages from this group once they have been copied, including those parked earlier.",
     )  # fmt: skip
     max_depth_records: int = setting(
         0, COUNT, since=5, api="depth.max_records", log="depth.max_records",
-        help="Most messages that the group may have to do in each partition, those delayed or parked aside; 0: no "
+        help="Maximum backlog in each partition, in messages. Delayed and parked messages do not count. 0 means no "
         "limit.",
     )  # fmt: skip
     max_depth_bytes: int = setting(
-        0, BYTES, since=5, api="depth.max_bytes", log="depth.max_bytes", help="Most bytes of them; 0: no limit."
-    )
+        0, BYTES, since=5, api="depth.max_bytes", log="depth.max_bytes",
+        help="Maximum backlog in each partition, in bytes. 0 means no limit.",
+    )  # fmt: skip
     max_depth_age_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=5, api="depth.max_age", log="depth.max_age_ms",
-        help="Highest age of the oldest; 0: no limit.",
+        help="Maximum age of the oldest message in the backlog. 0 means no limit.",
     )  # fmt: skip
     overflow: OverflowPolicy = setting(
         "reject", CHOICE, choices=_OVERFLOWS, since=5, api="depth.overflow", log="depth.overflow",
-        help="What happens beyond that: producers are refused or wait, or messages of this group are dropped.",
+        help="What happens when a backlog limit is reached: producers are rejected or wait, or this group's messages "
+        "are dropped.",
     )  # fmt: skip
     sample_one_in: int = setting(
         10, COUNT, low=2, high=_SAMPLE_MAX, since=5, zero_is_default=True,
@@ -289,45 +296,46 @@ class QueueSettings(_WithDepth):
         help="With `overflow=sample`, one in this many messages is kept.",
     )  # fmt: skip
     depth_counts_leased: bool = setting(
-        True, BOOL, since=11, help="Whether messages that a worker has count for that depth."
+        True, BOOL, since=11, help="Whether messages in flight count towards the backlog limits."
     )
     at_overflow: Literal["drop", "park"] = setting(
         "drop", CHOICE, choices=("drop", "park"), since=11,
-        help="What happens to messages that the depth limit drops: `park` makes dead letters of them.",
+        help="What happens to messages that a backlog limit removes: `park` keeps them as dead letters.",
     )  # fmt: skip
     message_ttl_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=11,
-        help="Messages expire this long after they were appended or, if they are delayed, became due. Their own "
-        "`expires_at` applies if it is earlier; 0: only that applies.",
+        help="Messages expire this long after they were appended or, if they are delayed, became due. A message's own "
+        "`expires_at` applies if it is earlier. 0 means no limit.",
     )  # fmt: skip
     at_expiry: Literal["drop", "park"] = setting(
         "drop", CHOICE, choices=("drop", "park"), since=11,
-        help="What happens to a message that expires: `park` makes a dead letter of it, on time.",
+        help="What happens to an expired message: `park` makes it a dead letter as soon as it expires.",
     )  # fmt: skip
     deliveries_max: int = setting(
         0, COUNT, high=_KEYS_MAX, since=11,
-        help="A message that comes back after this many deliveries, failed or released, is parked or dropped; 0: no "
-        "limit.",
+        help="Number of deliveries, whether failed or released, after which a message is parked or dropped. 0 means "
+        "no limit.",
     )  # fmt: skip
     dead_letter_exchange: str = setting(
         "", TEXT, high=255, since=11,
-        help="Publish parked messages to that exchange, instead of a topic. It need not exist yet.",
+        help="The exchange to which parked messages are published, instead of a topic. It need not exist yet.",
     )  # fmt: skip
     dead_letter_routing_key: str = setting(
         "", TEXT, high=255, since=11,
-        help="Their routing key there. Empty: each message's own header `raftmq-routing-key`.",
+        help="The routing key for the dead-letter exchange. By default, each message's header `raftmq-routing-key` is "
+        "used.",
     )  # fmt: skip
     priority_turns: int = setting(
         0, COUNT, high=_KEYS_MAX, since=11,
-        help="One in this many deliveries goes to the oldest ready message, whatever its priority; 0: none.",
+        help="One in this many deliveries takes the oldest ready message regardless of priority. 0 means strict "
+        "priority.",
     )  # fmt: skip
     single_active_worker: bool = setting(
-        False, BOOL, since=11,
-        help="Only one worker gets the messages of a partition; the others wait for their turn.",
-    )  # fmt: skip
+        False, BOOL, since=11, help="Deliver each partition's messages to only one worker, while the others stand by."
+    )
     late_acks: bool = setting(
         False, BOOL, since=11,
-        help="Whether an acknowledgement counts after its lease has ended, if no other worker has the message then.",
+        help="Accept an acknowledgement after its lease has ended, unless another worker holds the message by then.",
     )  # fmt: skip
     delay_ms: int = setting(
         0,
