@@ -2,14 +2,62 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Iterator
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from raftmq.cli import output
+from raftmq.cli.durations import METAVAR, format_duration
 from raftmq.cli.exit_codes import EXIT_CODES_HELP
-from raftmq.cli.option_aliases import RootGroup
+from raftmq.cli.option_aliases import aliases_of, unit_of
 from raftmq.version import __version__
+
+
+class RootGroup(TyperGroup):
+    """The top-level command. It gives all commands below it their option aliases and a uniform help layout.
+
+    Commands, parameters and contexts are typed as Any because their classes come from click or from typer, depending on
+    the version of typer.
+    """
+
+    def __init__(self, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        for command in _commands(self):
+            command.params += [alias for option in command.params for alias in aliases_of(option)]
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        name, command, rest = super().resolve_command(ctx, args)
+        for selected in () if command is None else _commands(command):
+            _tidy_help(selected, ctx)
+        return name, command, rest
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        _tidy_help(self, ctx)
+        super().format_help(ctx, formatter)
+
+
+def _commands(command: Any) -> Iterator[Any]:
+    """Yield a command and all commands below it."""
+    yield command
+    for subcommand in getattr(command, "commands", {}).values():
+        yield from _commands(subcommand)
+
+
+def _tidy_help(command: Any, ctx: Any) -> None:
+    """Let paragraphs wrap at the terminal's width, show no type after flags, and show default durations with units.
+
+    A paragraph that begins with click's marker, a backspace character, keeps its line breaks.
+    """
+    if command.help:
+        paragraphs = command.help.split("\n\n")
+        command.help = "\n\n".join(text if text.startswith("\b") else text.replace("\n", " ") for text in paragraphs)
+    for parameter in command.get_params(ctx):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+        elif parameter.metavar == METAVAR and not parameter.hidden and isinstance(parameter.default, int | float):
+            parameter.default = format_duration(parameter.default, unit_of(parameter))
 
 
 def app() -> typer.Typer:

@@ -102,3 +102,10 @@ def test_help_is_grouped_and_shows_neither_flag_types_nor_old_names() -> None:
 
 def test_version_is_a_command() -> None:
     assert CliRunner().invoke(build(["version"]), ["version"]).output == f"raftmq {__version__}\n"
+
+
+def test_help_paragraphs_wrap_at_the_width_of_the_terminal() -> None:
+    shown = CliRunner().invoke(command_line_for("produce"), ["produce", "--help"], env={"COLUMNS": "80"}).output
+    description = re.sub(r" +\n", "\n", shown[: shown.index("╭")])
+    inner_lines = [line for paragraph in description.strip().split("\n\n") for line in paragraph.splitlines()[:-1]]
+    assert min(map(len, inner_lines)) > 60
