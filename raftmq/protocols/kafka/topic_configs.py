@@ -151,7 +151,7 @@ def _setting(name: str) -> Setting:
         return TOPIC_SETTINGS[NAMES[name]]
     if name not in _OWN:
         known = ", ".join([*NAMES, *_OWN])
-        raise InvalidArgument(f"unknown topic config {name}; use one of Kafka's topic configs, or one of {known}")
+        raise InvalidArgument(f"invalid topic config {name}; use one of Kafka's topic configs, or one of {known}")
     return _OWN[name]
 
 
